@@ -17,12 +17,11 @@ from tests import ROOT
 from tests.store.test_corrupt_files import contents
 from tests.test_service import EmbeddedCase, RecordingObserver, Register, reactor
 from tests.tiers import extended
-from txvbcast import Service
+from txvbcast import Service, assembly
 from txvbcast.config import Config
 from txvbcast.core.election import ALONE_S
 from txvbcast.errors import CorruptStore, NoQuorum, StoreError
 from txvbcast.net import quorum_probe
-from txvbcast.service import running_node
 from txvbcast.store import corrupt_files, database, quarantine, segments
 from txvbcast.store.sqlite import inspect
 
@@ -125,7 +124,7 @@ class RepairedTests(RepairCase):
     async def test_resource_manager_sees_nothing_of_a_corrupt_log(self) -> None:
         await self.start_with_data()
         flip_payload(await self.stop(2), b"second payload")
-        self.patch(running_node, "RESTORE_BYTES", 1)
+        self.patch(assembly, "RESTORE_BYTES", 1)
         self.restart(2)
         self.assertEqual(self.registers[1].held, b"")
         await self.assert_repaired(2)

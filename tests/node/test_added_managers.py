@@ -16,7 +16,6 @@ from tests.node.test_row_checksums import Ledger, finish
 from txvbcast.config import KvConfig
 from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.interfaces import ILevelManager, IRevisionedResourceManager
-from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, End, Frame, pack_rows
@@ -195,7 +194,7 @@ class ReplayTests(unittest.SynchronousTestCase):
 
 
 class Stores(Watcher):
-    """Gives each node a key-value store, and runs a limits publisher for each of its stores."""
+    """Gives each node a key-value store, and a quota."""
 
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
@@ -203,9 +202,7 @@ class Stores(Watcher):
         world.config = attrs.evolve(world.config, state_bytes=60_000)
 
     def on_life(self, node: SimNode) -> None:
-        for manager in node.managers:
-            if isinstance(manager, KeyValueManager):
-                LimitsPublisher(node.driver, manager, node.clock).start(KvConfig(QUOTA))
+        node.kv_config = KvConfig(QUOTA)
 
 
 class ClusterTests(unittest.SynchronousTestCase):

@@ -25,8 +25,8 @@ class Publishers(Watcher):
         world.further_managers = lambda: (KeyValueManager(),)
 
     def on_life(self, node: SimNode) -> None:
-        self.publishers[node.node_id] = LimitsPublisher(node.driver, node.managers[0], node.clock)
-        self.publishers[node.node_id].start(self.configs[node.node_id])
+        (self.publishers[node.node_id],) = node.assembled.limits_publishers
+        node.kv_config = self.configs[node.node_id]
 
 
 class PublisherTests(unittest.TestCase):

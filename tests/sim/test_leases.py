@@ -9,8 +9,7 @@ from tests.tiers import extended
 from txvbcast.kv import lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.node.absence.deferrable_changes import Notice
-from txvbcast.sim.lease_holders import HOLD_MAX_S, TTL_S, Holders
-from txvbcast.sim.node import SimNode
+from txvbcast.sim.lease_holders import TTL_S, Holders
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.violations import Violation
@@ -42,15 +41,8 @@ class LeaseTests(unittest.TestCase):
         self.flushLoggedErrors()
 
     def test_handovers_do_not_keep_an_unrenewed_lease_alive(self) -> None:
-        def start_lessor(node: SimNode) -> None:
-            leases = lessor.Lessor(node.driver, node.managers[0], node.clock, node.send, node.node_id, HOLD_MAX_S)
-            node.driver.on_lease_message = leases.received
-            leases.start()
-
         holders = Holders()
-        self.patch(holders, "on_life", start_lessor)
-        self.patch(holders, "_check", lambda holder, node: None)
-        self.patch(holders, "_holders", {7: None})
+        self.patch(holders, "on_life", lambda node: None)
         world = World(1, 3, watchers=(holders,))
         world.run(2)
         world.nodes[1].driver.submit("kv", encode_command(GrantLease(7, 6)))

@@ -95,7 +95,11 @@ class ApiContext:
             node=node,
             key_values=[
                 KeyValueService(
-                    node.driver, kv, components.reactor, None if index else node.leases, components.turn.at_end
+                    node.driver,
+                    kv,
+                    components.reactor,
+                    None if index else node.assembled.leases,
+                    components.turn.at_end,
                 )
                 for index, kv in enumerate(components.kv_managers)
             ],

@@ -48,13 +48,8 @@ async def shut_down(components: Components, started: Started | None) -> None:
     await components.adapters.stop()
     await drained
     if isinstance(node, RunningNode):
-        for publisher in node.limits_publishers:
-            publisher.stop()
-        node.disk_monitor.stop()
         node.progress.stop()
-        await node.driver.stop()  # The handover needs the network and the store.
-        if node.leases is not None:
-            node.leases.stop()
+        await node.assembled.stop()
         node.driver.halt()  # Fails outstanding requests, while their clients are still connected.
         if api is not None:
             await api.close()

@@ -88,7 +88,7 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
             started.node.network.reset_links("a CA is no longer trusted")
         started.node.driver.reconfigure(protocol_config(config))
         trace_flights(started.node.driver, config)
-        for publisher in started.node.limits_publishers if isinstance(started.node, RunningNode) else ():
+        for publisher in started.node.assembled.limits_publishers if isinstance(started.node, RunningNode) else ():
             publisher.use(config.kv)
     if config.hooks != before.hooks:
         components.hooks.use(config.hooks, files.hook_problems)

@@ -13,7 +13,7 @@ from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe, may_have_peers
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.service.components import Components
-from txvbcast.service.running_node import NodeCallbacks, make_driver
+from txvbcast.service.running_node import NodeCallbacks, make_node
 from txvbcast.store import corrupt_files
 from txvbcast.store.directory import DirectoryLock
 from txvbcast.store.memory import Disk, MemoryStore
@@ -35,7 +35,8 @@ class Repair:
         self._in_progress = DeferredLock()
         self._is_stopped = False
         empty, stored = MemoryStore.open(Disk(""), components.reactor, float)
-        self.network, self.driver = make_driver(components, empty, stored, resource_managers, callbacks)
+        self.network, assembled = make_node(components, empty, stored, resource_managers, callbacks)
+        self.driver = assembled.driver
         self.driver.halt()
 
     async def run(self, corruption: errors.CorruptStore, store: SqliteStore | None) -> corrupt_files.SetAside | None:

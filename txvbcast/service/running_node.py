@@ -13,32 +13,29 @@ from twisted.logger import Logger
 from txvbcast.actions.machine import LocalMachine, action_problems
 from txvbcast.actions.service import ActionService
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
+from txvbcast.assembly import AssembledNode, NodeEnvironment, NodeStore, assemble_node
 from txvbcast.config import Config
 from txvbcast.core.inputs import StoredState
 from txvbcast.events import Event
-from txvbcast.kv.lessor import Lessor
-from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.net.network import Network
 from txvbcast.node import flight_trace
-from txvbcast.node.driver import Driver, LogStore
+from txvbcast.node.driver import Driver
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
 from txvbcast.node.session_keys import SessionKeyPublisher
 from txvbcast.runtime.disk_calls import DiskCalls
+from txvbcast.runtime.threads import start_thread
 from txvbcast.runtime.work_meter import run_queue_s
 from txvbcast.security.users import Users
 from txvbcast.service.components import Components, protocol_config
 from txvbcast.store import bootstrap_permit, corrupt_files
-from txvbcast.store.disk_monitor import DiskMonitor
+from txvbcast.store.disk_monitor import Threads
 from txvbcast.store.sqlite import SqliteStore
 from txvbcast.wire.status import NodeDetails
 
 log = Logger()
-
-#: Bytes of the stored log that are read at a time during replay.
-RESTORE_BYTES = 1 << 20
 
 
 @attrs.frozen(kw_only=True)
@@ -62,8 +59,6 @@ class RunningNode:
     """A node with an open store, without its client-facing ports. :func:`open_node` creates it.
 
     :ivar stored: the state that the store had when it was opened.
-    :ivar leases: the lessor of the first key-value store. None only if the configuration has no key-value store.
-    :ivar limits_publishers: one for each key-value store.
     :ivar viewer_tokens: the tokens that let a user of this node's dashboard view the other members' dashboards.
     """
 
@@ -72,9 +67,7 @@ class RunningNode:
     stored: StoredState
     network: Network
     driver: Driver
-    leases: Lessor | None
-    limits_publishers: tuple[LimitsPublisher, ...]
-    disk_monitor: DiskMonitor
+    assembled: AssembledNode
     progress: ProgressMonitor
     viewer_tokens: ViewerTokens
     session_keys: SessionKeyPublisher
@@ -91,18 +84,12 @@ class RunningNode:
         """Restore ``snapshot``, replay the log after it, and start the timers.  The network is started separately."""
         config = self.components.config
         trace_flights(self.driver, config)
-        if self.leases is not None:
-            self.leases.start()
         self.components.hooks.start(self.driver.events)
         self._use_up_permit()
-        restored_seq = self.driver.restore(snapshot)
-        self.driver.start(self.store.entries(RESTORE_BYTES, restored_seq))
-        for publisher in self.limits_publishers:
-            publisher.start(config.kv)
+        self.assembled.start(snapshot, config.kv)
         self.session_keys.start()
         self.actions.start()
         warn_about_actions(action_problems(config.actions))
-        self.disk_monitor.start()
         if not self.driver.halted:
             self.progress.start()
         log.info(
@@ -144,23 +131,16 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             stored = msgspec.structs.replace(stored, may_bootstrap=False)
         # With both TLS and plaintext links, an eavesdropper could use the key to forge viewer tokens.
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
-        network, driver = make_driver(components, store, stored, resource_managers, callbacks, page_key)
-        driver.node_metrics.disk_writes = store.write_timer.durations
+        network, assembled = make_node(components, store, stored, resource_managers, callbacks, page_key)
+        driver = assembled.driver
         _connect_users(components.users, network, driver)
-        leases = None
-        if components.kv_managers:
-            kv = components.kv_managers[0]
-            leases = Lessor(driver, kv, components.clock, network.send, config.node_id, config.leases.hold_max_s)
-            driver.on_lease_message = leases.received
         return RunningNode(
             components=components,
             store=store,
             stored=stored,
             network=network,
             driver=driver,
-            leases=leases,
-            limits_publishers=tuple(LimitsPublisher(driver, kv, components.clock) for kv in components.kv_managers),
-            disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor, store.write_timer),
+            assembled=assembled,
             progress=ProgressMonitor(driver, components.turn, components.clock, callbacks.halted),
             viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver), users=components.users),
             session_keys=SessionKeyPublisher(
@@ -196,15 +176,15 @@ def warn_about_actions(problems: Sequence[str]) -> None:
         log.warn("{problem}; the command will fail until that is fixed", problem=problem)
 
 
-def make_driver(
+def make_node(
     components: Components,
-    store: LogStore,
+    store: NodeStore,
     stored: StoredState,
     resource_managers: ResourceManagers,
     callbacks: NodeCallbacks,
     page_key: str = "",
-) -> tuple[Network, Driver]:
-    """Create a network and a driver that are connected to each other, without starting either."""
+) -> tuple[Network, AssembledNode]:
+    """Create a network and a node that are connected to each other, without starting either."""
     network = Network(
         components.config,
         components.reactor,
@@ -216,25 +196,34 @@ def make_driver(
         is_absent=lambda node_id: driver.absences.is_announced(node_id),
     )
     network.share_settings(components.compared_settings())
-    driver: Driver = Driver(
-        protocol_config(components.config),
-        stored,
-        store,
-        network,
-        resource_managers,
+    config = components.config
+    environment = NodeEnvironment(
         clock=components.clock,
-        wall_s=time.time,
-        on_halt=callbacks.halted,
-        node_facts=callbacks.status_details,
         turn=components.turn,
-        events=components.events,
+        wall_s=time.time,
+        store=store,
+        stored=stored,
+        data_dir=config.data_dir,
+        network=network,
+        threads=Threads(start_thread, components.reactor.callFromThread),
+        timeouts=components.timeouts,
         cpu_s=time.thread_time,
         queued_s=run_queue_s,
-        timeouts=components.timeouts,
     )
+    assembled = assemble_node(
+        protocol_config(config),
+        config.leases,
+        environment,
+        resource_managers,
+        components.kv_managers,
+        callbacks.halted,
+        callbacks.status_details,
+        components.events,
+    )
+    driver: Driver = assembled.driver
     network.receiver = driver
     driver.node_metrics.peers = network.traffic.peers
-    return network, driver
+    return network, assembled
 
 
 def dashboards(network: Network, driver: Driver) -> dict[int, tuple[str, str]]:

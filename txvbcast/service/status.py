@@ -28,7 +28,8 @@ def status_details(
     """
     config, node, api = components.config, started.node, started.api
     network, pages = node.network, dashboards(node.network, node.driver)
-    leases, disk = (node.leases, node.disk_monitor) if isinstance(node, RunningNode) else (None, None)
+    assembled = node.assembled if isinstance(node, RunningNode) else None
+    leases, disk = (assembled.leases, assembled.disk_monitor) if assembled else (None, None)
     return {
         "name": config.node_name,
         "cluster": config.cluster_name,

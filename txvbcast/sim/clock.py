@@ -11,6 +11,8 @@ import attrs
 
 #: Tolerance for rounding errors in sums of delays.
 CLOCK_ERROR_S = 1e-9
+#: The interval at which an operation on a stalled disk checks whether the disk has resumed.
+STALL_POLL_S = 0.05
 
 
 @attrs.define(eq=False, slots=True)
@@ -68,6 +70,30 @@ class SimClock:
             self.calls += 1
             function(*args)
         self._now_s = max(self._now_s, until_s)
+
+
+class DiskClock:
+    """The clock of a node's store, on which no operation completes while the disk is stalled."""
+
+    def __init__(self, clock: NodeClock, is_stalled: Callable[[], bool]) -> None:
+        self._clock = clock
+        self._is_stalled = is_stalled
+
+    def seconds(self) -> float:
+        """Return the node's local time."""
+        return self._clock.seconds()
+
+    def callLater(self, delay_s: float, function: Callable[..., Any], *args: Any) -> Call:
+        """Call ``function`` after ``delay_s`` seconds or, if the disk is stalled then, soon after it resumes."""
+        call = Call(self.seconds() + delay_s, function, args)
+        self._clock.callLater(delay_s, self._due, call)
+        return call
+
+    def _due(self, call: Call) -> None:
+        if self._is_stalled():
+            self._clock.callLater(STALL_POLL_S, self._due, call)
+        else:
+            call.run()
 
 
 class NodeClock:

@@ -11,7 +11,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from txvbcast.config import Address, MemberConfig, ProtocolConfig
+from txvbcast.config import Address, LeasesConfig, MemberConfig, ProtocolConfig
 from txvbcast.config.addresses import parse_address
 from txvbcast.core import epochs
 from txvbcast.errors import Committed
@@ -32,7 +32,7 @@ class Cluster:
     """A simulated cluster with its network, disks and clients, determined by one seed. :meth:`start` starts it.
 
     :param watchers: the callbacks to notify of every event.
-    :param disk_s: the minimum and maximum duration of a log store write.
+    :param disk_s: the minimum and maximum duration of a sync. A write takes as many syncs as in the real store.
     :param vote_delay: returns how long a resource manager takes to vote. None makes it vote immediately.
     :param upgraded: whether the cluster was bootstrapped by an old version (feature level 1), so that its log records
         no disk IDs.
@@ -43,6 +43,8 @@ class Cluster:
     :ivar witness_managers: creates the resource managers of each witness.
     :ivar refuse: returns the reason why a node votes against a transaction, or an empty string to accept it.
     :ivar disk_factor: the current slowdown factor of each node's disk.
+    :ivar stalled_disks: the nodes whose disk completes no operation.
+    :ivar leases_config: the lease settings of the nodes that start from now on.
     :ivar given_up: the members whose disk an operator has declared lost.
     :ivar lost_disks: the nodes' former disks, as they were when they were replaced.
     :ivar removed: the nodes that exited after learning of their removal.
@@ -84,6 +86,8 @@ class Cluster:
         self.applied: list[Entry] = []
         self.disks = {member.id: _disk(member.id, upgraded) for member in members}
         self.disk_factor = dict.fromkeys(self.disks, 1.0)
+        self.stalled_disks: set[int] = set()
+        self.leases_config = LeasesConfig()
         self.given_up: set[int] = set()
         self.lost_disks: list[tuple[int, Disk]] = []
         self.removed: set[int] = set()
@@ -119,7 +123,7 @@ class Cluster:
         return next(self._starts)
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
-        """Return a function that picks a random duration for each write to a node's log store."""
+        """Return a function that picks a random duration for each sync of a node's log store."""
         shortest_s, longest_s = self._disk_s
         return lambda: self._disk_random.uniform(shortest_s, longest_s) * self.disk_factor[node_id]
 
@@ -264,7 +268,7 @@ class Cluster:
         """Shut a node down cleanly. Return a Deferred that fires when its process may exit."""
         node = self.nodes[node_id]
         self.notify_watchers("on_stop", node)
-        return node.driver.stop()
+        return Deferred.fromCoroutine(node.assembled.stop())
 
     def restart(self, node_id: int) -> None:
         """Restart a killed node from its disk."""

@@ -14,9 +14,9 @@ import attrs
 import msgspec
 from twisted.python.failure import Failure
 
+from txvbcast.config import LeasesConfig
 from txvbcast.errors import Committed
 from txvbcast.kv.lessor import TAKEOVER_KINDS, Lessor
-from txvbcast.kv.manager import KeyValueManager
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -56,7 +56,7 @@ class Holder:
 
 
 class Holders(Watcher):
-    """A watcher that runs a lessor and a lease holder for each node, and checks every lease expiry."""
+    """A watcher that runs a lease holder for each node, and checks every lease expiry."""
 
     def __init__(self) -> None:
         self._numbers = iter(range(1, 1 << 31))
@@ -65,19 +65,14 @@ class Holders(Watcher):
         self.ended = 0
 
     def on_world(self, world: Cluster) -> None:
-        """Give each node a key-value store."""
+        """Limit the time for which absences suspend a lease."""
         super().on_world(world)
-        world.further_managers = lambda: (KeyValueManager(),)
+        world.leases_config = LeasesConfig(hold_max_s=HOLD_MAX_S)
 
     def on_life(self, node: SimNode) -> None:
-        """Start the node's lessor, and schedule the start of its lease holder."""
-        if not node.managers:
-            return
-        (kv,) = node.managers
-        clock = Lessor(node.driver, kv, node.clock, node.send, node.node_id, HOLD_MAX_S)
-        node.driver.on_lease_message = clock.received
-        clock.start()
-        node.clock.callLater(1.0, self._begin, node, clock)
+        """Schedule the start of the node's lease holder."""
+        if node.assembled.leases is not None:
+            node.clock.callLater(1.0, self._begin, node, node.assembled.leases)
 
     def _begin(self, node: SimNode, clock: Lessor) -> None:
         """Request a new lease, and keep renewing it once it is granted."""
@@ -118,7 +113,8 @@ class Holders(Watcher):
         self._seen = entry.seq
         for lease in _expired(entry) if not dead else ():
             self.ended += 1
-            self._check(self._holders[lease], node)
+            if lease in self._holders:
+                self._check(self._holders[lease], node)
 
     def _check(self, holder: Holder, node: SimNode) -> None:
         now_s = self.world.clock.seconds()

@@ -1,17 +1,21 @@
-"""One simulated process: the production driver with a simulated clock, log store and network."""
+"""One simulated process: the production node with a simulated clock, log store and network."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
 
-from txvbcast.config import ProtocolConfig
+from txvbcast import assembly
+from txvbcast.adapters.sink import ChangeSink
+from txvbcast.config import CHANGE_KINDS, KvConfig, LeasesConfig, ProtocolConfig
 from txvbcast.core.effects import Effect
 from txvbcast.core.inputs import Identity, Input
 from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.driver import Driver
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.link_monitor import LinkSample
@@ -20,7 +24,7 @@ from txvbcast.node.managers.witness import Witness
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.callbacks import Callbacks
-from txvbcast.sim.clock import NodeClock, SimClock
+from txvbcast.sim.clock import DiskClock, NodeClock, SimClock
 from txvbcast.sim.network import PACKET_BYTES, PROBE_BYTES, SimNetwork
 from txvbcast.sim.recorder import Recorder
 from txvbcast.sim.violations import Violation
@@ -28,7 +32,7 @@ from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.wire.messages import Entry, MemberLine, Message
 
 #: Size of the chunks in which a restarting node reads its log, in bytes.
-RESTORE_BYTES = 1 << 20
+RESTORE_BYTES = assembly.RESTORE_BYTES
 #: How long a node keeps its link to a removed member.
 PARTING_S = 0.1
 
@@ -44,6 +48,8 @@ class NodeWorld(Protocol):
     applied: list[Entry]
     lossy: bool
     given_up: set[int]
+    stalled_disks: set[int]
+    leases_config: LeasesConfig
     further_managers: Callable[[], Sequence[IResourceManager]]
     witness_managers: Callable[[], Sequence[Any]]
     make_recorder: Callable[[], Recorder]
@@ -61,7 +67,7 @@ class NodeWorld(Protocol):
         """Kill a node whose log has diverged, and give it an empty disk for its next start."""
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
-        """Return a function that picks a random duration for each write to a node's log store."""
+        """Return a function that picks a random duration for each sync of a node's log store."""
 
     def notify_watchers(self, what: str, subject: object) -> None:
         """Call the method named ``what`` on the watchers, with ``subject`` as its argument."""
@@ -128,6 +134,10 @@ class SimNode:
     :ivar loses_packets: whether its host is paused too, so that packets for it are lost instead of queued.
     :ivar deaf: whether network input is held back while timers keep running.
     :ivar sends_left: the number of messages that the process may send before it crashes, or None for no limit.
+    :ivar kv_managers: the key-value stores. The node has a default one unless ``managers`` has any, or it is a witness.
+    :ivar kv_config: the limits of those stores, which a watcher may replace before the node starts.
+    :ivar assembled: the driver with its lessor and its disk monitor.
+    :ivar sink: the entry point for a platform's announcements.
     """
 
     def __init__(self, world: NodeWorld, node_id: int, disk: Disk) -> None:
@@ -143,7 +153,8 @@ class SimNode:
         self.clock = NodeClock(world.clock)
         delay = world.disk_delay(node_id)
         turn = EndOfTurnQueue(self.clock)
-        self.store, stored = MemoryStore.open(disk, self.clock, delay, self._disk_failed, turn)
+        disk_clock = DiskClock(self.clock, lambda: node_id in world.stalled_disks)
+        self.store, stored = MemoryStore.open(disk, disk_clock, delay, self._disk_failed, turn)
         self.incarnation = stored.incarnation
         self.start_number = world.next_incarnation()
         stored = msgspec.structs.replace(stored, start=self.start_number)
@@ -154,29 +165,43 @@ class SimNode:
             self.recorder.later = self._vote_later
         config = world.config_of(node_id)
         self.managers: Sequence[Any] = world.witness_managers() if config.witness else world.further_managers()
+        self.kv_managers = [manager for manager in self.managers if isinstance(manager, KeyValueManager)]
+        self.kv_config = KvConfig()
         resource_managers = self.make_resource_managers(config)
         self._step_hooks = world.watchers.of("on_step")
         self._apply_hooks = world.watchers.of("on_apply")
-        on_step = self._watch_step if self._step_hooks else None
-        self.driver = Driver(
-            config, stored, self.store, self, resource_managers, self.clock, world.clock.seconds, self.on_halt,
-            on_step=on_step, turn=turn,
-        )  # fmt: skip
+        environment = assembly.NodeEnvironment(
+            clock=self.clock,
+            turn=turn,
+            wall_s=world.clock.seconds,
+            store=self.store,
+            stored=stored,
+            data_dir=Path(f"node{node_id}"),
+            network=self,
+        )
+        self.assembled = assembly.assemble_node(
+            config, world.leases_config, environment, resource_managers, self.kv_managers, self.on_halt
+        )
+        self.driver: Driver = self.assembled.driver
+        self.driver.on_step = self._watch_step if self._step_hooks else None
+        self.sink = ChangeSink(self.driver, "platform", CHANGE_KINDS, self.clock.seconds)
 
     def make_resource_managers(self, config: ProtocolConfig) -> ResourceManagers:
         """Wrap the resource managers for the driver."""
         if config.witness:
             return WatchedWitness(self.managers, self.watch_apply, self._watch_restore)
-        return WatchedResourceManagers([self.recorder, *self.managers], self.watch_apply, self._watch_restore)
+        managers, default = [self.recorder, *self.managers], KeyValueManager()
+        if not self.kv_managers and all(manager.name != default.name for manager in managers):
+            self.kv_managers.append(default)
+            managers.append(default)
+        return WatchedResourceManagers(managers, self.watch_apply, self._watch_restore)
 
     def start(self) -> None:
         """Load the snapshot, replay the log and start the driver."""
         try:
-            loaded = self.driver.load(self.store.state())
+            self.assembled.start(self.driver.read_snapshot(self.store.state()), self.kv_config)
         except StoreError as error:
             self.on_halt(error)
-            return
-        self.driver.start(self.store.entries(RESTORE_BYTES, loaded))
 
     @property
     def able(self) -> bool:

@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Protocol
 
 import apsw
+import attrs
 from twisted.logger import Logger
 
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.pause_history import STALLED_DISK
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
-from txvbcast.runtime.threads import start_thread
-from txvbcast.store.corrupt_files import list_set_aside
+from txvbcast.store.corrupt_files import SetAside, list_set_aside
 from txvbcast.store.space import DiskUsage, Space
 from txvbcast.store.write_timer import WriteTimer
 from txvbcast.wire.status import DiskStatus
@@ -36,11 +36,16 @@ POLL_INTERVAL_S = 1.0
 ANNOUNCE_AFTER_TIMEOUTS = 3
 
 
-class MonitorReactor(Clock, Protocol):
-    """The part of a Twisted reactor that the disk monitor uses."""
+@attrs.frozen
+class Threads:
+    """The means to run blocking work outside the reactor thread.
 
-    def callFromThread(self, call: Callable[..., object], /, *args: object) -> object:
-        """Schedule a call in the reactor thread. Any thread may call this."""
+    :ivar start: starts a thread.
+    :ivar call_in_reactor: schedules a call in the reactor thread, from any thread.
+    """
+
+    start: Callable[[threading.Thread], None]
+    call_in_reactor: Callable[..., object]
 
 
 class WatchedStore(Protocol):
@@ -66,17 +71,19 @@ class DiskMonitor:
         data_dir: Path,
         store: WatchedStore,
         driver: Driver,
-        reactor: MonitorReactor,
+        clock: Clock,
         write_timer: WriteTimer | None = None,
+        wall_s: Callable[[], float] = time.time,
     ) -> None:
         self._write_timer = write_timer or WriteTimer()
         self._data_dir = data_dir
         self._store = store
         self._driver = driver
-        self._reactor = reactor
+        self._clock = clock
+        self._wall_s = wall_s
         self._heartbeat = driver.config.heartbeat
         self._usage = DiskUsage()
-        self._set_aside = list_set_aside(data_dir)
+        self._set_aside: tuple[SetAside, ...] = ()
         self._warned_at_bytes = math.inf
         self._work = 0
         self._ticks = 0
@@ -85,10 +92,12 @@ class DiskMonitor:
         self._stopped = threading.Event()
         self._timer: Timer | None = None
 
-    def start(self) -> None:
-        """Start the timer and the thread that poll the disk."""
-        self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_tick)
-        start_thread(threading.Thread(target=self._run, name="txvbcast-disk-watch", daemon=True))
+    def start(self, threads: Threads | None) -> None:
+        """Start polling the disk. Without ``threads``, only stalled writes are detected."""
+        self._timer = self._clock.callLater(self._heartbeat.interval_s, self._on_tick)
+        if threads is not None:
+            self._set_aside = list_set_aside(self._data_dir)
+            threads.start(threading.Thread(target=self._run, args=(threads,), name="txvbcast-disk-watch", daemon=True))
 
     def stop(self) -> None:
         """Stop polling the disk."""
@@ -122,7 +131,7 @@ class DiskMonitor:
         return self._stalled_s > self._heartbeat.timeout_s
 
     def _on_tick(self) -> None:
-        self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_tick)
+        self._timer = self._clock.callLater(self._heartbeat.interval_s, self._on_tick)
         self._write_timer.tick(self._heartbeat.interval_s)
         was_stalled, work = self._is_stalled, self._store.work
         if work and work == self._work:
@@ -151,7 +160,7 @@ class DiskMonitor:
         if absence is None:
             if not self._driver.view.is_normal:
                 return
-            self._driver.pause_history.count(time.time())
+            self._driver.pause_history.count(self._wall_s())
             notice = Notice("storage", {}, source=STALLED_DISK, holdable=False, expected_s=stalled_s)
             self._absence = self._driver.absences.hold(notice)
         elif not absence.over:
@@ -160,15 +169,15 @@ class DiskMonitor:
 
     # --- free space and lost files ------------------------------------------------------------
 
-    def _run(self) -> None:
+    def _run(self, threads: Threads) -> None:
         while not self._stopped.is_set():
             lost = self._store.lost()
             if lost:
-                self._reactor.callFromThread(self._on_lost, lost)
+                threads.call_in_reactor(self._on_lost, lost)
                 return
             with contextlib.suppress(OSError):  # disk errors are reported by the store
                 space = Space.at(self._data_dir)
-                self._reactor.callFromThread(self._on_space, time.monotonic(), space)
+                threads.call_in_reactor(self._on_space, time.monotonic(), space)
             self._set_aside = list_set_aside(self._data_dir, self._set_aside)
             self._stopped.wait(POLL_INTERVAL_S)
 

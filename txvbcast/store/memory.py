@@ -18,11 +18,17 @@ from txvbcast.errors import StoreError
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, PAUSES_KEPT, UNANNOUNCED
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.store.base import KEPT, BaseStore, Completion, Operation, QueuedAbsence, QueuedRead, QueuedWrite
+from txvbcast.store.write_timer import WriteTimer
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry
 
+_METADATA = tuple(name for name in KEPT if name != "committed")
 #: A write that sets any of these fields is atomic: a crash cannot tear it.
-_ATOMIC_FIELDS = ("truncate_from", "promised_epoch", "log_epoch", "incarnation", "disk_id", "was", "begin", "state")
+_ATOMIC_FIELDS = ("truncate_from", *_METADATA)
+#: The syncs of the real store: for a new segment (its size and its name), and for a change of the metadata (the
+#: database and the progress file).
+SEGMENT_SYNCS = 2
+METADATA_SYNCS = 2
 
 
 @attrs.define
@@ -227,7 +233,7 @@ class MemoryStore(BaseStore):
     ) -> tuple[MemoryStore, StoredState]:
         """Open a store on ``disk``, and start a new incarnation.
 
-        :param delay: returns the duration of the next transaction, in seconds.
+        :param delay: returns the duration of a sync in the next transaction, in seconds.
         :param on_failure: called if the store fails. By default, the error is raised from the call that advances the
             clock.
         :param turn: the clock's end-of-turn queue, if it is shared with other components.
@@ -257,7 +263,18 @@ class MemoryStore(BaseStore):
         self._syncing: list[Operation] = []
         self._timer: Timer | None = None
         self._stopping = False
+        self._has_open_segment = False
         self.snapshots = MemoryFiles(disk.files, clock, delay)
+        self.write_timer = WriteTimer()
+
+    @property
+    def work(self) -> int:
+        """The number of the transaction that is being written, or 0 if the store is idle."""
+        return self._disk.transactions + 1 if self._syncing and _is_writing(self._syncing) else 0
+
+    def lost(self) -> str:
+        """Return an empty string, because the store has no files that could be deleted."""
+        return ""
 
     def state(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         """Yield the name and the chunks of each snapshot file."""
@@ -304,7 +321,23 @@ class MemoryStore(BaseStore):
 
     def _sync(self) -> None:
         self._syncing, self._backlog = self._backlog, []
-        self._timer = self._timers.callLater(self._delay() if _is_writing(self._syncing) else 0.0, self._synced)
+        duration_s = self._count_syncs(self._syncing) * self._delay() if _is_writing(self._syncing) else 0.0
+        self._timer = self._timers.callLater(duration_s, self._synced)
+
+    def _count_syncs(self, batch: list[Operation]) -> int:
+        """Return the number of syncs with which the real store writes ``batch``, and track its open segment."""
+        writes = [item.persist for item in batch if isinstance(item, QueuedWrite)]
+        truncates = any(write.truncate_from is not None for write in writes)
+        changes_metadata = truncates or any(
+            getattr(write, name) not in (None, getattr(self._disk, name)) for write in writes for name in _METADATA
+        )
+        if not any(write.entries for write in writes):
+            self._has_open_segment &= not truncates
+            return METADATA_SYNCS if changes_metadata else 1
+        if self._has_open_segment and not changes_metadata:
+            return 1 + any(isinstance(item, QueuedAbsence) for item in batch)
+        self._has_open_segment = True
+        return 1 + SEGMENT_SYNCS + METADATA_SYNCS
 
     def _synced(self) -> None:
         self._timer = None

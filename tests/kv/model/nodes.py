@@ -19,9 +19,7 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import PortInfo
-from txvbcast.config import KvConfig
-from txvbcast.kv.lessor import Lessor
-from txvbcast.kv.limits_publisher import LimitsPublisher
+from txvbcast.config import KvConfig, LeasesConfig
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.service import KeyValueService
 from txvbcast.runtime.clock import EndOfTurnQueue
@@ -51,6 +49,7 @@ class Ports(Watcher):
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
         world.further_managers = lambda: (KeyValueManager(),)
+        world.leases_config = LeasesConfig(hold_max_s=1.0)
 
     def on_life(self, node: SimNode) -> None:
         driver, node_id, (kv,) = node.driver, node.node_id, node.managers
@@ -59,11 +58,8 @@ class Ports(Watcher):
         clock.callLater = lambda delay_s, *call: call_later(delay_s or TURN_S, *call)
         turn = EndOfTurnQueue(clock)
 
-        lessor = Lessor(driver, kv, clock, node.send, node_id, 1.0)
-        driver.on_lease_message = lessor.received
-        lessor.start()
-        LimitsPublisher(driver, kv, clock).start(KvConfig(history_changes=self.reference.history_changes))
-        service = KeyValueService(driver, kv, clock, lessor, turn.at_end)
+        node.kv_config = KvConfig(history_changes=self.reference.history_changes)
+        service = KeyValueService(driver, kv, clock, node.assembled.leases, turn.at_end)
 
         backend = Backend(driver=driver, kv=service, cluster_id=1, node_id=node_id, addresses=dict)
         site = HttpApi(driver, node_id, clock, service, limits=HttpLimits(keep_alive_s=KEEP_ALIVE_S)).site

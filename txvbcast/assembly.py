@@ -1,0 +1,145 @@
+"""Assemble a node from its environment. The service and the simulator both build their nodes here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Protocol
+
+import attrs
+
+from txvbcast.config import KvConfig, LeasesConfig, ProtocolConfig
+from txvbcast.core.inputs import StoredState
+from txvbcast.kv.lessor import Lessor
+from txvbcast.kv.limits_publisher import LimitsPublisher
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.node.admin import no_details
+from txvbcast.node.driver import Driver, LogStore, Transport
+from txvbcast.node.event_log import EventLog
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.runtime.clock import Clock, EndOfTurnQueue
+from txvbcast.store.disk_monitor import DiskMonitor, Threads, WatchedStore
+from txvbcast.store.write_timer import WriteTimer
+from txvbcast.wire.messages import Entry
+from txvbcast.wire.status import NodeDetails
+
+#: Bytes of the stored log that are read at a time during replay.
+RESTORE_BYTES = 1 << 20
+
+
+class NodeStore(LogStore, WatchedStore, Protocol):
+    """An open log store."""
+
+    @property
+    def write_timer(self) -> WriteTimer:
+        """The durations of the store's writes."""
+
+    def entries(self, bytes_max: int, after: int = 0) -> Iterator[tuple[Entry, ...]]:
+        """Yield the log after seq ``after``, in chunks of about ``bytes_max`` encoded bytes."""
+
+
+@attrs.frozen(kw_only=True)
+class NodeEnvironment:
+    """Everything that differs between a real machine and a simulated one. :class:`Driver` describes the clocks.
+
+    :ivar stored: the state that the store had when it was opened. Its random process ID is the node's only randomness.
+    :ivar threads: runs the disk monitor's blocking checks, or None if the store has no files.
+    """
+
+    clock: Clock
+    turn: EndOfTurnQueue
+    wall_s: Callable[[], float]
+    store: NodeStore
+    stored: StoredState
+    data_dir: Path
+    network: Transport
+    threads: Threads | None = None
+    timeouts: Clock | None = None
+    cpu_s: Callable[[], float] = float
+    queued_s: Callable[[], float] = float
+
+
+@attrs.frozen(kw_only=True)
+class AssembledNode:
+    """A driver, and the parts that act on it without a client's request.
+
+    :ivar leases: the lessor of the first key-value store, or None if there is no such store.
+    :ivar limits_publishers: one for each key-value store.
+    """
+
+    environment: NodeEnvironment
+    driver: Driver
+    leases: Lessor | None
+    limits_publishers: tuple[LimitsPublisher, ...]
+    disk_monitor: DiskMonitor
+
+    def start(self, snapshot: Loaded | None, kv_config: KvConfig) -> None:
+        """Restore ``snapshot``, replay the log after it, and start the timers.
+
+        :raises StoreError: a resource manager rejects the snapshot.
+        """
+        if self.leases is not None:
+            self.leases.start()
+        restored_seq = self.driver.restore(snapshot)
+        self.driver.start(self.environment.store.entries(RESTORE_BYTES, restored_seq))
+        for publisher in self.limits_publishers:
+            publisher.start(kv_config)
+        self.disk_monitor.start(self.environment.threads)
+
+    async def stop(self) -> None:
+        """Hand over mastership, which needs the network and the store. The driver may be halted afterwards."""
+        for publisher in self.limits_publishers:
+            publisher.stop()
+        self.disk_monitor.stop()
+        await self.driver.stop()
+        if self.leases is not None:
+            self.leases.stop()
+
+
+def assemble_node(
+    config: ProtocolConfig,
+    leases_config: LeasesConfig,
+    environment: NodeEnvironment,
+    resource_managers: ResourceManagers,
+    kv_managers: Sequence[KeyValueManager],
+    on_halt: Callable[[BaseException], None],
+    status_details: Callable[[bool], NodeDetails] = no_details,
+    events: EventLog | None = None,
+) -> AssembledNode:
+    """Build a node without its client-facing ports. Nothing is started yet.
+
+    :param kv_managers: the key-value stores among ``resource_managers``.
+    :param on_halt: called once with the error that halted the node.
+    :param status_details: returns the fields to add to the driver's status.
+    :param events: the event log to continue, or None to start a new one.
+    """
+    clock, store, network = environment.clock, environment.store, environment.network
+    driver = Driver(
+        config,
+        environment.stored,
+        store,
+        network,
+        resource_managers,
+        clock=clock,
+        wall_s=environment.wall_s,
+        on_halt=on_halt,
+        node_facts=status_details,
+        turn=environment.turn,
+        events=events,
+        cpu_s=environment.cpu_s,
+        queued_s=environment.queued_s,
+        timeouts=environment.timeouts,
+    )
+    driver.node_metrics.disk_writes = store.write_timer.durations
+    leases = None
+    if kv_managers:
+        leases = Lessor(driver, kv_managers[0], clock, network.send, config.node_id, leases_config.hold_max_s)
+        driver.on_lease_message = leases.received
+    return AssembledNode(
+        environment=environment,
+        driver=driver,
+        leases=leases,
+        limits_publishers=tuple(LimitsPublisher(driver, kv, clock) for kv in kv_managers),
+        disk_monitor=DiskMonitor(environment.data_dir, store, driver, clock, store.write_timer, environment.wall_s),
+    )
