@@ -7,11 +7,20 @@ from twisted.trial import unittest
 from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.core.inputs import PeerDown
 from txvbcast.core.status import status
-from txvbcast.sim.lasting_faults import check_quorum_commits
+from txvbcast.sim.machines import MachineFaults, Machines
 from txvbcast.sim.network import PACKET_BYTES, Conditions
+from txvbcast.sim.verdict import Verdict
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode, Standing
+
+
+def check_quorum_commits(world: World) -> None:
+    machines = Machines(world)
+    machines.faults |= {k: MachineFaults("frozen") for k, node in world.nodes.items() if not node.able}
+    verdict = Verdict(world, machines)
+    verdict.absent = {k for k, node in world.nodes.items() if node.driver.view.is_away}
+    assert verdict.check() is None
 
 
 class LostLinks(Watcher):

@@ -314,6 +314,7 @@ def summary_lines(done: CampaignResult) -> Iterator[str]:
             "CPU time": f"{done.cpu_s:.1f} s, {rate_of(done.virtual_s, done.cpu_s):.2f} virtual h per CPU minute",
             "transactions": _counts(done.total(lambda result: result.outcomes)),
             "faults": _counts(done.total(lambda result: result.faults)),
+            "exemptions": _counts(done.total(lambda result: result.exemptions)),
             "standings": _counts(done.total(lambda result: result.standings)),
             "epochs": str(sum(result.epochs for result in done.results)),
         }
@@ -371,6 +372,7 @@ def result_lines(result: Result) -> Iterator[str]:
             "virtual time": f"{result.virtual_s:.3f} s in {result.steps} steps, {result.cpu_s:.2f} s of CPU time",
             "transactions": _counts(result.outcomes),
             "faults": _counts(result.faults),
+            "exemptions": _counts(result.exemptions),
             "epochs": str(result.epochs),
             "standings": _counts(result.standings),
             "coverage probes": str(len(result.marks)),

@@ -48,6 +48,7 @@ class Result:
     :ivar faults: the number of injected faults of each kind.
     :ivar standings: the number of reported changes of a member's status, by new status.
     :ivar marks: the coverage probes (markers in rare code paths) that the run hit.
+    :ivar exemptions: how often each limit of the product excused the cluster. ``none`` counts the full verdicts.
     """
 
     seed: int
@@ -62,6 +63,7 @@ class Result:
     standings: Mapping[str, int] = attrs.field(factory=dict)
     epochs: int = 0
     marks: frozenset[CoverageProbe] = frozenset()
+    exemptions: Mapping[str, int] = attrs.field(factory=dict)
 
     @property
     def lost(self) -> bool:
@@ -150,6 +152,7 @@ def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = ()) ->
         counters.standings,
         counters.epochs,
         reach.reached,
+        world.exemptions,
     )
 
 

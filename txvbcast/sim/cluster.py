@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any
@@ -45,6 +46,7 @@ class Cluster:
     :ivar disk_factor: the current slowdown factor of each node's disk.
     :ivar stalled_disks: the nodes whose disk completes no operation.
     :ivar leases_config: the lease settings of the nodes that start from now on.
+    :ivar exemptions: how often each limit of the product has excused the cluster; see :mod:`txvbcast.sim.verdict`.
     :ivar given_up: the members whose disk an operator has declared lost.
     :ivar lost_disks: the nodes' former disks, as they were when they were replaced.
     :ivar removed: the nodes that exited after learning of their removal.
@@ -88,6 +90,8 @@ class Cluster:
         self.disk_factor = dict.fromkeys(self.disks, 1.0)
         self.stalled_disks: set[int] = set()
         self.leases_config = LeasesConfig()
+        self.exemptions: Counter[str] = Counter()
+        self.mean_sync_s = sum(disk_s) / 2
         self.given_up: set[int] = set()
         self.lost_disks: list[tuple[int, Disk]] = []
         self.removed: set[int] = set()

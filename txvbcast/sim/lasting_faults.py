@@ -1,122 +1,165 @@
-"""Invariant 25: while faults persist, a quorum that runs and is connected commits, if one of its members can lead.
+"""Runs in which the faults of machines persist while the cluster is judged, and invariant 32.
 
 The other faults of the simulator end by themselves, which hides a cluster that only waits for their end.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
-from txvbcast.core.membership_table import is_quorum
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.sim.faults import QUEUED_S, FaultInjector
-from txvbcast.sim.network import PACKET_BYTES
-from txvbcast.sim.violations import Violation
-from txvbcast.sim.world import World
-from txvbcast.wire.messages import Mode
+import attrs
 
-#: The heartbeat timeouts that a cluster gets to recover from several faults at once, and then to commit a transaction.
-RECOVERY_TIMEOUTS = 10
-COMMIT_TIMEOUTS = 3
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.faults import FaultInjector
+from txvbcast.sim.machines import Cycle, MachineFaults, Machines
+from txvbcast.sim.verdict import Exemption, Verdict
 
+#: The announced duration of an absence, which no run reaches.
+ABSENCE_S = 3000.0
+#: The range of a fault's magnitude in seconds, as powers of ten.
+MAGNITUDES = (-2.5, 1.0)
+#: The magnitudes next to the heartbeat timeout, from which half of the faults are drawn.
+CRITICAL_MAGNITUDES = (-1.0, 0.0)
+#: The number of consecutive commits that show that a cluster without announcements makes progress.
+CONTROL_COMMITS = 10
 
-def check_quorum_commits(world: World) -> None:
-    """Let the cluster recover from its current faults, and then require a commit through each unimpaired node.
-
-    :raises Violation: if those nodes are a quorum that has a possible master, but a transaction does not commit.
-    """
-    network, timeout_s = world.network, world.config.heartbeat.timeout_s
-    impaired = network.without_tcp | network.small_mtu
-    connected = {node_id for node_id, node in world.present.items() if node.able} - impaired
-    serving = sorted(connected - world.witnesses)
-    for _ in range(RECOVERY_TIMEOUTS):
-        for node_id in serving:  # a path that drops large packets looks healthy until one is sent
-            world.submit(node_id, _payload(world))
-        world.run(timeout_s)
-    journals = [world.nodes[node_id].driver.replica.journal for node_id in connected]
-    if not serving:
-        return
-    voters = max(journals, key=lambda journal: (journal.log_epoch, journal.tail)).table.voters
-    if not is_quorum(voters, connected) or set(voters).isdisjoint(serving):
-        return
-    outcomes = [world.submit(node_id, _payload(world), mode) for node_id in serving for mode in Mode]
-    world.run(COMMIT_TIMEOUTS * timeout_s)
-    for outcome in outcomes:
-        if outcome.kind != "committed":
-            raise Violation(
-                f"invariant 25: a {outcome.mode.value} transaction that node {outcome.node_id} received at "
-                f"{outcome.began_s:.3f} s has not committed ({outcome.answer or 'no result'}), although nodes "
-                f"{sorted(connected)} are a running and connected quorum of {list(voters)}; {world.describe()}"
-            )
-
-
-def _payload(world: World) -> bytes:
-    return (b"progress %d" % len(world.outcomes)).ljust(PACKET_BYTES)
+#: The kinds of fault: the fields of a machine's faults, the loss of its connections, and announcements.
+KINDS = (*attrs.fields_dict(MachineFaults), "connections_dropped", "announced")
 
 
 class LastingFaults:
-    """Begins and ends a few faults at a time, and checks the cluster's progress after each such round."""
+    """Begins and ends a few faults at a time on one, several or all machines, and judges the cluster after each round.
 
-    def __init__(self, injector: FaultInjector) -> None:
+    :param make_control: creates an identical cluster, on which the faults can be replayed without announcements.
+    :param kinds: the kinds of fault, from :data:`KINDS`. By default, a few are drawn.
+    """
+
+    def __init__(self, injector: FaultInjector, make_control: Callable[[], Cluster], kinds: Sequence[str] = ()) -> None:
         self._injector = injector
         self._world = injector.world
-        self._repairs: dict[int, Callable[[], None]] = {}
-        self._absences: dict[int, Absence] = {}
+        self._random = random = injector.random
+        self._make_control = make_control
+        self._kinds = kinds or ("process", "announced", *random.sample(KINDS, random.choice([1, 2, 3, len(KINDS)])))
+        self._machines = Machines(self._world, injector.pauses_lose_packets)
+        self._verdict = Verdict(self._world, self._machines)
+        self._changes: list[tuple[float, int, dict[str, Any]]] = []
+        self._ends: dict[int, Callable[[], None]] = {}
+        self._has_announced = False
 
     def run(self, seconds: float) -> None:
-        """Run rounds until the virtual time ``seconds``."""
-        world, random = self._world, self._injector.random
+        """Run rounds until the virtual time ``seconds``, and then end all faults."""
+        world, random = self._world, self._random
         world.run_until(world.settled, seconds, "the start of the cluster", every_s=0.05)
+        exemption = None
         while world.clock.seconds() < seconds:
-            for _ in range(random.randint(1, 4)):
-                node_id = random.choice([*world.nodes, *self._repairs, world.master() or 1])
-                kind, act = random.choice(self._choices(node_id))
-                world.note(f"{kind} at node {node_id}")
-                act(node_id)
+            if exemption:
+                self._repair_some()
+            for _ in range(random.randint(0 if exemption else 1, 3)):
+                (self._repair_some if random.random() < 0.25 else self._impair_some)()
                 world.run(random.choice([0.0, 0.002, 0.02, 0.3, 1.0]))
-            check_quorum_commits(world)
+            exemption = self._verdict.check(lambda nodes: random.choice([nodes, [random.choice(nodes)]]))
+            if exemption is Exemption.LONG_STOPS and self._has_announced and not self._verdict.may_take_votes:
+                self._compare_with_silence()
+        for node_id in world.nodes:
+            self._machines.repair(node_id)
+            self._end_absence(node_id)
+        self._verdict.check()
 
-    def _choices(self, node_id: int) -> list[tuple[str, Callable[[int], None]]]:
-        if node_id in self._repairs:
-            return [("repaired", lambda node_id: self._repairs.pop(node_id)())]
-        absence = ("returned", self._return) if node_id in self._absences else ("announced", self._announce)
-        return [
-            *[absence] * 4,
-            *[("frozen", self._freeze)] * 3,
-            ("evacuated", self._evacuate),
-            ("crashed", self._crash),
-            ("connections_dropped", self._injector.drop_connections),
-            ("tcp_blocked", self._block_tcp),
-            ("small_mtu", self._drop_large_packets),
-        ]
+    def _draw_machines(self, is_fatal: bool) -> list[int]:
+        """Draw the master, another machine, several or all. Most fatal faults spare a majority."""
+        random, nodes, master = self._random, list(self._world.nodes), self._world.master() or 1
+        single = [[master], [random.choice(nodes)]]
+        several = [[k for k in nodes if k != master], random.sample(nodes, random.randint(1, len(nodes))), nodes]
+        return random.choice(single * (8 if is_fatal else 1) + several)
+
+    def _impair_some(self) -> None:
+        random, kind = self._random, self._random.choice(self._kinds)
+        magnitude_s = 10 ** random.uniform(*random.choice([MAGNITUDES, CRITICAL_MAGNITUDES]))
+        run_s = max(0.01, magnitude_s * 10 ** random.uniform(-1.5, 1.0))
+        for node_id in self._draw_machines(is_fatal=kind in ("process", "links")):
+            if kind == "announced":
+                self._announce(node_id)
+            elif kind == "connections_dropped":
+                self._world.note(f"{kind} at node {node_id}")
+                self._injector.drop_connections(node_id)
+            else:
+                value = self._draw_value(kind, round(magnitude_s * random.uniform(0.9, 1.1), 4), round(run_s, 3))
+                self._world.note(f"{value if isinstance(value, str) else kind} at node {node_id}: {value}")
+                self._change(node_id, {kind: value})
+
+    def _draw_value(self, kind: str, magnitude_s: float, run_s: float) -> object:
+        if kind == "process":
+            return self._random.choice(["frozen", "suspended", "crashed", "stopped"])
+        if kind == "links":
+            return self._random.choice(["isolated", "tcp_blocked", "small_mtu"])
+        if kind.endswith("_stalls"):
+            return Cycle(magnitude_s, run_s)
+        return {"disk_hangs": True, "sync_s": magnitude_s, "delay_s": magnitude_s / 2}[kind]
+
+    def _repair_some(self) -> None:
+        """End one kind of fault, on one machine or on all."""
+        active = [(k, kind) for k, faults in self._machines.faults.items() for kind in faults.active()]
+        active += [(k, "announced") for k in self._ends]
+        if not active:
+            return
+        one, kind = self._random.choice(active)
+        for node_id in self._random.choice([[one], [k for k, each in active if each == kind]]):
+            self._world.note(f"repaired at node {node_id}: {kind}")
+            if kind == "announced":
+                self._end_absence(node_id)
+            else:
+                self._change(node_id, {kind: getattr(MachineFaults(), kind)})
+
+    def _change(self, node_id: int, changes: dict[str, Any]) -> None:
+        self._changes.append((self._world.clock.seconds(), node_id, changes))
+        self._machines.change(node_id, **changes)
+        self._verdict.note_slowness()
 
     def _announce(self, node_id: int) -> None:
-        draw = self._injector.draw_trait
-        notice = Notice("migrate_out", {}, "operator", False, expected_s=QUEUED_S, keep_vote=draw(), copying=draw())
-        self._absences[node_id] = self._world.nodes[node_id].driver.absences.hold(notice)
+        """Announce an absence as a platform's adapter does or, in a run without traits, as an operator does."""
+        node, random = self._world.nodes[node_id], self._random
+        if node_id in self._ends or self._machines.faults[node_id].process != "running":
+            return
+        holdable, copying, name = random.random() < 0.3, random.random() < 0.5, str(self._world.clock.calls)
+        self._world.note(f"{'copy' if copying else 'announced'} at node {node_id}")
+        if self._injector.has_traits:
+            begin = partial(node.sink.begin, hold_s=1.0, keep_vote=True, copying=copying, during_copies=holdable)
+            node.deliver(begin, "migrate_out", {"expected_s": ABSENCE_S}, name, holdable)
+            self._ends[node_id] = partial(node.deliver, node.sink.end, name, "done")
+        else:
+            absences = node.driver.absences
+            node.deliver(absences.hold, Notice("migrate_out", {}, "operator", holdable, 1.0, expected_s=ABSENCE_S))
+            self._ends[node_id] = partial(node.deliver, absences.end_from, None, "operator")
+            self._verdict.may_take_votes = True
+        self._verdict.absent.add(node_id)
+        self._has_announced = True
 
-    def _evacuate(self, node_id: int) -> None:
-        for each in self._world.nodes:
-            if self._injector.able(each) and each not in self._absences:
-                self._announce(each)
+    def _end_absence(self, node_id: int) -> None:
+        if node_id in self._ends:
+            self._ends.pop(node_id)()
+            self._verdict.absent.remove(node_id)
+            self._verdict.returning.add(node_id)
 
-    def _return(self, node_id: int) -> None:
-        self._absences.pop(node_id).end("done")
+    def _compare_with_silence(self) -> None:
+        """Require a commit beyond the product's limits, if the same faults without announcements stop no write."""
+        world, verdict = self._world, self._verdict
+        began_s = world.clock.seconds()
+        if verdict.commits() or not self._control_commits(began_s):
+            return
+        while not verdict.commits():
+            if world.clock.seconds() > began_s + verdict.recovery_s:
+                raise verdict.violation("invariant 32: nothing commits, but without the announcements everything does")
 
-    def _freeze(self, node_id: int) -> None:
-        self._world.freeze(node_id, self._injector.pauses_lose_packets)
-        self._repairs[node_id] = partial(self._world.thaw, node_id, self._injector.random.random() < 0.5)
-
-    def _crash(self, node_id: int) -> None:
-        self._absences.pop(node_id, None)
-        self._world.crash(node_id, self._injector.random.random())
-        self._repairs[node_id] = partial(self._world.restart, node_id)
-
-    def _block_tcp(self, node_id: int) -> None:
-        self._injector.block_tcp(node_id)
-        self._repairs[node_id] = partial(self._world.network.without_tcp.discard, node_id)
-
-    def _drop_large_packets(self, node_id: int) -> None:
-        self._injector.drop_large_packets(node_id)
-        self._repairs[node_id] = partial(self._world.network.small_mtu.discard, node_id)
+    def _control_commits(self, from_s: float) -> bool:
+        control = self._make_control()
+        machines = Machines(control, self._injector.pauses_lose_packets)
+        for at_s, node_id, changes in self._changes:
+            control.clock.run(at_s)
+            machines.change(node_id, **changes)
+        control.clock.run(from_s)
+        verdict = Verdict(control, machines)
+        verdict.note_slowness()
+        return all(verdict.commits() for _ in range(CONTROL_COMMITS))

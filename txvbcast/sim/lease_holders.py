@@ -56,18 +56,23 @@ class Holder:
 
 
 class Holders(Watcher):
-    """A watcher that runs a lease holder for each node, and checks every lease expiry."""
+    """A watcher that runs a lease holder for each node, and checks every lease expiry.
 
-    def __init__(self) -> None:
+    :param is_slow: whether machines may be slow. An expiry from before an absence may then commit at any time.
+    """
+
+    def __init__(self, is_slow: bool = False) -> None:
+        self._is_slow = is_slow
         self._numbers = iter(range(1, 1 << 31))
         self._holders: dict[int, Holder] = {}
         self._seen = 0
         self.ended = 0
 
     def on_world(self, world: Cluster) -> None:
-        """Limit the time for which absences suspend a lease."""
+        """Shorten the time for which absences suspend a lease, unless the run must notice a needless suspension."""
         super().on_world(world)
-        world.leases_config = LeasesConfig(hold_max_s=HOLD_MAX_S)
+        if not self._is_slow:
+            world.leases_config = LeasesConfig(hold_max_s=HOLD_MAX_S)
 
     def on_life(self, node: SimNode) -> None:
         """Schedule the start of the node's lease holder."""
@@ -90,7 +95,7 @@ class Holders(Watcher):
             self._renew(holder, clock)
 
         grant = encode_command(GrantLease(holder.lease, TTL_S))
-        node.driver.submit("kv", grant, Mode.BROADCAST, 1.0).addBoth(granted)
+        node.driver.submit("kv", grant, Mode.BROADCAST, TTL_S).addBoth(granted)
 
     def _renew(self, holder: Holder, clock: Lessor) -> None:
         asked_s = self.world.clock.seconds()
@@ -120,13 +125,14 @@ class Holders(Watcher):
         now_s = self.world.clock.seconds()
         if now_s < holder.until_s:
             raise Violation(
-                f"the lease of a client on node {holder.node.node_id} expired {holder.until_s - now_s:.3f} s early"
+                f"invariant 31: the lease of a client on node {holder.node.node_id} expired "
+                f"{holder.until_s - now_s:.3f} s early"
             )
         member = node.driver.replica.peers[holder.node.node_id].core
         away_s = node.clock.seconds() - member.since_s
         is_held = member.standing is Standing.INACTIVE and member.kind not in TAKEOVER_KINDS
         is_held = is_held and (holder.node.running or not member.is_copying)
-        if is_held and DECIDED_S < away_s < HOLD_MAX_S:
+        if is_held and not self._is_slow and DECIDED_S < away_s < HOLD_MAX_S:
             raise Violation(f"a lease expired during the announced absence of its holder's node {holder.node.node_id}")
 
 

@@ -42,7 +42,9 @@ EVACUATION_SHARE = 0.06
 LINK_FAULTS = ("connections_dropped", "small_mtu", "tcp_blocked")
 LINK_SHARE = 0.3
 #: The fraction of runs whose faults last until the cluster's progress has been checked.
-LASTING_SHARE = 0.15
+LASTING_SHARE = 0.4
+#: The fraction of those runs that have the usual cluster sizes and quorum rules.
+DEFAULTS_SHARE = 0.7
 #: The share of runs with overlapping operations of a platform, and of the other runs whose absences have traits.
 PLATFORM_SHARE = 0.1
 TRAITS_SHARE = 0.4
@@ -75,6 +77,7 @@ class Options:
     :ivar lasting: whether the faults of :mod:`~txvbcast.sim.lasting_faults` take the place of ``faults``.
     :ivar platforms: whether those of :mod:`~txvbcast.sim.platform_operations` do.
     :ivar traits: whether announcements have random traits. A ``planned_floor`` of 1 then counts as unset.
+    :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
     """
 
     nodes: int
@@ -109,6 +112,7 @@ class Options:
     lasting: bool = False
     platforms: bool = False
     traits: bool = False
+    lasting_kinds: tuple[str, ...] = ()
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -158,7 +162,9 @@ class Options:
             return options.with_confirmed_absences()
         if not soak and Random(f"evacuations {seed}").random() < EVACUATION_SHARE:
             return options.with_evacuations()
-        if not soak and Random(f"lasting faults {seed}").random() < LASTING_SHARE:
+        if not soak and (lasting := Random(f"lasting faults {seed}")).random() < LASTING_SHARE:
+            if lasting.random() < DEFAULTS_SHARE:
+                options = options.with_default_quorum(nodes=lasting.choice([3, 3, 3, 5]))
             return options.with_lasting_faults()
         if not soak and (platforms := Random(f"platforms {seed}")).random() < PLATFORM_SHARE:
             return options.with_platform_operations(rolls_back=platforms.random() < 0.2)
@@ -169,12 +175,16 @@ class Options:
     def with_platform_operations(self, rolls_back: bool = False) -> Options:
         """Return a copy of these options with three nodes, the default quorum rules and overlapping operations."""
         calm = attrs.evolve(self.with_confirmed_absences(), faults=(), platforms=True, seconds=25.0, rate=5.0)
-        usual = attrs.evolve(calm, nodes=3, planned_floor=1, last_man_standing=False, traits=True, upgraded=False)
+        usual = calm.with_default_quorum()
         return usual.with_lossy_disks() if rolls_back else usual
+
+    def with_default_quorum(self, nodes: int = 3) -> Options:
+        """Return a copy of these options with the default quorum rules, and with announcements from platforms."""
+        return attrs.evolve(self, nodes=nodes, planned_floor=1, last_man_standing=False, traits=True, upgraded=False)
 
     def with_lasting_faults(self) -> Options:
         """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
-        return attrs.evolve(self.with_confirmed_absences(), faults=(), lasting=True, seconds=30.0, rate=5.0)
+        return attrs.evolve(self.with_confirmed_absences(), faults=(), lasting=True, seconds=40.0, rate=5.0)
 
     @property
     def must_commit(self) -> bool:

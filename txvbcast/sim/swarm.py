@@ -17,6 +17,7 @@ from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.lasting_faults import LastingFaults
+from txvbcast.sim.lease_holders import Holders
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.platform_operations import PlatformOperations
@@ -78,23 +79,29 @@ class Swarm:
         remote = (self._remote, self._remote.links) if options.programs else ()
         is_slowed = any(isinstance(watcher, SlowApplies) for watcher in watchers)  # that is a second fault
         progress = (WritesCommit(),) if options.must_commit and not is_slowed else ()
-        self.world = World(
-            seed,
-            options.nodes,
-            options.conditions,
-            options.disk_s,
-            options.config(),
-            watchers=(self._windows, self._clients, *remote, *progress, *watchers),
-            vote_delay=self._vote_delay if options.vote_s else None,
-            upgraded=options.upgraded,
-            witnesses=frozenset({options.nodes} if options.witness else ()),
-            lossy=options.lossy,
-        )
+        has_holders = any(isinstance(watcher, Holders) for watcher in watchers)
+        holders = (Holders(is_slow=True),) if options.lasting and not has_holders else ()
+        self.world = self._make_world((self._windows, self._clients, *remote, *progress, *holders, *watchers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
             self.world, Random(f"faults {seed}"), options.pauses_lose_packets, options.traits
         )
         self._faults_stopped = False
+
+    def _make_world(self, watchers: Sequence[Watcher] = ()) -> World:
+        options = self.options
+        return World(
+            self.seed,
+            options.nodes,
+            options.conditions,
+            options.disk_s,
+            options.config(),
+            watchers=watchers,
+            vote_delay=self._vote_delay if options.vote_s else None,
+            upgraded=options.upgraded,
+            witnesses=frozenset({options.nodes} if options.witness else ()),
+            lossy=options.lossy,
+        )
 
     def run(self) -> World:
         """Inject faults, let the cluster recover, run the final checks, and return the simulated cluster.
@@ -104,7 +111,7 @@ class Swarm:
         world = self.world
         self._remote.begin()
         if self.options.lasting:
-            LastingFaults(self._injector).run(self.options.seconds)
+            LastingFaults(self._injector, self._make_world, self.options.lasting_kinds).run(self.options.seconds)
         elif self.options.platforms:
             PlatformOperations(self._injector).run(self.options.seconds)
         else:

@@ -66,11 +66,12 @@ class HealthRequests:
         If it is not ready, respond with 503 and the reason.
         """
         read_query(request.uri)
-        reason = self.leaving or self._stalled() or _why_not_ready(self._node.view)
+        reason = self.leaving or self._stalled() or why_not_ready(self._node.view)
         return respond(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
 
 
-def _why_not_ready(view: ReplicaView) -> str:
+def why_not_ready(view: ReplicaView) -> str:
+    """Return why a running node is not ready, or an empty string if it is."""
     if view.config.witness:
         return WITNESS
     if view.election_blocked_reason:

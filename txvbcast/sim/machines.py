@@ -1,0 +1,145 @@
+"""The machines under a simulated cluster, whose processes, CPUs, disks and links can be impaired for any time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Literal
+
+import attrs
+
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.node import SimNode
+
+
+@attrs.frozen
+class Cycle:
+    """A part of a machine that stops for ``stop_s`` seconds and then works for ``run_s``, repeatedly."""
+
+    stop_s: float = 0.0
+    run_s: float = 0.0
+
+
+@attrs.frozen
+class MachineFaults:
+    """The faults of one machine. The defaults describe a healthy one.
+
+    :ivar process: ``frozen`` is a pause, ``suspended`` one that stops the clock too, and ``stopped`` a clean shutdown.
+    :ivar sync_s: the mean duration of a sync, or 0 for the cluster's usual one.
+    :ivar delay_s: the extra delay of each packet to or from the machine.
+    """
+
+    process: Literal["running", "frozen", "suspended", "crashed", "stopped"] = "running"
+    cpu_stalls: Cycle = Cycle()
+    sync_s: float = 0.0
+    disk_stalls: Cycle = Cycle()
+    disk_hangs: bool = False
+    delay_s: float = 0.0
+    link_stalls: Cycle = Cycle()
+    links: Literal["working", "isolated", "tcp_blocked", "small_mtu"] = "working"
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the process runs and its links work, however slowly."""
+        return self.process == "running" and self.links == "working"
+
+    @property
+    def latency_s(self) -> float:
+        """The longest time that the CPU and the links add to a round trip."""
+        return self.cpu_stalls.stop_s + self.link_stalls.stop_s + 2 * self.delay_s
+
+    @property
+    def slowness_s(self) -> float:
+        """The longest time that the faults add to a round trip with one sync."""
+        return self.latency_s + self.sync_s + self.disk_stalls.stop_s
+
+    def active(self) -> dict[str, Any]:
+        """Return the fields that differ from those of a healthy machine."""
+        return attrs.asdict(self, recurse=False, filter=lambda field, value: value != field.default)
+
+
+class Machines:
+    """Imposes each machine's faults on a cluster. It draws nothing, so the same changes can be replayed on another.
+
+    :param pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
+    """
+
+    def __init__(self, world: Cluster, pauses_lose_packets: bool = False) -> None:
+        self.faults = dict.fromkeys(world.nodes, MachineFaults())
+        self._world = world
+        self._pauses_lose_packets = pauses_lose_packets
+
+    def change(self, node_id: int, **changes: Any) -> None:
+        """Change fields of a machine's :class:`MachineFaults`."""
+        world, before = self._world, self.faults[node_id]
+        faults = self.faults[node_id] = attrs.evolve(before, **changes)
+        if faults.process != before.process:
+            self._change_process(node_id, before.process, faults.process)
+        world.disk_factor[node_id] = faults.sync_s / world.mean_sync_s or 1.0
+        if faults.disk_hangs != before.disk_hangs:
+            self._stall_disk(node_id, False)
+        self._change_links(node_id)
+        stalls = {"cpu_stalls": self._stall_cpu, "disk_stalls": self._stall_disk, "link_stalls": self._stall_links}
+        for name, stall in stalls.items():
+            if (cycle := getattr(faults, name)) != getattr(before, name):
+                self._repeat(node_id, name, cycle, partial(stall, node_id), is_stopped=cycle.stop_s > 0)
+
+    def repair(self, node_id: int) -> None:
+        """End all faults of a machine."""
+        self.change(node_id, **attrs.asdict(MachineFaults(), recurse=False))
+
+    def describe(self) -> str:
+        """Describe the current faults, for a failure message."""
+        return "; ".join(f"node {k} has {faults.active() or 'no fault'}" for k, faults in self.faults.items())
+
+    def _change_process(self, node_id: int, before: str, after: str) -> None:
+        world, node = self._world, self._world.nodes[node_id]
+        if after == "crashed" or before == "stopped":
+            self._kill(node)
+        if after == "crashed":
+            return
+        if not node.running:
+            world.restart(node_id)
+        elif node.frozen:
+            node.thaw(clock_stood=before == "suspended")
+        if after == "stopped":
+            world.stop(node_id).addCallback(lambda _, node: self._kill(node), world.nodes[node_id])
+        elif after != "running":
+            world.freeze(node_id, self._pauses_lose_packets)
+
+    def _kill(self, node: SimNode) -> None:
+        if node.running:
+            self._world.crash(node.node_id, keep=0.5)
+
+    def _change_links(self, node_id: int) -> None:
+        network, own = self._world.network, self.faults[node_id]
+        for hosts, name in ((network.without_tcp, "tcp_blocked"), (network.small_mtu, "small_mtu")):
+            (hosts.add if own.links == name else hosts.discard)(node_id)
+        for other in self.faults.keys() - {node_id}:
+            theirs = self.faults[other]
+            for pair in ((node_id, other), (other, node_id)):
+                network.slow_s[pair] = max(own.delay_s, theirs.delay_s)
+                (network.cut.add if "isolated" in (own.links, theirs.links) else network.cut.discard)(pair)
+                if own.links == "tcp_blocked":
+                    network.drop_flow(*pair)
+
+    def _repeat(self, node_id: int, name: str, cycle: Cycle, stall: Callable[[bool], None], is_stopped: bool) -> None:
+        if getattr(self.faults[node_id], name) == cycle:
+            stall(is_stopped)
+            if cycle.stop_s:
+                delay_s = cycle.stop_s if is_stopped else cycle.run_s
+                self._world.clock.post(delay_s, self._repeat, node_id, name, cycle, stall, not is_stopped)
+
+    def _stall_cpu(self, node_id: int, is_stopped: bool) -> None:
+        node = self._world.nodes[node_id]
+        if self.faults[node_id].process == "running" and node.frozen != is_stopped:
+            (node.freeze if is_stopped else node.thaw)()
+
+    def _stall_disk(self, node_id: int, is_stopped: bool) -> None:
+        stalled = self._world.stalled_disks
+        (stalled.add if is_stopped or self.faults[node_id].disk_hangs else stalled.discard)(node_id)
+
+    def _stall_links(self, node_id: int, is_stopped: bool) -> None:
+        until_s = self._world.clock.seconds() + self.faults[node_id].link_stalls.stop_s
+        for other in self.faults.keys() - {node_id} if is_stopped else ():
+            self._world.network.clog(node_id, other, until_s)
