@@ -215,6 +215,7 @@ class AbsenceProtocol:
             stored=max(0, self.journal.stored),
             source=self.changes.source,
             traits=self.changes.traits or UNSET,
+            stalled_disk=self.changes.stalled_disk or UNSET,
         )
 
     def resend_announcement(self, master: int) -> None:
@@ -227,8 +228,12 @@ class AbsenceProtocol:
             self.context.send(master, self._announcement())
 
     def on_link(self, peer: int) -> None:
-        """Repeat an announcement that the log lacks, because a restarted peer would wait for this node's votes."""
-        if self.changes and self.own.core.announced and self.journal.table[self.context.me].absence < self._key:
+        """Repeat an announcement that the log lacks, because a restarted peer would wait for this node's votes.
+
+        The log does not record that a stalled disk is the reason, so such an announcement is always repeated.
+        """
+        is_logged = self.journal.table[self.context.me].absence >= self._key and not self.changes.stalled_disk
+        if self.changes and self.own.core.announced and not is_logged:
             self.context.send(peer, self._announcement())
 
     def continue_leaving(self) -> None:
@@ -272,6 +277,8 @@ class AbsenceProtocol:
 
     def _answer_unsafe(self) -> None:
         """Report that the cluster will stall during this node's absence, because no member has taken over."""
+        if self.election.plan is not None:
+            return  # the handover is only slow, and has a deadline of its own
         step = self.monitor.leave_step(self.context.me)
         self.changes.answer(self.own.core.announced_number, step.unsafe or "no normal voter can take over as master")
 

@@ -76,9 +76,13 @@ class DropDatagrams(msgspec.Struct, frozen=True):
 
 
 class ResetLinks(msgspec.Struct, frozen=True):
-    """Close and reopen all links, for example after a long pause, when TCP retransmissions have backed off."""
+    """Close and reopen links, for example after a long pause, when TCP retransmissions have backed off.
+
+    :ivar peers: the peers whose links are closed, or None for all.
+    """
 
     reason: str
+    peers: tuple[int, ...] | None = None
 
 
 class MembersKnown(msgspec.Struct, frozen=True):

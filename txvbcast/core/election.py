@@ -68,6 +68,7 @@ class Election:
 
     :ivar master_heard_s: when the followed master last sent a message that only a master sends.
     :ivar refused_s: when the master's address last refused a connection.
+    :ivar claim_heard_s: when the candidate that has this node's promise last sent its claim.
     :ivar blocked_reasons: each peer's reported reason why no master can be elected.
     :ivar pauses_s: by peer, the extra delay before the next handback if the last one did not make it master. Each
         failed attempt stalls the cluster for up to a heartbeat timeout.
@@ -85,6 +86,7 @@ class Election:
     checks: QuorumChecks
     master_heard_s: float = -inf
     refused_s: float = -inf
+    claim_heard_s: float = -inf
     plan: HandoverPlan | None = None
     all_back_since_s: float | None = None
     blocked_reasons: dict[int, str] = attrs.field(factory=dict)
@@ -115,6 +117,7 @@ class Election:
         Other messages prove that the sender is alive, but not that it is still the master.
         """
         self.master_heard_s = self.context.now_s
+        self.mastership.core.stale_nonce = self.mastership.core.nonce
         self.pauses_s.pop(self.follower.master, None)
 
     def on_master_gone(self, node_id: int) -> None:
@@ -177,6 +180,10 @@ class Election:
     def on_tick(self) -> None:
         """Check the timeouts of the master's heartbeats, the current pre-vote or election, and any planned handover."""
         core = self.mastership.core
+        if core.is_promising:
+            core.backoff.on_writing()
+        elif core.term is None and self.follower.adopted and self.has_live_master():
+            core.backoff.reset()
         if core.role is MastershipRole.FOLLOWER:
             self._maybe_suspect()
         elif core.probing is not None:
@@ -184,24 +191,54 @@ class Election:
                 self.mastership.machine.found()
             else:
                 self.context.send_others(Probe(self.journal.promised, core.probing.nonce))
-        elif core.candidacy is not None and self.context.now_s >= core.candidacy.until_s:
-            self.context.reach(CoverageProbe.CLAIM_NOT_GRANTED_IN_TIME)
-            self.mastership.give_up("the claim timed out without a quorum of grants")
         elif core.candidacy is not None:
-            self._repeat_claim(core.candidacy)
+            self._on_claim_tick(core.candidacy)
         elif self.mastership.term is not None:
             self._on_term_tick()
 
-    def _repeat_claim(self, candidacy: Candidacy) -> None:
-        """Ask an absent master for its vote again. It refuses until it learns that its followers have moved on."""
-        master = self.follower.master
+    def _on_claim_tick(self, candidacy: Candidacy) -> None:
+        """Give up a claim that has timed out, and repeat any other, so that its granters keep waiting for it.
+
+        The time of this node's own writes does not count, because another claim would need them again.
+        """
+        now_s, timeout_s = self.context.now_s, self.context.config.heartbeat.timeout_s
+        backoff, master = self.mastership.core.backoff, self.follower.master
+        claim = Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch)
         is_missing = candidacy.transfer is None and master not in candidacy.grants
-        if is_missing and master in self.context.links and self._is_leaving(master):
-            self.context.send(master, Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
+        if now_s >= max(candidacy.until_s, backoff.written_s + timeout_s) + backoff.extra_s:
+            self.context.reach(CoverageProbe.CLAIM_NOT_GRANTED_IN_TIME)
+            self.mastership.give_up("the claim timed out without a quorum of grants")
+        elif now_s >= candidacy.repeat_s and backoff.extra_s:
+            candidacy.repeat_s = now_s + timeout_s / 2
+            self.context.send_others(claim)
+        elif is_missing and master in self.context.links and self._is_leaving(master):
+            self.context.send(master, claim)  # an absent master refuses until its followers have moved on
+
+    @property
+    def _awaits_claim(self) -> bool:
+        """Whether a slow election is in progress, which a new one would only start from the beginning.
+
+        A node whose disk hangs stays in this state. That delays no election, because it could not vote anyway.
+        """
+        core, now_s = self.mastership.core, self.context.now_s
+        is_claimed = core.candidacy is not None or now_s - self.claim_heard_s <= self.liveness.timeout_s
+        extra_s = core.backoff.extra_s
+        is_in_time = extra_s > 0 and now_s < core.backoff.written_s + self.liveness.timeout_s + extra_s
+        return core.is_promising or (is_claimed and is_in_time)
+
+    def on_stopped(self) -> None:
+        """Keep a stop of this node out of the time that it has waited for others."""
+        core, excused = self.mastership.core, self.liveness.excused
+        timeout_s = self.context.config.heartbeat.timeout_s
+        core.quiet_since_s = excused(core.quiet_since_s)
+        self.master_heard_s, self.claim_heard_s = excused(self.master_heard_s), excused(self.claim_heard_s)
+        for waiting in (core.probing, core.candidacy, self.plan):
+            if waiting is not None:
+                waiting.until_s = excused(waiting.until_s - timeout_s) + timeout_s
 
     def _maybe_suspect(self) -> None:
         me, table, now_s = self.context.me, self.journal.table, self.context.now_s
-        if self.hears_master() or not self._may_campaign:
+        if self.hears_master() or not self._may_campaign or self._awaits_claim:
             return
         if self._may_belong_to_larger_cluster:
             return
@@ -279,7 +316,7 @@ class Election:
         self._answer_probe(peer, probe.nonce)
 
     def _answer_probe(self, peer: int, nonce: int) -> None:
-        lost = not self.hears_master() and not self._takes_over
+        lost = not self.hears_master() and not self._takes_over and not self._awaits_claim
         if not lost:
             self._asked[peer] = nonce
         blocked_reason = self.disks.blocked_reason(self.context.links) if lost and self.journal.tail else ""
@@ -298,7 +335,7 @@ class Election:
         if reply.hindrance:
             self.blocked_reasons[peer] = f"node {peer} reports: {reply.hindrance}"
         probing = self.mastership.core.probing
-        if probing is not None and probing.nonce == reply.nonce and reply.lost:
+        if probing is not None and self.mastership.core.stale_nonce < reply.nonce <= probing.nonce and reply.lost:
             probing.lost.add(peer)
             self._check_probe()
 
@@ -355,11 +392,14 @@ class Election:
                 self.context.reach(CoverageProbe.MASTER_GRANTS_CLAIM)
             if self.mastership.role is MastershipRole.CLAIMING:
                 self.context.reach(CoverageProbe.CLAIM_LOST_TO_HIGHER)
-            journal.promise(claim.epoch)
+            self.mastership.core.promise(claim.epoch)
             self.mastership.machine.stand_down(f"node {peer} claimed epoch {epochs.text(claim.epoch)}")
             self.mastership.core.quiet_since_s = self.context.now_s
         else:
             self.context.reach(CoverageProbe.GRANT_REPEATED)
+        self.claim_heard_s = self.context.now_s
+        if self.mastership.core.granted == claimant and journal.writing:
+            return  # the vote is still waiting for the disk
         self.mastership.core.granted = claimant
         journal.when_durable((Send(peer, self.mastership.core.own_grant(claim.epoch)),))
 
@@ -478,11 +518,14 @@ class Election:
         term = self.mastership.term
         assert term is not None
         if self.mastership.role is MastershipRole.HANDING_OVER:
+            if self.context.now_s >= self.mastership.core.backoff.promised_s + self.context.config.heartbeat.timeout_s:
+                self.mastership.machine.stand_down("the handover is still waiting for this node's disk")
             return
+        as_of_s = self.context.now_s - self.mastership.core.backoff.extra_s  # it applies until the term opens
         heard = {self.context.me} | {
             peer
             for peer in self.context.others
-            if not self.liveness.is_lost(peer, self.context.now_s) and self.disks.is_registered(peer)
+            if not self.liveness.is_lost(peer, as_of_s) and self.disks.is_registered(peer)
         }
         if not is_quorum(self.journal.table.voters, heard):
             self.context.reach(CoverageProbe.MASTER_HEARS_NO_QUORUM)
@@ -504,14 +547,23 @@ class Election:
     # --- handback ------------------------------------------------------------------
 
     def on_standing(self, entry: StandingEntry) -> None:
-        """Count a member's unannounced pauses, after an entry about it has been applied."""
+        """Count a member's unannounced pauses and disk stalls, after an entry about it has been applied."""
         if entry.node_id < self.context.me and not self.context.config.master.has_handback_delay:
             is_recent = self.mastership.term is not None or not self.own.is_returning
-            self.backoffs.setdefault(entry.node_id, PauseBackoff()).on_entry(entry, self.context.now_s, is_recent)
+            backoff = self.backoffs.setdefault(entry.node_id, PauseBackoff())
+            backoff.on_entry(entry, self.context.now_s, is_recent, self.peers[entry.node_id].core.stalled_disk)
+
+    def on_deposed(self, master: int) -> None:
+        """Count it like a pause if this node has replaced a normal master without a handover, as after a link fault."""
+        if master in self.backoffs and self.peers[master].core.standing is Standing.NORMAL:
+            self.backoffs[master].has_failed = True
 
     def _keeps_pausing(self, node_id: int) -> bool:
         backoff = None if self.context.config.master.has_handback_delay else self.backoffs.get(node_id)
-        return backoff is not None and backoff.delays_handback(self.context.now_s)
+        if backoff is None:
+            return False
+        backoff.on_returned(self.context.now_s)  # a deposed master may never have been marked failed
+        return backoff.delays_handback(self.context.now_s)
 
     def _maybe_hand_back(self) -> None:
         term = self.mastership.term
@@ -523,10 +575,10 @@ class Election:
             return
         if self.all_back_since_s is None:
             self.all_back_since_s = self.context.now_s
-        if self._keeps_pausing(lower):
-            return
         pause_s = self.pauses_s.get(lower, 0.0)
         if self.context.now_s - self.all_back_since_s >= self.context.config.master.handback_delay_s + pause_s:
+            if self._keeps_pausing(lower):
+                return
             self.all_back_since_s = None
             self.pauses_s[lower] = min(2 * pause_s + self.liveness.timeout_s, HANDBACK_PAUSE_S_MAX)
             self.plan_handover(lower, HandoverWhy.HANDBACK)

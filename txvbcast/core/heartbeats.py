@@ -47,6 +47,7 @@ class Heartbeats:
     :ivar resume_ordering: orders the flights and standing changes that arrived while the term was paused.
     :ivar applied: the applied seq that each member has reported to this master.
     :ivar lags: the members' lags from the latest heartbeat that had them.
+    :ivar master_stored: the last seq that the master had on disk, according to its latest heartbeat.
     """
 
     context: ReplicaContext
@@ -67,6 +68,7 @@ class Heartbeats:
     beat: int = 0
     applied: dict[int, int] = attrs.field(factory=dict)
     lags: tuple[Lag, ...] | None = None
+    master_stored: int = 0
 
     def send(self) -> None:
         """Send heartbeats if this node is the master. Otherwise, resend any unanswered absence announcement."""
@@ -134,6 +136,7 @@ class Heartbeats:
             change_id=member.change_id,
             table_digest=self.journal.committed_table.digest,
             chain=self.journal.chain.at(self.journal.committed) or UNSET,
+            stored=max(0, self.journal.stored) if self.journal.stored < self.journal.tail else UNSET,
         )
 
     def on_heartbeat(self, peer: int, message: Heartbeat) -> None:
@@ -149,6 +152,7 @@ class Heartbeats:
             self.context.reach(CoverageProbe.HEARTBEAT_OVERTAKEN)
             return  # reordered in transit
         self.follower.beat = message.beat
+        self.master_stored = message.ordered if message.stored is UNSET else message.stored
         if message.lags is not UNSET:
             self.lags = message.lags
         self.follower.want_start()

@@ -246,6 +246,7 @@ class ChangeBegan(msgspec.Struct, frozen=True):
     :ivar holdable: whether the change can be deferred until the cluster has confirmed the absence.
     :ivar keep_vote: whether the source asks that no member loses its vote while the change lasts.
     :ivar copying: whether the guest keeps running for all but a moment of the change.
+    :ivar stalled_disk: whether the node itself reports that its disk has stalled.
     """
 
     change_id: int
@@ -256,6 +257,7 @@ class ChangeBegan(msgspec.Struct, frozen=True):
     source: str
     keep_vote: bool = False
     copying: bool = False
+    stalled_disk: bool = False
 
 
 class MemberAbsent(msgspec.Struct, frozen=True):

@@ -18,6 +18,11 @@ TICKS_PER_HEARTBEAT = 2
 #: A tick that is late by more than this fraction of the heartbeat timeout means that the node was paused. The other
 #: members will soon mark it failed, or already have.
 STOPPED_AFTER_TIMEOUTS = 0.5
+#: After a stop of at least this many seconds, a node checks its standing with the cluster before it acts.
+LONG_STOP_S = 5.0
+#: A shorter stop that follows another within this many heartbeat timeouts only suspends the timers. If each one
+#: restarted them, a throttled node would never notice a failure.
+RECURRING_TIMEOUTS = 10
 #: Factor by which the remembered lateness decays on each tick. It is slow because noisy neighbours tend to persist.
 LATENESS_DECAY = 0.998
 #: The time for one reopening of a link, in heartbeat timeouts. A peer that lacks a working link for longer is cut off.
@@ -46,6 +51,8 @@ class Liveness:
     leeway_s: float = 0.0
     stopped_after_s: float = inf
     _expected_s: float = inf
+    _resumed_s: float = -inf
+    _excused_s: float = inf
 
     @property
     def tick_s(self) -> float:
@@ -57,6 +64,10 @@ class Liveness:
         self.heard_s = dict.fromkeys(peers, now_s)
         self.unlinked_s = {peer: now_s for peer in peers if peer not in self.working}
 
+    def is_late(self, now_s: float) -> bool:
+        """Return whether a tick at ``now_s`` comes after the following one was due."""
+        return now_s > self._expected_s + self.tick_s
+
     def on_tick(self, now_s: float) -> float:
         """Record that the periodic timer fired.
 
@@ -66,10 +77,23 @@ class Liveness:
         self._expected_s = now_s + self.tick_s
         self.stopped_after_s = self._expected_s + STOPPED_AFTER_TIMEOUTS * self.heartbeat.timeout_s
         if was_stopped:
-            self.begin(now_s, tuple(self.heard_s))
+            self.on_stopped(now_s, late_s)
             return late_s
         self.leeway_s = max(late_s, self.leeway_s * LATENESS_DECAY)
         return 0.0
+
+    def on_stopped(self, now_s: float, stop_s: float) -> None:
+        """Restart the peers' timers after a stop of this node, or suspend them for a recurring one."""
+        ran_s = now_s - stop_s - self._resumed_s
+        is_recurring = stop_s < LONG_STOP_S and ran_s < RECURRING_TIMEOUTS * self.heartbeat.timeout_s
+        self._resumed_s = now_s
+        self._excused_s = max(0.0, stop_s - self.heartbeat.interval_s) if is_recurring else inf
+        self.heard_s = {peer: self.excused(at_s) for peer, at_s in self.heard_s.items()}
+        self.unlinked_s = {peer: self.excused(at_s) for peer, at_s in self.unlinked_s.items()}
+
+    def excused(self, since_s: float) -> float:
+        """Return the new start of a timer that ran during the stop that has just ended. ``-inf`` is kept."""
+        return since_s if since_s == -inf else max(since_s, min(since_s + self._excused_s, self._resumed_s))
 
     def on_heard(self, peer: int, now_s: float) -> None:
         """Record a frame or datagram from ``peer``."""

@@ -93,8 +93,14 @@ class MasterWatch:
         self.operator_requests.on_master(master)
 
     @property
-    def _patience(self) -> int:
-        return QUORUM_LOST_AFTER_TIMEOUTS if self.reported_master else STARTING_TIMEOUTS
+    def _patience_s(self) -> float:
+        timeouts = QUORUM_LOST_AFTER_TIMEOUTS if self.reported_master else STARTING_TIMEOUTS
+        return timeouts * self.context.config.heartbeat.timeout_s + self.mastership.core.backoff.extra_s
+
+    def on_stopped(self) -> None:
+        """Keep a stop of this node out of the time without a master."""
+        if self.masterless_since_s is not None:
+            self.masterless_since_s = self.election.liveness.excused(self.masterless_since_s)
 
     def on_tick(self) -> None:
         """Start rejecting transactions once there has been no master for too long."""
@@ -105,7 +111,7 @@ class MasterWatch:
         if election.hears_master() or (election.allows_stand_in and election.has_live_master()):
             # The master's log is not adopted yet, or it has yet to hand over or to mark its successor failed.
             self.masterless_since_s = self.context.now_s
-        elif self.context.now_s - since_s > self._patience * self.context.config.heartbeat.timeout_s:
+        elif self.context.now_s - since_s > self._patience_s:
             reason = "no master is in contact with a majority of the voters"
             self.coordinator.refuse_all(reason)
             self.context.notify({"kind": "quorum_lost", "node_id": 0, "reason": reason})

@@ -18,6 +18,7 @@ from msgspec import UNSET
 from txvbcast.core import epochs
 from txvbcast.core.bootstrap import bootstrap_entry
 from txvbcast.core.catchup import Transfer
+from txvbcast.core.claim_backoff import ClaimBackoff
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.disk_identity import DiskRegistry
@@ -73,6 +74,8 @@ class Probing:
 class Candidacy:
     """This node's candidacy in an election that is in progress.
 
+    :ivar until_s: when the claim times out, before the extra time for slow machines.
+    :ivar repeat_s: when CLAIM is next repeated.
     :ivar transfer: the fetch of the most up-to-date log among the voters, once a quorum has voted for this node.
     :ivar bootstrap_members: the members that bootstrap together if there is no quorum; otherwise empty.
     """
@@ -82,6 +85,7 @@ class Candidacy:
     why: ClaimWhy
     of_epoch: int
     sticky: bool
+    repeat_s: float
     asked_others: bool = False
     grants: dict[int, Grant] = attrs.field(factory=dict)
     bootstrap_members: dict[int, Identity] = attrs.field(factory=dict)
@@ -98,6 +102,8 @@ class MastershipCore:
     :ivar granted: the epoch that this process last granted, and the id of the candidate's process. A node whose disk
         was rolled back may claim the same epoch twice.
     :ivar lost_by: (log_epoch, stored) of the most up-to-date log in an election that this node could not win.
+    :ivar stale_nonce: the nonce of the last pre-vote before this node heard from a master or made a promise. Responses
+        to all later ones count, because a round trip may take longer than a pre-vote.
     :ivar follows: the epoch of the log that this node adopted when it last became the master. No epoch between that one
         and its own was ever opened.
     """
@@ -112,9 +118,23 @@ class MastershipCore:
     lost_by: tuple[int, int] = (0, 0)
     follows: int = 0
     nonce: int = 0
+    stale_nonce: int = 0
     probing: Probing | None = None
     candidacy: Candidacy | None = None
     term: MasterTerm | None = None
+    backoff: ClaimBackoff = attrs.Factory(lambda self: ClaimBackoff(self.context), takes_self=True)
+
+    def promise(self, epoch: int) -> None:
+        """Vote in ``epoch``, and begin to time its claim."""
+        self.journal.promise(epoch)
+        self.backoff.on_promise(epoch)
+        self.stale_nonce = self.nonce
+
+    @property
+    def is_promising(self) -> bool:
+        """Whether this node's disk has yet to store its latest promise, or the log that it has adopted."""
+        journal = self.journal
+        return journal.writing and (journal.promised > journal.log_epoch or journal.stored < 0)
 
     def enter(self, role: MastershipRole, reason: str) -> None:
         """Change the role and emit a ``mastership`` event. All role changes go through this method."""
@@ -197,9 +217,10 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
             highest = max(core.journal.promised, core.highest_seen)
             epoch = epochs.pair(epochs.number_of(highest) + 1, core.context.me)
         core.enter(MastershipRole.CLAIMING, reason)
-        until_s = core.context.now_s + core.context.config.heartbeat.timeout_s
-        core.candidacy = Candidacy(epoch, until_s, why, of_epoch, handoff is not None and handoff.sticky)
-        core.journal.promise(epoch)
+        now_s, timeout_s = core.context.now_s, core.context.config.heartbeat.timeout_s
+        sticky = handoff is not None and handoff.sticky
+        core.candidacy = Candidacy(epoch, now_s + timeout_s, why, of_epoch, sticky, now_s + timeout_s / 2)
+        core.promise(epoch)
         own = core.own_grant(epoch)
         core.journal.when_durable((Send(core.context.me, own),))
         if handoff is not None:
@@ -236,6 +257,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         term = core.term
         assert term is not None
         term.open()
+        core.backoff.reset()
         core.enter(MastershipRole.MASTER, f"a majority has stored the log of epoch {epochs.text(term.epoch)}")
         core.context.signal(TermOpened(term.epoch))
 
@@ -247,7 +269,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         term.paused = f"handing over to node {to}"
         core.enter(MastershipRole.HANDING_OVER, f"handing over to node {to}: {why.value}")
         epoch = epochs.pair(epochs.number_of(core.journal.promised) + 1, to)
-        core.journal.promise(epoch)
+        core.promise(epoch)
         handoff = Handoff(epoch, core.own_grant(epoch), sticky=why is HandoverWhy.OPERATOR)
         core.journal.when_durable((Send(to, handoff),), (HandedOver(to, why),))
 

@@ -21,6 +21,7 @@ from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.member_entries import next_members_entry
 from txvbcast.core.membership_table import LeaveStep, Member, are_votes_kept, is_quorum, leave_step, unsafe_now
+from txvbcast.core.pace import Pace
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.responsiveness import Responsiveness
 from txvbcast.core.roll_call import RollCall
@@ -59,7 +60,6 @@ class MemberMonitor:
     :ivar has_stood_in: whether the log has that absence only from standing in, which leaves the voter flags alone.
     :ivar roll_calls: by member, an absence and the check that the other members have responded since it was announced.
     :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have responded, by member.
-    :ivar tail_before: the last seq as of the previous tick. A member that has stored it counts as caught up.
     """
 
     context: ReplicaContext
@@ -76,8 +76,7 @@ class MemberMonitor:
     has_stood_in: bool = False
     roll_calls: dict[int, tuple[tuple[int, int], RollCall]] = attrs.field(factory=dict)
     unconfirmed: dict[int, tuple[int, int]] = attrs.field(factory=dict)
-    tail_before: int = 0
-    tail_now: int = 0
+    pace: Pace = attrs.Factory(lambda self: Pace(self.context), takes_self=True)
 
     def reset(self) -> None:
         """Discard the failure detector's observations when this node becomes or stops being the master."""
@@ -85,11 +84,7 @@ class MemberMonitor:
         self.roll_calls.clear()
         self.unconfirmed.clear()
         self.departing, self.has_stood_in = None, False
-        self.tail_before = self.tail_now = self.journal.tail
-
-    def on_tick(self) -> None:
-        """Update the log position that a returning member must reach to be considered caught up."""
-        self.tail_before, self.tail_now = self.tail_now, self.journal.tail
+        self.pace.reset(self.journal.tail)
 
     def on_resumed(self, message: Resumed) -> None:
         """Record a member's report that it is back (RESUMED), unless it has already reported a later return."""
@@ -135,7 +130,7 @@ class MemberMonitor:
             return absent
         if self._is_back(member):
             return self._entry(member, Standing.CATCHING_UP, "resumed and is catching up", self._back_key(member))
-        caught_up = term.stored.get(member.node_id, -1) >= self.tail_before
+        caught_up = self.pace.has_caught_up(term, member.node_id)
         if member.standing is Standing.CATCHING_UP and caught_up and self._may_return(member):
             if not member.voter and member.role is not Role.LEARNER:
                 self.context.reach(CoverageProbe.VOTE_RESTORED)
@@ -182,7 +177,9 @@ class MemberMonitor:
             return self.changes.traits or UNSET
         traits = self.peers[node_id].core.traits
         was_running = member.standing is Standing.NORMAL or member.is_copying
-        is_current = was_running or term.stored.get(node_id, -1) >= max(member.since, self.tail_before)
+        is_current = was_running or (
+            term.stored.get(node_id, -1) >= member.since and self.pace.has_caught_up(term, node_id)
+        )
         responds = self.responsiveness.stalled_s(node_id, self.context.now_s) <= self.liveness.timeout_of(node_id)
         return (traits if is_current and responds else AbsenceTraits(traits.keeps_votes)) or UNSET
 

@@ -13,7 +13,7 @@ from txvbcast.core.inputs import MasterMoveRequested, ReplaceRequested
 from txvbcast.core.states import MastershipRole
 from txvbcast.wire.messages import SAFEGUARDS_LEVEL, HandoverWhy, MoveMaster, MoveRefused
 
-#: A request to move mastership times out after this many heartbeat timeouts.
+#: A request to move mastership times out after this many heartbeat timeouts, plus the extra time of a slow election.
 MOVE_AFTER_TIMEOUTS = 3
 #: Number of heartbeat timeouts for which a request to declare a disk lost waits for a master to be elected. The
 #: declaration stays in effect after this wait.
@@ -152,7 +152,7 @@ class OperatorRequests:
     def on_tick(self) -> None:
         """Time out pending requests, and check whether a requested shutdown may proceed."""
         for ticket, (to, until_s) in tuple(self.moves.items()):
-            if until_s <= self.context.now_s:
+            if until_s + self.election.mastership.core.backoff.extra_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.MOVE_NOT_DONE_IN_TIME)
                 del self.moves[ticket]
                 self.context.out.append(MoveAnswered(ticket, f"node {to} did not become master in time"))

@@ -1,4 +1,4 @@
-"""Keep mastership away from a member that is paused repeatedly without an announcement."""
+"""Keep mastership away from a member that repeatedly has unannounced pauses, disk stalls or link faults."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ _PAUSES_MAX = 16
 class PauseBackoff:
     """One member's recent unannounced pauses, according to the log.
 
-    A pause is a failure of a normal member that then returns with the same incarnation. The member itself may not know
-    of it, because its clock may have stopped too. Every node counts, since any of them may be the master afterwards.
+    A pause is a failure or a disk stall of a normal member that then returns with the same incarnation. The member
+    itself may not know of it, because its clock may have stopped too. Every node counts, since any of them may be the
+    master afterwards.
 
     :ivar standing: the member's standing in the latest entry about it.
     :ivar incarnation: its incarnation in that entry.
@@ -38,21 +39,27 @@ class PauseBackoff:
     returned_s: float = -inf
     applies: bool = False
 
-    def on_entry(self, entry: StandingEntry, now_s: float, is_recent: bool) -> None:
+    def on_entry(self, entry: StandingEntry, now_s: float, is_recent: bool, stalled_disk: bool = False) -> None:
         """Handle an applied entry about the member.
 
         :param is_recent: False if this node is replaying or catching up, so that the entry may be of any age.
+        :param stalled_disk: whether a stalled disk is the only reason for the member's latest absence.
         """
-        if entry.incarnation != self.incarnation or entry.standing is Standing.INACTIVE:
+        if entry.incarnation != self.incarnation or (entry.standing is Standing.INACTIVE and not stalled_disk):
             self.has_failed = self.applies = False
-        elif entry.standing is Standing.FAILED:
+        elif entry.standing in (Standing.FAILED, Standing.INACTIVE):
             self.has_failed |= self.standing is Standing.NORMAL
-        elif self.has_failed:
-            self.has_failed = False
-            if is_recent:
-                earlier = self.pauses if now_s - self.returned_s <= REPEATED_WITHIN_S else 0
-                self.pauses, self.returned_s, self.applies = min(earlier + 1, _PAUSES_MAX), now_s, True
+        else:
+            self.has_failed &= is_recent
+            self.on_returned(now_s)
         self.standing, self.incarnation = entry.standing, entry.incarnation
+
+    def on_returned(self, now_s: float) -> None:
+        """Count the member's failure, if it had one, because it is back."""
+        if self.has_failed:
+            earlier = self.pauses if now_s - self.returned_s <= REPEATED_WITHIN_S else 0
+            self.pauses, self.returned_s = min(earlier + 1, _PAUSES_MAX), now_s
+            self.has_failed, self.applies = False, True
 
     def delays_handback(self, now_s: float) -> bool:
         """Return whether a handback to the member must still wait."""

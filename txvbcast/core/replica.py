@@ -37,7 +37,7 @@ from txvbcast.core.follower import Follower
 from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import Journal, LogDiverged
-from txvbcast.core.liveness import TICKS_PER_HEARTBEAT, Liveness
+from txvbcast.core.liveness import LONG_STOP_S, TICKS_PER_HEARTBEAT, Liveness
 from txvbcast.core.log_recovery import LogRecovery
 from txvbcast.core.master_term import ALL_MEMBERS, MasterTerm
 from txvbcast.core.master_watch import MasterWatch
@@ -209,8 +209,8 @@ class Replica:
             inputs.ChangeEnded: self._on_change_ended,
             inputs.MemberAbsent: self.proxy.begin,
             inputs.MemberChangesEnded: self.proxy.end_for,
-            inputs.WasBusy: self._on_was_busy,
-            inputs.PauseSeen: lambda event: self._on_woke(event.pause_s, event.evidence, event.loaded),
+            inputs.WasBusy: lambda event: None,  # step() has handled the delay
+            inputs.PauseSeen: self._on_pause_seen,
             inputs.DiskUntrusted: lambda event: self._on_disk_untrusted(event.evidence),
             inputs.ReplaceRequested: self.operator_requests.on_replace_requested,
             inputs.MemberChangeRequested: lambda event: self.membership.on_requested(event, self.master),
@@ -297,14 +297,14 @@ class Replica:
         """
         context = self.context
         context.now_s = now_s
-        if now_s > self.liveness.stopped_after_s and (self._is_starting or isinstance(event, inputs.WasBusy)):
-            self.liveness.on_tick(now_s)  # neither the rest of the process's startup nor its own work is a pause
-            self.mastership.core.quiet_since_s = now_s
-        elif now_s > self.liveness.stopped_after_s:  # this input may have been queued during the whole pause
-            self._on_woke(self.liveness.on_tick(now_s), "its timer fired late")
-            self._settle()
-            if _is_heartbeat(event):
-                return context.take_effects()  # dropped like the other queued datagrams, since it may be stale
+        if now_s > self.liveness.stopped_after_s:  # this input may have been queued during the whole stop
+            late_s = self.liveness.on_tick(now_s)
+            self._on_stopped()
+            if not self._is_starting and not isinstance(event, inputs.WasBusy):  # this process's own work is no pause
+                self._on_woke(late_s, "its timer fired late")
+                self._settle()
+                if _is_heartbeat(event) and late_s >= LONG_STOP_S:
+                    return context.take_effects()  # dropped like the other queued datagrams, since it may be stale
         try:
             self._on_input[type(event)](event)
         except LogDiverged as error:
@@ -512,6 +512,8 @@ class Replica:
 
     def _on_tick(self) -> None:
         self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
+        if self.liveness.is_late(self.context.now_s):
+            self._skip_to_heartbeat()
         self.liveness.on_tick(self.context.now_s)
         self._ticks += 1
         self.absence.on_tick()
@@ -519,7 +521,8 @@ class Replica:
         for node_id, peer in self.peers.items():
             peer.on_tick(self.journal.table[node_id].standing)
         self.responsiveness.on_tick(self.term, self.peers)
-        self.monitor.on_tick()
+        if self.term is not None:
+            self.monitor.pace.on_tick(self.term)
         self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
         self.election.on_tick()
         self.participant.on_tick()
@@ -536,23 +539,44 @@ class Replica:
         if self._ticks % TICKS_PER_HEARTBEAT == 0:
             self.heartbeats.send()
 
-    def _on_was_busy(self, event: inputs.WasBusy) -> None:
-        self.election.on_master_heard()  # its heartbeats have not been read yet
+    def _skip_to_heartbeat(self) -> None:
+        """Make the next tick send the heartbeats, because a throttled node may get only one tick between two stops."""
+        if self.term is not None:
+            self._ticks += -(self._ticks + 1) % TICKS_PER_HEARTBEAT
+
+    def _on_stopped(self) -> None:
+        self.election.on_stopped()
+        self.watch.on_stopped()
+        self._skip_to_heartbeat()
+
+    def _on_pause_seen(self, event: inputs.PauseSeen) -> None:
+        if event.loaded or event.pause_s >= LONG_STOP_S:  # otherwise the late tick has covered any time that passed
+            self.liveness.on_stopped(self.context.now_s, LONG_STOP_S)
+            self._on_stopped()
+        self._on_woke(event.pause_s, event.evidence, event.loaded)
 
     def _on_woke(self, late_s: float, evidence: str, loaded: bool = False) -> None:
-        """Handle the end of a pause. This node's view may be stale, so it checks with the cluster before it acts.
+        """Report the end of a pause. After a long one, this node checks with the cluster before it acts.
+
+        A short pause starts no recovery, because the next one may come before that has ended. If the cluster has moved
+        on, its messages say so.
 
         :param loaded: the VM was restored from a saved state, which may predate messages that it has sent. The links
             are reset so that peers check its disk again.
         """
         self._reach_woke()
-        self.context.out.append(DropDatagrams())
-        if loaded or late_s > self.context.config.heartbeat.timeout_s:
-            self._reset_links("this node was paused")
-        self.mastership.core.quiet_since_s = self.context.now_s
-        self.election.on_master_heard()  # the master's silence during the pause does not count
         reason = f"this node was paused for about {late_s:.1f} s: {evidence}"
         self.context.notify({"kind": "own_standing", "reason": reason})
+        has_backed_off = late_s > self.context.config.heartbeat.timeout_s
+        if late_s < LONG_STOP_S and not loaded:
+            # An older peer does not reopen a link on which TCP has backed off.
+            older = tuple(peer for peer, its in self.context.links.items() if its.level < messages.PROGRESS_LEVEL)
+            if older and has_backed_off:
+                self._reset_links("this node was paused", older)
+            return
+        self.context.out.append(DropDatagrams())
+        if loaded or has_backed_off:
+            self._reset_links("this node was paused")
         self.own.machine.woke()
         if self.mastership.is_candidate:
             self.mastership.machine.stand_down("this node was paused")
@@ -561,10 +585,10 @@ class Replica:
             self.election.cancel_plan("this node was paused")
             self.heartbeats.prove(term)
 
-    def _reset_links(self, reason: str) -> None:
-        """Close all links and treat them as down at once, because any further message on them would be lost."""
-        self.context.out.append(ResetLinks(reason))
-        for peer in tuple(self.context.links):
+    def _reset_links(self, reason: str, peers: tuple[int, ...] | None = None) -> None:
+        """Close the links to ``peers``, or all. They are down at once, because any further message would be lost."""
+        self.context.out.append(ResetLinks(reason, peers))
+        for peer in peers or tuple(self.context.links):
             self._on_peer_down(inputs.PeerDown(peer, reason))
 
     def _on_untrusted_report(self, peer: int, message: messages.Doubt) -> None:
@@ -598,6 +622,8 @@ class Replica:
     def _on_claim_won(self, signal: signals.ClaimWon) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.epoch == signal.epoch == self.journal.promised:
+            if candidacy.why is messages.ClaimWhy.SILENCE:
+                self.election.on_deposed(self.follower.master)
             self.mastership.machine.won()
         else:
             self.context.reach(CoverageProbe.BEST_LOG_ADOPTED_TOO_LATE)

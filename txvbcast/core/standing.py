@@ -59,6 +59,7 @@ class PeerCore:
     :ivar since_s: when the member entered this standing.
     :ivar seq: the seq of the latest entry about the member.
     :ivar traits: the traits of the latest absence, as announced. Those in the log may differ.
+    :ivar stalled_disk: whether a stalled disk is the only reason for the latest absence, as announced.
     :ivar overlapping: by key and source, the deadline and traits of the announcements in effect. It is
         empty unless a proxy has made the latest one, because the member's own covers all of its VM changes.
     """
@@ -77,6 +78,7 @@ class PeerCore:
     since_s: float = 0.0
     seq: int = 0
     traits: AbsenceTraits = NO_TRAITS
+    stalled_disk: bool = False
     overlapping: dict[tuple[tuple[int, int], str], tuple[float, AbsenceTraits]] = attrs.field(factory=dict)
 
     @property
@@ -96,7 +98,7 @@ class PeerCore:
         """Record the absence that ``entry`` refers to, and return its (incarnation, change_id) pair."""
         key = (entry.incarnation, entry.change_id)
         if key > self.absence:
-            self.absence, self.revision = key, -1
+            self.absence, self.revision, self.stalled_disk = key, -1, False
         return key
 
     def remember_end(self, entry: StandingEntry) -> None:
@@ -152,6 +154,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
             core.context.reach(CoverageProbe.ANNOUNCED_AGAIN)
         core.absence = (message.incarnation, message.change_id)
         core.revision, core.traits = message.revision, message.traits or NO_TRAITS
+        core.stalled_disk = bool(message.stalled_disk)
         core.kind, core.source, core.expected_ms = message.kind, message.source, message.expected_ms
         core.announced_s = core.context.now_s
         core.deadline_s = deadline_s

@@ -10,6 +10,7 @@ from txvbcast.core.check_report import CheckReport
 from txvbcast.core.inputs import Identity
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import MembershipTable
+from txvbcast.core.other_disks import OtherDisks, other_disks
 from txvbcast.core.replica import Replica
 from txvbcast.core.states import OwnState
 from txvbcast.core.status import absence_of
@@ -234,6 +235,14 @@ class ReplicaView:
     def absence_traits_of(self, member: int) -> AbsenceTraits:
         """Return the traits of a member's latest absence, as it was announced."""
         return self._replica.peers[member].core.traits
+
+    def has_stalled_disk(self, member: int) -> bool:
+        """Return whether a stalled disk is the only reason for a member's latest absence."""
+        return self._replica.peers[member].core.stalled_disk
+
+    def other_disks(self) -> OtherDisks | None:
+        """Return the progress of the voters that would commit without this node, or None if there is no master."""
+        return other_disks(self._replica)
 
     def is_absence_applied(self, member: int) -> bool:
         """Return whether this node has applied the entry that records a member's latest announcement."""

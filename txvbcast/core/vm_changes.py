@@ -90,6 +90,7 @@ class VmChange:
     began_s: float
     keep_vote: bool = False
     copying: bool = False
+    stalled_disk: bool = False
     ends_s: float = 0.0
     overdue_s: float = 0.0
     answered: bool = False
@@ -149,6 +150,7 @@ class VmChanges:
             began_s=self.context.now_s,
             keep_vote=began.keep_vote,
             copying=began.copying,
+            stalled_disk=began.stalled_disk,
         )
         found = self._estimate(change, began.expected_s)
         self._expect(change, found.expected_s)
@@ -264,6 +266,11 @@ class VmChanges:
         copying = bool(changes) and all(change.copying for change in changes)
         has_turn = copying and any(change.holdable for change in changes)
         return AbsenceTraits(any(change.keep_vote for change in changes), copying, has_turn)
+
+    @property
+    def stalled_disk(self) -> bool:
+        """Whether a stalled disk is the only reason for the absence."""
+        return bool(self.in_progress) and all(change.stalled_disk for change in self.in_progress.values())
 
     @property
     def remaining_ms(self) -> int:

@@ -21,7 +21,8 @@ Below ``KV_LIMITS_LEVEL`` there are no checkpoints and no carried deadlines. An 
 hit a lease that is granted again with the same ID while the command is under way.
 
 An announced absence holds all leases, because any holder may run on the absent member's machine. A member that
-is only being copied holds them only while it does not respond. See :mod:`txvbcast.kv.lease_deadlines`.
+is only being copied holds them only while it does not respond, and one that has only reported its stalled disk
+holds none. See :mod:`txvbcast.kv.lease_deadlines`.
 """
 
 from __future__ import annotations
@@ -53,8 +54,10 @@ log = Logger()
 
 #: Interval between checks for expired leases.
 POLL_INTERVAL_S: Final = 0.25
-#: Timeout for confirming that this node is still the master, and for committing a command.
+#: Timeout for confirming that this node is still the master, and for committing a command. It doubles with each
+#: failure in a term, up to the limit, because no lease would expire on machines that always need longer.
 CONFIRM_S: Final = 2.0
+CONFIRM_S_MAX: Final = 64.0
 #: The most ``LeaseDeadlines`` messages at one change of master, so that they fit in a link's queue. Further leases
 #: continue from their checkpoints.
 CARRIED_MESSAGES_MAX: Final = 50
@@ -133,6 +136,7 @@ class Lessor:
         self._outstanding: dict[int, LeaseRequest] = {}
         self._number: int = node.view.request_base
         self._peer_requests: dict[tuple[int, bool], PeerRequest] = {}  # the latest request from each node
+        self._timeout_s = CONFIRM_S
         self._is_confirming = False
         self._is_due = False
         self._timer: Timer | None = None
@@ -241,7 +245,7 @@ class Lessor:
             if view.term is state.master_term:
                 self._follow_absences(state)
                 return state
-            self._state, self._former = None, state
+            self._state, self._former, self._timeout_s = None, state, CONFIRM_S
         if self._former is not None:
             self._pass_on(self._former)
         return None
@@ -291,12 +295,16 @@ class Lessor:
         def confirmed(result: int | Failure) -> None:
             self._is_confirming = False
             if isinstance(result, Failure) or self._timer is None:
+                self._back_off()
                 return  # the nodes repeat their requests
             if self._node.view.term is master_term:
                 self._answer(self._current() or self._begin(master_term), requests)
             self._confirm()
 
-        self._node.read_barrier(CONFIRM_S).addBoth(confirmed)
+        self._node.read_barrier(self._timeout_s).addBoth(confirmed)
+
+    def _back_off(self) -> None:
+        self._timeout_s = min(2 * self._timeout_s, CONFIRM_S_MAX)
 
     def _begin(self, master_term: Any) -> MasterState:
         term = LeaseTerm(self._kv.store, master_term.epoch, self._clock.seconds(), self._hold_max_s)
@@ -368,6 +376,7 @@ class Lessor:
 
         def failed(failure: Failure) -> None:
             state.is_submitting = False
+            self._back_off()
             if failure.check(OutcomeUnknown):
                 state.is_in_doubt = True
             if not state.is_in_doubt and self._current() is state:
@@ -376,7 +385,12 @@ class Lessor:
                 log.failure("cannot expire or checkpoint leases; retrying", failure)
 
         submitted = maybeDeferred(
-            self._node.submit, self._kv.name, encode_command(command), Mode.BROADCAST, CONFIRM_S, origin=self._node_id
+            self._node.submit,
+            self._kv.name,
+            encode_command(command),
+            Mode.BROADCAST,
+            self._timeout_s,
+            origin=self._node_id,
         )
         submitted.addCallbacks(committed, failed)
 
@@ -388,7 +402,7 @@ class Lessor:
         view, clock = self._node.view, state.term.clock
         paused_after_s = max(PAUSED_AFTER_INTERVALS * view.config.heartbeat.interval_s, PAUSED_AFTER_S_MIN)
         clock.unsure_ms = 0
-        for member in (line.id for line in view.members):
+        for member in (line.id for line in view.members if not view.has_stalled_disk(line.id)):
             standing, kind = view.standing_of(member), view.absence_kind_of(member)
             if standing is Standing.INACTIVE and kind not in TAKEOVER_KINDS:
                 if view.absence_traits_of(member).copying:

@@ -241,7 +241,7 @@ class Driver:
             effects.SendDatagram: lambda e: self._network.send_datagram(e.to, e.message),
             effects.SetTimer: self._set_timer,
             effects.DropDatagrams: lambda e: self._network.drop_datagrams(),
-            effects.ResetLinks: lambda e: self._network.reset_links(e.reason),
+            effects.ResetLinks: self._reset_links,
             effects.MembersKnown: lambda e: self._network.set_members(e.members),
             effects.ReadLog: self.log_reader.read,
             effects.StopForRepair: self.log_reader.stop_for_repair,
@@ -485,6 +485,12 @@ class Driver:
         """Halt because this node was removed from the cluster."""
         self._stop_with(errors.NodeRemoved(reason))
 
+    def _reset_links(self, effect: effects.ResetLinks) -> None:
+        if effect.peers is None:
+            self._network.reset_links(effect.reason)
+        for peer in effect.peers or ():
+            self._network.reopen_link(peer, effect.reason)
+
     def _persisted(self, token: int) -> None:
         self._step(inputs.Persisted(token))
 
@@ -633,7 +639,7 @@ class Driver:
     # --- absence -------------------------------------------------------------------------
 
     def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
-        """Handle an unannounced pause of about ``pause_s``: the node checks with its peers before it acts again.
+        """Handle an unannounced pause of about ``pause_s``. After a long one, the node checks with its peers.
 
         :param loaded: whether the VM was resumed from a saved image, which may be outdated.
         """

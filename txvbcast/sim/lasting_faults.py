@@ -55,10 +55,9 @@ class LastingFaults:
         world.run_until(world.settled, seconds, "the start of the cluster", every_s=0.05)
         exemption = None
         while world.clock.seconds() < seconds:
-            if exemption:
-                self._repair_some()
-            for _ in range(random.randint(0 if exemption else 1, 3)):
-                (self._repair_some if random.random() < 0.25 else self._impair_some)()
+            steps = random.choices([self._impair_some, self._repair_some], [3, 1], k=random.randint(1, 3))
+            for step in [*steps[1:], self._repair_some] if exemption else steps:
+                step()
                 world.run(random.choice([0.0, 0.002, 0.02, 0.3, 1.0]))
             exemption = self._verdict.check(lambda nodes: random.choice([nodes, [random.choice(nodes)]]))
             if exemption is Exemption.LONG_STOPS and self._has_announced and not self._verdict.may_take_votes:
@@ -106,7 +105,7 @@ class LastingFaults:
         if not active:
             return
         one, kind = self._random.choice(active)
-        for node_id in self._random.choice([[one], [k for k, each in active if each == kind]]):
+        for node_id in [one] if self._random.random() < 0.3 else [k for k, each in active if each == kind]:
             self._world.note(f"repaired at node {node_id}: {kind}")
             if kind == "announced":
                 self._end_absence(node_id)

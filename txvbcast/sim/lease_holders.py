@@ -130,7 +130,7 @@ class Holders(Watcher):
             )
         member = node.driver.replica.peers[holder.node.node_id].core
         away_s = node.clock.seconds() - member.since_s
-        is_held = member.standing is Standing.INACTIVE and member.kind not in TAKEOVER_KINDS
+        is_held = member.standing is Standing.INACTIVE and member.kind not in TAKEOVER_KINDS and not member.stalled_disk
         is_held = is_held and (holder.node.running or not member.is_copying)
         if is_held and not self._is_slow and DECIDED_S < away_s < HOLD_MAX_S:
             raise Violation(f"a lease expired during the announced absence of its holder's node {holder.node.node_id}")

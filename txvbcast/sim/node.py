@@ -149,7 +149,7 @@ class SimNode:
         self.deaf = False
         self.running = True
         self.sends_left: int | None = None
-        self._inbox: list[tuple[bool, Callable[..., None], tuple[Any, ...]]] = []
+        self._inbox: list[tuple[bool, Callable[..., object], tuple[Any, ...]]] = []
         self.clock = NodeClock(world.clock)
         delay = world.disk_delay(node_id)
         turn = EndOfTurnQueue(self.clock)
@@ -303,13 +303,13 @@ class SimNode:
 
     # --- as a host of the network -----------------------------------------------------
 
-    def deliver(self, handle: Callable[..., None], *args: Any) -> None:
+    def deliver(self, handle: Callable[..., object], *args: Any) -> None:
         self._deliver_or_queue(False, handle, args)
 
-    def deliver_datagram(self, handle: Callable[..., None], *args: Any) -> None:
+    def deliver_datagram(self, handle: Callable[..., object], *args: Any) -> None:
         self._deliver_or_queue(True, handle, args)
 
-    def _deliver_or_queue(self, datagram: bool, handle: Callable[..., None], args: tuple[Any, ...]) -> None:
+    def _deliver_or_queue(self, datagram: bool, handle: Callable[..., object], args: tuple[Any, ...]) -> None:
         if not self.running:
             return
         if self.frozen or self.deaf:

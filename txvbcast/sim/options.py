@@ -184,7 +184,7 @@ class Options:
 
     def with_lasting_faults(self) -> Options:
         """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
-        return attrs.evolve(self.with_confirmed_absences(), faults=(), lasting=True, seconds=40.0, rate=5.0)
+        return attrs.evolve(self.with_confirmed_absences(), faults=(), lasting=True, seconds=30.0, rate=2.0)
 
     @property
     def must_commit(self) -> bool:

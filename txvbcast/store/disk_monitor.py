@@ -3,6 +3,8 @@
 A stalled write raises no error. Commits that wait for every member's disk would wait indefinitely, and a master with a
 stalled disk cannot hand over, because a handover needs a disk write. The node therefore announces an absence, as it
 would for a storage migration. The other members stop waiting for it and, if it was the master, elect a new one.
+
+That helps only if their disks work. On shared storage they stall together, and an absence would add an election.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import apsw
 import attrs
 from twisted.logger import Logger
 
+from txvbcast.core.other_disks import OtherDisks
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.pause_history import STALLED_DISK
 from txvbcast.node.driver import Driver
@@ -34,6 +37,8 @@ log = Logger()
 POLL_INTERVAL_S = 1.0
 #: A node announces an absence when a write has stalled for this many heartbeat timeouts. It logs a warning after one.
 ANNOUNCE_AFTER_TIMEOUTS = 3
+#: The write must also have taken this many times as long as the others need for an entry. It may consist of five syncs.
+SLOWER_FACTOR = 6
 
 
 @attrs.frozen
@@ -57,6 +62,31 @@ class WatchedStore(Protocol):
 
     def lost(self) -> str:
         """Return an error message if a file was deleted, moved or replaced, otherwise an empty string."""
+
+
+@attrs.define
+class OthersLatency:
+    """The number of the monitor's ticks that the other members need to store an entry, sampled one entry at a time.
+
+    :ivar awaited: the seq of the sampled entry.
+    :ivar stored: the seq that the others had stored when it was sampled.
+    :ivar age: the ticks for which that entry has been waiting.
+    :ivar latest: the ticks that the previous entry needed.
+    """
+
+    awaited: int = 0
+    stored: int = 0
+    age: int = 0
+    latest: int = 0
+
+    def on_tick(self, others: OtherDisks | None) -> None:
+        """Count a tick, and sample the next entry once the others have stored this one."""
+        self.age += 1
+        if others is None or others.stored < min(self.awaited, others.ordered):
+            return
+        if others.stored > self.stored:
+            self.latest = self.age
+        self.awaited, self.stored, self.age = others.ordered, others.stored, 0
 
 
 class DiskMonitor:
@@ -87,7 +117,9 @@ class DiskMonitor:
         self._warned_at_bytes = math.inf
         self._work = 0
         self._ticks = 0
-        self._announce_at_s = ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s
+        self._stored = 0
+        self._latency = OthersLatency()
+        self._extend_at_s = 0.0
         self._absence: Absence | None = None
         self._stopped = threading.Event()
         self._timer: Timer | None = None
@@ -134,38 +166,49 @@ class DiskMonitor:
         self._timer = self._clock.callLater(self._heartbeat.interval_s, self._on_tick)
         self._write_timer.tick(self._heartbeat.interval_s)
         was_stalled, work = self._is_stalled, self._store.work
+        if (stored := self._driver.view.stored) >= 0:  # it is unknown while a log is being adopted
+            self._stored = stored
         if work and work == self._work:
             self._ticks += 1
+            others = self._driver.view.other_disks()
+            self._latency.on_tick(others)
             if self._is_stalled and not was_stalled:
                 text = "the disk of {data_dir} has stalled: a write has taken longer than a heartbeat timeout"
                 log.warn(text, data_dir=str(self._data_dir))
-            if self._stalled_s > self._announce_at_s:
+            if self._absence is not None and not self._absence.over:
+                self._extend_absence(self._absence)
+            elif self._stalled_s > ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s and self._is_left_behind(others):
                 self._announce_absence()
             return
         if was_stalled:
             text = "the disk of {data_dir} resumed after stalling for {s:.1f} s"
             log.warn(text, data_dir=str(self._data_dir), s=self._stalled_s)
         self._work, self._ticks = work, 0
-        self._announce_at_s = ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s
+        self._latency = OthersLatency()
         absence, self._absence = self._absence, None
         if absence is not None:
             absence.end("done")
 
-    def _announce_absence(self) -> None:
-        """Announce or extend this node's absence because of a stalled disk.
+    def _is_left_behind(self, others: OtherDisks | None) -> bool:
+        """Return whether enough other members store entries that this node cannot, and do so much faster."""
+        is_slower = self._ticks > SLOWER_FACTOR * max(self._latency.latest, self._latency.age)
+        return others is not None and others.stored > self._stored and is_slower
 
-        The stall is expected to continue for as long as it has already lasted.
-        """
-        absence, stalled_s = self._absence, self._stalled_s
-        if absence is None:
-            if not self._driver.view.is_normal:
-                return
+    def _announce_absence(self) -> None:
+        """Announce this node's absence. The stall is expected to continue for as long as it has already lasted."""
+        if self._driver.view.is_normal:
             self._driver.pause_history.count(self._wall_s())
-            notice = Notice("storage", {}, source=STALLED_DISK, holdable=False, expected_s=stalled_s)
+            notice = Notice(
+                "storage", {}, STALLED_DISK, False, expected_s=self._stalled_s, keep_vote=True, stalled_disk=True
+            )
             self._absence = self._driver.absences.hold(notice)
-        elif not absence.over:
-            self._driver.absences.update(absence.change_id, stalled_s)
-        self._announce_at_s = 2 * stalled_s
+            self._extend_at_s = self._clock.seconds() + self._stalled_s
+
+    def _extend_absence(self, absence: Absence) -> None:
+        # The absence expires by the clock, which runs faster than a busy node's ticks.
+        if self._clock.seconds() >= self._extend_at_s:
+            absence.update({}, self._stalled_s)
+            self._extend_at_s = self._clock.seconds() + self._stalled_s
 
     # --- free space and lost files ------------------------------------------------------------
 

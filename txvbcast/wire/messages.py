@@ -1045,6 +1045,8 @@ class Inactive(msgspec.Struct, frozen=True):
     :ivar stored: the last seq that the sender has on disk.
     :ivar source: ``self``, or the name of the source of a proxy announcement.
     :ivar traits: the traits of the absence; absent if it has none.
+    :ivar stalled_disk: true if the member's own stalled disk is the only reason, so that its machine keeps running;
+        otherwise absent.
     """
 
     member: NodeId
@@ -1057,6 +1059,7 @@ class Inactive(msgspec.Struct, frozen=True):
     stored: Count
     source: str = SELF
     traits: AbsenceTraits | UnsetType = UNSET
+    stalled_disk: bool | UnsetType = UNSET
 
 
 class Confirmed(msgspec.Struct, frozen=True):
@@ -1223,6 +1226,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     :ivar check_sums: the members' checksums from the latest corruption check; absent if there are none.
     :ivar chain: the chain hash of entry ``committed``; absent if it has none.
     :ivar lags: the members whose lag is not 0, or the 16 with the highest lag; absent below feature level 10.
+    :ivar stored: the last seq that the master has on disk; absent if that is ``ordered``.
     """
 
     epoch: Positive
@@ -1239,6 +1243,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     check_sums: tuple[ChecksumGroup, ...] | UnsetType = UNSET
     chain: Positive | UnsetType = UNSET
     lags: tuple[Lag, ...] | UnsetType = UNSET
+    stored: Count | UnsetType = UNSET
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):

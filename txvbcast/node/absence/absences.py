@@ -167,7 +167,7 @@ class Absences:
         change = notice.kind, notice.expected_s, dict(absence.facts)
         origin = notice.source, notice.keep_vote, notice.copying
         if absence.member == self._view.node_id:
-            self.step(inputs.ChangeBegan(absence.change_id, *change, holdable, *origin))
+            self.step(inputs.ChangeBegan(absence.change_id, *change, holdable, *origin, notice.stalled_disk))
         elif self._is_member(absence.member):
             self.step(inputs.MemberAbsent(absence.change_id, absence.member, *change, *origin))
         else:

@@ -39,6 +39,7 @@ class Notice:
     :ivar during_copies: whether responsive members that are only being copied occupy no slot for this change.
     :ivar refusable: whether the change ends, instead of proceeding, if its turn has not come by the deadline.
     :ivar owner: the user who has requested the change, or an empty string if no user has.
+    :ivar stalled_disk: whether the node itself reports that its disk has stalled. Such an absence suspends no lease.
     """
 
     kind: str
@@ -53,6 +54,7 @@ class Notice:
     during_copies: bool = False
     refusable: bool = False
     owner: str = ""
+    stalled_disk: bool = False
 
 
 class Announcer(Protocol):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 
 import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Install, Persist, Send
 from txvbcast.core.inputs import LinkRecovered, LinkStalled, PeerDown, PeerUp, Received, SnapshotLoaded, TimerFired
+from txvbcast.core.liveness import LONG_STOP_S, RECURRING_TIMEOUTS
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
@@ -56,7 +58,8 @@ class ObservedAnnouncements:
 
     The record covers one incarnation of the node, and uses the node's local clock.
 
-    :ivar awake_s: the time since which the node has run without a long pause.
+    :ivar awake_s: the time since which the node has run without a pause that restarts its timers.
+    :ivar resumed_s: when its latest pause ended.
     :ivar linked: the peers to which the node has a link.
     :ivar stalled: the peers whose link has stalled and not recovered.
     :ivar worked_s: when the link to each peer last stopped working.
@@ -64,11 +67,18 @@ class ObservedAnnouncements:
 
     awake_s: float
     tick_s: float
+    resumed_s: float = -inf
     heard_s: dict[int, float] = attrs.field(factory=dict)
     linked: set[int] = attrs.field(factory=set)
     stalled: set[int] = attrs.field(factory=set)
     worked_s: dict[int, float] = attrs.field(factory=dict)
     announcements: dict[int, Announcement] = attrs.field(factory=dict)
+
+    def leave_out(self, stop_s: float) -> None:
+        """Leave a stop that began after the latest tick out of the peers' silence."""
+        self.awake_s += stop_s
+        for times in (self.heard_s, self.worked_s):
+            times.update({peer: at_s + stop_s for peer, at_s in times.items() if at_s <= self.tick_s})
 
     def announcement(self, member: int) -> Announcement:
         """Return the record of ``member``'s announced absence, creating an empty one if necessary."""
@@ -136,7 +146,12 @@ class AbsenceCheck(Check):
         observed, heartbeat = self._observed[node.node_id], self.world.config.heartbeat
         now_s = node.clock.seconds()
         if now_s - observed.tick_s > (heartbeat.interval_s + heartbeat.timeout_s) / 2:
-            observed.awake_s = now_s
+            stop_s, ran_s = now_s - observed.tick_s, observed.tick_s - observed.resumed_s
+            if ran_s > RECURRING_TIMEOUTS * heartbeat.timeout_s or stop_s > LONG_STOP_S + heartbeat.interval_s:
+                observed.awake_s = now_s
+            else:  # a recurring stop counts for less than two heartbeat intervals
+                observed.leave_out(max(0.0, stop_s - 2 * heartbeat.interval_s))
+            observed.resumed_s = now_s
         observed.tick_s = now_s
 
     def _on_peer_up(self, node: SimNode, event: PeerUp) -> None:

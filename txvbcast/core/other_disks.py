@@ -1,0 +1,36 @@
+"""Tell how far the cluster gets without this node's disk. Safety does not depend on this module."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from txvbcast.core.replica import Replica
+from txvbcast.wire.messages import Standing
+
+
+class OtherDisks(NamedTuple):
+    """The progress of the voters that would commit during this node's absence.
+
+    :ivar ordered: the last seq of the master's log.
+    :ivar stored: the seq up to which they have stored it, where that is beyond what this node has stored.
+    """
+
+    ordered: int
+    stored: int
+
+
+def other_disks(replica: Replica) -> OtherDisks | None:
+    """Return the other voters' progress, or None if this node hears from no master.
+
+    The commit watermark shows it, unless the quorum needs this node until its absence takes a vote, as in a pair.
+    """
+    term, table, me = replica.term, replica.journal.table, replica.context.me
+    step = replica.monitor.leave_step(me, keep_vote=True)
+    takes_vote = step.voter != table[step.node_id].voter
+    if term is not None:
+        staying = [term.stored.get(k, 0) for k in table.voters_of(Standing.NORMAL) if takes_vote and k != me]
+        return OtherDisks(replica.journal.tail, max(replica.journal.committed, min(staying, default=0)))
+    if not replica.election.has_live_master():
+        return None
+    follower = replica.follower
+    return OtherDisks(follower.ordered, max(follower.committed, replica.heartbeats.master_stored if takes_vote else 0))
