@@ -24,12 +24,13 @@ class LinkMonitorTests(unittest.SynchronousTestCase):
             member_ids=[1, 2, 3],
             links={2: None},
             stalled_links=set(),
+            term=None,
             timeout_of=lambda peer: 0.4,
             standing_of=lambda peer: self.standing,
         )
         links = SimpleNamespace(
             sample_link=lambda peer: self.sample,
-            probe_link=lambda peer: self.calls.append("probe"),
+            probe_link=lambda peer, full_size=False: self.calls.append("full-size probe" if full_size else "probe"),
             test_link=lambda peer, passed: self.calls.append(passed),
             reopen_link=lambda peer, reason: self.calls.append("reopen"),
             redial=lambda peer: self.calls.append(f"redial {peer}"),
@@ -126,3 +127,25 @@ class LinkMonitorTests(unittest.SynchronousTestCase):
         self.advance(1, received=1, sent=1)
         self.advance(5, heard=[2, 3], received=1, sent=1)
         self.assertEqual(self.calls, ["redial 3"])
+
+    def test_master_sends_full_size_probes_once_after_losing_the_link_to_a_running_member(self):
+        self.view.term = object()
+        self.monitor.on_link_lost(3)
+        self.advance(5, heard=[2, 3], received=1, sent=1)
+        self.assertEqual(self.calls, ["full-size probe"])
+
+    def test_new_link_also_shows_the_master_that_the_member_runs(self):
+        self.view.term = object()
+        self.monitor.on_link_lost(2)
+        self.monitor.on_link(2, LEVEL)
+        self.assertEqual(self.advance(1, received=1, sent=1), {"full-size probe"})
+
+    def test_master_does_not_risk_its_remaining_links_after_a_member_has_crashed(self):
+        self.view.term = object()
+        self.monitor.heard.add(3)
+        self.monitor.on_link_lost(3)
+        self.assertEqual(self.advance(5, heard=[2], received=1, sent=1), set())
+
+    def test_follower_sends_no_full_size_probe_after_losing_a_link(self):
+        self.monitor.on_link_lost(3)
+        self.assertEqual(self.advance(5, heard=[2, 3], received=1, sent=1), set())

@@ -144,6 +144,21 @@ class MasterTests(LinkCase):
         self.start().network.small_mtu.add(1)
         self.assert_commits(3, 4.0)
 
+    def test_master_whose_large_packets_are_dropped_is_replaced_although_no_handshake_passes(self):
+        world = self.start()
+        world.network.small_mtu.add(1)
+        world.network.without_tcp.add(1)  # as with TLS, whose certificates fill a packet
+        self.assert_commits(3, 4.0)
+
+    def test_follower_whose_large_packets_are_dropped_deposes_nobody(self):
+        world = self.start()
+        epoch = self.view(1).promised
+        world.network.small_mtu.add(3)
+        world.submit(3, bytes(PACKET_BYTES))
+        world.run(10.0)
+        self.assert_commits(2, 0.1)
+        self.assertEqual(self.view(1).promised, epoch)
+
     def test_member_without_a_link_is_no_successor(self):
         self.start(5)
         self.block(2)

@@ -127,6 +127,7 @@ class LinkMonitor:
         self._step = step
         self._progress: dict[int, LinkProgress] = {}
         self._silent_polls: dict[int, int] = {}
+        self._lost: set[int] = set()  # the members that have shown no sign of life since their link was lost
         self._polled_s = 0.0
 
     def on_link(self, peer: int, level: int) -> None:
@@ -146,17 +147,24 @@ class LinkMonitor:
 
     def on_link_lost(self, peer: int) -> None:
         """Stop monitoring a link. It counts as stalled if the peer seems to have detected that first."""
+        self._lost.add(peer)
+        self.heard.discard(peer)
         progress = self._progress.pop(peer, None)
         if progress is not None and self._stall_reason(peer, progress, self._response_s(peer, progress) / 3):
-            self._on_stalled(peer)
+            self._step(LinkStalled(peer))
 
-    def _on_stalled(self, peer: int) -> None:
-        if peer in self._view.stalled_links and self._view.term is not None:
-            # The test has failed. If this master's large packets are the ones that are dropped, it must step down
-            # instead of shutting out a healthy member.
-            for other in self._progress:
-                self._links.probe_link(other, full_size=True)
-        self._step(LinkStalled(peer))
+    def _check_own_network(self) -> None:
+        """Send a full-size probe over all links of a master that has lost the link to a running member.
+
+        If this master's large packets are the ones that are dropped, it must step down instead of shutting out a
+        healthy member. Only the member that sent such a packet may have seen the link stall.
+        """
+        running = {peer for peer in self._lost if peer in self.heard or peer in self._progress}
+        self._lost = self._lost.intersection(self._view.member_ids) - running
+        if running and self._view.term is not None:
+            for peer in self._progress:
+                if self._links.sample_link(peer) is not None:
+                    self._links.probe_link(peer, full_size=True)
 
     @property
     def _poll_s(self) -> float:
@@ -173,6 +181,7 @@ class LinkMonitor:
         for peer in sorted(self.heard - self._view.links.keys()):
             if before.get(peer, 0) >= POLLS_PER_TIMEOUT:
                 self._links.redial(peer)
+        self._check_own_network()
         self.heard.clear()
         for peer, progress in tuple(self._progress.items()):
             self._poll(peer, progress, min(elapsed_s, 1.5 * poll_s))  # the rest was this node's own pause
@@ -184,7 +193,7 @@ class LinkMonitor:
         progress.update(sample, elapsed_s, is_heard=self._silent_polls.get(peer, 0) <= 1)
         if reason := self._stall_reason(peer, progress, self._response_s(peer, progress)):
             del self._progress[peer]
-            self._on_stalled(peer)
+            self._step(LinkStalled(peer))
             self._links.reopen_link(peer, f"{reason}; reopening it")
         elif progress.quiet_polls >= QUIET_POLLS:
             progress.quiet_polls = 0
