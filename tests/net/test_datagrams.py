@@ -200,7 +200,7 @@ class Resolver:
         self.asked: list[str] = []
         self._receivers: list[Any] = []
 
-    def resolveHostName(self, receiver: Any, host: str, port: int = 0) -> None:
+    def resolveHostName(self, receiver: Any, host: str, portNumber: int = 0) -> None:
         self.asked.append(host)
         self._receivers.append(receiver)
         receiver.resolutionBegan(self)

@@ -81,6 +81,7 @@ class ScriptedPeerTests(SelfProbeCase):
 
     async def test_hello_is_sent_only_to_process_with_same_node_id(self) -> None:
         self.patch(self_probe, "EXCHANGE_TIMEOUT_S", 0.02)
+        self.patch(self_probe, "HELLO_ROUND_TRIPS", 0)
         listed = members(2)
         accepted = self.accept(listed[0].peer)
         _, notes = await self.clone(listed)

@@ -13,8 +13,8 @@ from twisted.python.failure import Failure
 from txvbcast.config import Address
 from txvbcast.net.resolver import is_ipv4, is_ipv6
 
-#: The connect timeout. It is short because the kernel backs off its own retries, and a returning member should be
-#: linked within about a second.
+#: The connect timeout, unless the heartbeat timeout is longer. It is short because the kernel backs off its own
+#: retries, and a returning member should be linked within about a second.
 CONNECT_TIMEOUT_S: Final = 1.0
 
 #: How long one IP address of a host name is tried before the next is tried in parallel.
@@ -51,6 +51,7 @@ class Dialler:
     :param factory: creates the protocol. Its owner must call :meth:`lost` when the connection closes.
     :param chance: returns random numbers from 0 to 1, for jitter.
     :param unreachable: called with the reason for each failed attempt.
+    :param round_trip_s: see :func:`endpoint`.
     """
 
     def __init__(
@@ -60,12 +61,14 @@ class Dialler:
         factory: IProtocolFactory,
         chance: Callable[[], float],
         unreachable: Callable[[str], None],
+        round_trip_s: float = 0.0,
     ) -> None:
         self._reactor = reactor
         self.addresses = addresses
         self._factory = factory
         self._chance = chance
         self._unreachable = unreachable
+        self._round_trip_s = round_trip_s
         self._index = 0
         self._failures = 0
         self._began_s = 0.0
@@ -77,7 +80,7 @@ class Dialler:
         """Dial now. A host name is resolved again for each attempt."""
         self._pause = None
         self._began_s = self._reactor.seconds()
-        self._attempt = endpoint(self._reactor, self.addresses[self._index]).connect(self._factory)
+        self._attempt = endpoint(self._reactor, self.addresses[self._index], self._round_trip_s).connect(self._factory)
         self._attempt.addCallbacks(self._connected, self._failed)
 
     def stop(self) -> None:
@@ -133,10 +136,14 @@ class Dialler:
         self._pause = self._reactor.callLater(max(0.0, delay_s - spent_s), self.start)
 
 
-def endpoint(reactor: Any, address: Address) -> IStreamClientEndpoint:
-    """Return a client endpoint for a member's peer address."""
+def endpoint(reactor: Any, address: Address, round_trip_s: float = 0.0) -> IStreamClientEndpoint:
+    """Return a client endpoint for a member's peer address.
+
+    :param round_trip_s: the longest round trip that the connect timeout must allow for.
+    """
+    timeout_s = max(CONNECT_TIMEOUT_S, round_trip_s)
     if is_ipv4(address.host):
-        return TCP4ClientEndpoint(reactor, address.host, address.port, timeout=CONNECT_TIMEOUT_S)
+        return TCP4ClientEndpoint(reactor, address.host, address.port, timeout=timeout_s)
     if is_ipv6(address.host):
-        return TCP6ClientEndpoint(reactor, address.host, address.port, timeout=CONNECT_TIMEOUT_S)
-    return HostnameEndpoint(reactor, address.host, address.port, timeout=CONNECT_TIMEOUT_S, attemptDelay=NEXT_ADDRESS_S)
+        return TCP6ClientEndpoint(reactor, address.host, address.port, timeout=timeout_s)
+    return HostnameEndpoint(reactor, address.host, address.port, timeout=timeout_s, attemptDelay=NEXT_ADDRESS_S)

@@ -66,6 +66,8 @@ WRITE_BYTES_MAX: Final = 1024 * 1024
 
 #: How long a new connection may take to send Hello. The kernel of a frozen peer still accepts connections.
 HELLO_TIMEOUT_S: Final = 5.0
+#: It may also take this many round trips. A handshake with TLS needs up to four.
+HELLO_ROUND_TRIPS: Final = 5
 
 #: How long a peer may take to close its side after we closed ours.
 CLOSE_TIMEOUT_S: Final = 1.0
@@ -201,7 +203,7 @@ class Link(Securable):
     :ivar dialled: the ID of the node that was dialled; None for an accepted connection.
     :ivar peer: the ID of the node at the other end; 0 until its Hello is accepted.
     :ivar claimed_id: the node ID that the other end claims, whether accepted or not; 0 if it has sent none.
-    :ivar opened_s: the reactor time at which the connection was established.
+    :ivar greeted_s: the reactor time at which the handshake began, or last made progress.
     :ivar up_since_s: the reactor time at which the link came up; None before then.
     :ivar was_lost: whether the connection ended without this side closing it.
     :ivar was_ended: whether the peer closed the connection cleanly. Without TLS, that cannot be told from a crash.
@@ -213,7 +215,7 @@ class Link(Securable):
         self.dialled = dialled
         self.peer = 0
         self.claimed_id = 0
-        self.opened_s: float = owner.reactor.seconds()
+        self.greeted_s: float = owner.reactor.seconds()
         self.up_since_s: float | None = None
         self.was_lost = False
         self.was_ended = False
@@ -272,6 +274,7 @@ class Link(Securable):
     def handshakeCompleted(self) -> None:
         """Restart the exchange of Hello messages over TLS. The accepting side again sends first."""
         super().handshakeCompleted()
+        self.greeted_s = self._owner.reactor.seconds()
         if self.dialled is None:
             self._send_hello()
 
@@ -320,7 +323,12 @@ class Link(Securable):
         self._owner.refused(self, refusal.reason)
 
     def _on_hello_timeout(self) -> None:
-        self.abort(f"no Hello received within {self._owner.hello_timeout_s:g} s")
+        reason = f"no Hello received within {self._owner.hello_timeout_s:g} s"
+        left_s = HELLO_ROUND_TRIPS * self.sample().round_trip_s - self._owner.hello_timeout_s
+        if left_s > 0:
+            self._deadline = self._owner.timeouts.callLater(left_s, self.abort, reason)
+        else:
+            self.abort(reason)
 
     def _start_closing(self, reason: str) -> None:
         self._state = _State.CLOSING
@@ -343,6 +351,8 @@ class Link(Securable):
         if self._state is _State.UP:
             self._reads += 1
             self._owner.traffic.peers[self.peer].received_bytes += len(data)
+        else:
+            self.greeted_s = self._owner.reactor.seconds()
         for message in self._messages(data):
             if isinstance(message, RemoteProtocolError):
                 self.refuse(HelloRefused(message.reply))

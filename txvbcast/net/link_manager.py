@@ -23,6 +23,7 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.core.addresses import own_addresses
 from txvbcast.core.inputs import Identity
 from txvbcast.net.address_book import AddressBook
+from txvbcast.net.address_fallback import FallbackReactor
 from txvbcast.net.connect_probe import ConnectProber
 from txvbcast.net.dialler import CONNECT_TIMEOUT_S, Dialler
 from txvbcast.net.duplicate_nodes import ALWAYS_MS, DuplicateNodeDetector
@@ -179,7 +180,8 @@ class LinkManager:
         self.certificates: dict[int, str] = {}
         self._own_settings = PeerSettings(())
         self._diallers: dict[int, Dialler] = {}
-        self._prober = ConnectProber(self.timeouts, self._on_connection_refused)
+        self._fallback = FallbackReactor(self.timeouts)
+        self._prober = ConnectProber(self._fallback, self._on_connection_refused)
         self._duplicates = DuplicateNodeDetector(config.node_id, reactor, self._outranks)
         self._rejections = PeerRejections(config.node_id, config.protocol.heartbeat, reactor)
         self._started_s = 0.0
@@ -247,6 +249,7 @@ class LinkManager:
 
     def _update_dialler(self, peer: int) -> None:
         """Start dialling a peer's new addresses, or stop if it has none. An established connection stays open."""
+        self._fallback.retain({address.host for each in self.book.listed for address in self.book.candidates(each)})
         addresses, former = self.book.candidates(peer), self._diallers.get(peer)
         if peer > self.node_id or (former is not None and set(former.addresses) == set(addresses)):
             return
@@ -258,8 +261,9 @@ class LinkManager:
         def unreachable(reason: str) -> None:
             self._log_problem(f"node {peer}", reason, self._is_loss_expected(peer))
 
-        factory = _LinkFactory(self, peer)
-        dialler = self._diallers[peer] = Dialler(self.timeouts, addresses, factory, self._chance, unreachable)
+        factory, timeout_s = _LinkFactory(self, peer), self._config.protocol.heartbeat.timeout_s
+        dialler = Dialler(self._fallback, addresses, factory, self._chance, unreachable, timeout_s)
+        self._diallers[peer] = dialler
         if self.is_running and not any(link.dialled == peer for link in self._open):
             dialler.start()
 
@@ -343,6 +347,7 @@ class LinkManager:
         self.is_running = False
         for dialler in self._diallers.values():
             dialler.stop()
+        self._fallback.retain(())
         for timer in self._removal_timers.values():
             timer.cancel()
         self._removal_timers.clear()
@@ -407,7 +412,7 @@ class LinkManager:
         if peer in self._diallers and self.is_running:
             self._diallers[peer].retry()
             for link in tuple(self._open):
-                if link.dialled == peer != link.peer and self.reactor.seconds() - link.opened_s > CONNECT_TIMEOUT_S:
+                if link.dialled == peer != link.peer and self.reactor.seconds() - link.greeted_s > CONNECT_TIMEOUT_S:
                     link.abort("the handshake has stalled")
 
     def _frame_of(self, message: Message) -> bytes:
@@ -593,6 +598,7 @@ class LinkManager:
         else:
             self._settled(link)
         self._page_keys[link.peer] = hello.page_key
+        self._fallback.linked(link.host)
         self.book.linked(link.peer, identity.addresses.peer)
         self._update_dialler(link.peer)
         self.addresses_reported(set(self._newer_members(hello)).difference(self._members))

@@ -27,13 +27,14 @@ from txvbcast.config import Address, Config
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.dialler import endpoint
 from txvbcast.net.duplicate_nodes import ADVICE, ALWAYS_MS
-from txvbcast.net.link import printable
+from txvbcast.net.link import HELLO_ROUND_TRIPS, printable
 from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.tls import Encryption, Securable
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import Hello, HelloRefused, Message
 
-#: The time limit of one exchange, and the pause after it. The kernel of a frozen process still accepts connections.
+#: The time limit of one exchange besides its round trips, and the pause after it. The kernel of a frozen process still
+#: accepts connections.
 EXCHANGE_TIMEOUT_S: Final = 1.0
 PAUSE_S: Final = 1.0
 #: How long this node waits to be dialled by the members with higher IDs before it contacts them.
@@ -94,6 +95,7 @@ class SelfProbe:
         self._node_id = config.node_id
         self._reactor = reactor
         self._links = links
+        self._round_trip_s = config.protocol.heartbeat.timeout_s  # the longest with which a cluster works
         self._is_wanted = True
         self._probing: Deferred[None] = succeed(None)
         self._contacting: Deferred[None] = succeed(None)
@@ -177,10 +179,13 @@ class SelfProbe:
         :param if_unlisted: whether to send this node's Hello only if the other node does not list it as a member.
         """
         try:
-            protocol: Any = await endpoint(self._reactor, address).connect(_ProbeFactory(self._links.encryption))
+            protocol: Any = await endpoint(self._reactor, address, self._round_trip_s).connect(
+                _ProbeFactory(self._links.encryption)
+            )
         except (ConnectError, OSError, ValueError):
             return None
-        deadline = self._reactor.callLater(EXCHANGE_TIMEOUT_S, protocol.transport.abortConnection)
+        timeout_s = EXCHANGE_TIMEOUT_S + HELLO_ROUND_TRIPS * self._round_trip_s
+        deadline = self._reactor.callLater(timeout_s, protocol.transport.abortConnection)
         try:
             return await self._exchange_hellos(protocol, node_id, if_unlisted)
         finally:
