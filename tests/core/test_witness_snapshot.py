@@ -62,3 +62,23 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
         self.replica.step(0.0, SnapshotCorrupt())
         self.assertEqual(self.asked(60.0), [1])
         self.assertEqual(len(self.offer(15)), 1)
+
+    def test_download_does_not_start_over_while_a_chunk_is_being_stored(self):
+        for offset in (0, 1):
+            self.replica.step(0.0, Received(1, SnapshotChunk(E1_1, E1_1, "snapshot", 18, E1_1, 3, offset, b"x")))
+        self.assertEqual(self.asked(60.0), [])
+        self.replica.step(0.0, SnapshotChunkStored("snapshot", 1, queued_bytes=1))
+        self.assertEqual(self.asked(60.0), [])
+        self.replica.step(0.0, SnapshotChunkStored("snapshot", 2))
+        self.assertEqual(self.asked(60.0), [1])
+
+    def test_download_starts_over_if_another_has_replaced_it(self):
+        self.offer(18)
+        self.replica.step(0.0, SnapshotChunkStored("other", 1))
+        self.assertEqual(self.asked(60.0), [1])
+
+    def test_late_response_lengthens_the_wait_for_the_next_source(self):
+        self.replica.step(0.0, PeerUp(2, Identity(1, "disk-2")))
+        self.assertEqual(self.asked(5.0), [2])
+        self.assertEqual(self.offer(18), [])
+        self.assertEqual([self.asked(10.0), self.asked(15.0)], [[], [1]])

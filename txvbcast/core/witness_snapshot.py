@@ -19,8 +19,10 @@ from txvbcast.core.inputs import SnapshotChunkStored
 from txvbcast.core.journal import Journal
 from txvbcast.wire.messages import FetchSnapshot, SnapshotChunk
 
-#: Number of heartbeat timeouts without a response after which the next member is asked.
+#: Number of heartbeat timeouts without a response after which the next member is asked. Each response that comes
+#: too late doubles it, up to the maximum.
 PATIENCE_TIMEOUTS = 10
+PATIENCE_TIMEOUTS_MAX = 160
 
 
 @attrs.define(eq=False)
@@ -32,7 +34,8 @@ class WitnessSnapshots:
     :ivar name: the snapshot's name.
     :ivar offset: the number of bytes received so far.
     :ivar size: the snapshot's size in bytes.
-    :ivar asked_s: when the last chunk was requested.
+    :ivar asked_s: when the last chunk was requested; infinite while a chunk is being stored.
+    :ivar patience: the number of heartbeat timeouts for which a response is awaited.
     """
 
     context: ReplicaContext
@@ -44,6 +47,7 @@ class WitnessSnapshots:
     offset: int = 0
     size: int = 0
     asked_s: float = -inf
+    patience: int = PATIENCE_TIMEOUTS
 
     def want(self) -> None:
         """Schedule the download of a new snapshot."""
@@ -51,7 +55,7 @@ class WitnessSnapshots:
 
     def on_tick(self) -> None:
         """Start a needed download, or restart it with the next member if the source has stopped responding."""
-        patience_s = PATIENCE_TIMEOUTS * self.context.config.heartbeat.timeout_s
+        patience_s = self.patience * self.context.config.heartbeat.timeout_s
         if not self.is_wanted or self._is_busy or self.context.now_s - self.asked_s < patience_s:
             return
         links = sorted(self.context.links)
@@ -73,7 +77,10 @@ class WitnessSnapshots:
 
     def on_chunk(self, peer: int, chunk: SnapshotChunk) -> bool:
         """Handle a snapshot chunk. Return False if it does not belong to this download."""
-        if not self.is_wanted or peer != self.source or self._is_busy:
+        if not self.is_wanted or self._is_busy:
+            return False
+        if peer != self.source:
+            self.patience = min(2 * self.patience, PATIENCE_TIMEOUTS_MAX)
             return False
         if chunk.name != self.name and not chunk.offset:
             self.name, self.offset = chunk.name, 0
@@ -81,11 +88,13 @@ class WitnessSnapshots:
         # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
         if is_next and max(self.journal.begin, self.journal.snapshot_seq) <= chunk.seq <= self.journal.applied:
             self.offset, self.size = self.offset + len(chunk.data), chunk.size
+            self.asked_s = inf  # a slow disk is no reason to start over with another source
             self.context.out.append(ReceiveSnapshotChunk(chunk))
         return True
 
     def on_chunk_stored(self, event: SnapshotChunkStored) -> bool:
         """Continue after a chunk was stored. Return False if the chunk does not belong to this download."""
+        self.asked_s = min(self.asked_s, self.context.now_s)  # also if another download has replaced this one
         if not self.is_wanted or event.name != self.name or self._is_busy:
             return False
         if event.is_corrupt:
@@ -94,8 +103,10 @@ class WitnessSnapshots:
             self.offset, self.asked_s = event.offset + event.queued_bytes, self.context.now_s
             if self.offset < self.size:
                 self._ask(event.offset)
+            if event.queued_bytes:
+                self.asked_s = inf
         else:
             self.context.reach(CoverageProbe.SNAPSHOT_COPIED)
-            self.is_wanted, self.name, self.offset = False, "", 0
+            self.is_wanted, self.name, self.offset, self.patience = False, "", 0, PATIENCE_TIMEOUTS
             self.context.out.append(RetainSnapshot())
         return True
