@@ -46,6 +46,8 @@ RESEND_TIMEOUTS = 10
 RETRIES_MAX = 10
 #: The size that a stream counts for an entry, besides its payload.
 ENTRY_OVERHEAD_BYTES = 128
+#: Requests are ignored while the disk has yet to complete this many reads whose results are no longer needed.
+CANCELLED_READS_MAX = 32
 
 
 def window_for(context: ReplicaContext, source: int) -> int | UnsetType:
@@ -241,6 +243,7 @@ class FetchServer:
     streams: dict[int, Stream] = attrs.field(factory=dict)
     sent: dict[int, tuple[int, float]] = attrs.field(factory=dict)
     _reads: dict[int, tuple[int, Fetch | FetchSnapshot]] = attrs.field(factory=dict)
+    _cancelled_reads: int = 0
     _token: int = 0
 
     def has_sent(self, seq: int) -> bool:
@@ -255,11 +258,18 @@ class FetchServer:
         """
         if self._refuse(peer, fetch):
             self.context.reach(CoverageProbe.FETCH_REFUSED)
+        elif self._cancelled_reads >= CANCELLED_READS_MAX or self._is_being_read(peer, fetch):
+            return
         elif fetch.window_bytes and self.may_stream:
             self._on_stream_request(peer, fetch)
         else:
             self.streams.pop(peer, None)
             self._read(peer, fetch)
+
+    def _is_being_read(self, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
+        """Return whether a request only repeats one that waits for the disk, which starting over would not speed up."""
+        stream = self.streams.get(peer)
+        return (peer, fetch) in self._reads.values() and (stream is None or not stream.in_flight)
 
     def end_stream(self, peer: int) -> None:
         """End the stream to ``peer``, because its link has changed or a request is rejected."""
@@ -272,7 +282,7 @@ class FetchServer:
         if stream is None:
             self._begin_stream(peer, fetch, Window())
             return
-        is_recent = now_s - stream.asked_s <= timeout_s
+        is_recent = not stream.was_idle(now_s, timeout_s)
         if stream.is_repeated_by(fetch) and now_s - stream.in_flight[0].sent_s < RESEND_TIMEOUTS * timeout_s:
             self.context.reach(CoverageProbe.REPEATED_FETCH_IGNORED)
         elif stream.acknowledge(fetch, now_s):
@@ -304,7 +314,9 @@ class FetchServer:
             self._read(peer, fetch)
 
     def _cancel_read(self, peer: int) -> None:
-        self._reads = {token: read for token, read in self._reads.items() if read[0] != peer}
+        kept = {token: read for token, read in self._reads.items() if read[0] != peer}
+        self._cancelled_reads += len(self._reads) - len(kept)
+        self._reads = kept
 
     def _read(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
         stream = self.streams.get(peer)
@@ -318,7 +330,9 @@ class FetchServer:
             self.context.reach(CoverageProbe.SNAPSHOT_SENT)
             self.context.out.append(ReadSnapshot(self._token, "", 0, stream_bytes))
         else:
-            responses = 1 if stream is None else stream.responses_per_read
+            responses = 1
+            if stream is not None:
+                responses, stream.read_began_s = stream.responses_per_read, self.context.now_s
             last = min(fetch.last, self.journal.tail, fetch.first + responses * self._entries_max(stream_bytes) - 1)
             self.context.out.append(ReadLog(self._token, fetch.first, last, responses * stream_bytes or WINDOW_BYTES))
 
@@ -337,6 +351,7 @@ class FetchServer:
         if stream is None:
             self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
             return
+        stream.read_took_s = self.context.now_s - stream.read_began_s
         for part, size_bytes in _split(entries, stream.response_bytes, self._entries_max(stream.response_bytes)):
             self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, part))
             stream.on_entries_sent(part[-1].seq, size_bytes, self.context.now_s)
@@ -400,7 +415,9 @@ class FetchServer:
     def _take(self, token: int) -> tuple[int, Fetch | FetchSnapshot] | None:
         """Return the peer and the fetch request that a disk read belongs to, or None if the request is stale."""
         asked = self._reads.pop(token, None)
-        if asked is not None and not self._refuse(*asked):
+        if asked is None:
+            self._cancelled_reads -= 1
+        elif not self._refuse(*asked):
             return asked
         self.context.reach(CoverageProbe.LOG_READ_DISCARDED)
         return None

@@ -134,6 +134,8 @@ class Follower:
         if self.transfer is not None and self.transfer.adopting == start.epoch:
             self.context.reach(CoverageProbe.START_REPEATED_DURING_ADOPTION)
             return
+        if journal.is_full:
+            return  # each heartbeat asks for START again
         journal.promised = start.epoch  # becomes durable with the first write of this log
         # Entries ordered in this epoch are fetched after the adoption, so that STORED can acknowledge them gradually.
         is_growing = bool(start.runs) and start.runs[-1].epoch == start.epoch
@@ -299,6 +301,8 @@ class Follower:
 
     def on_link(self, peer: int) -> None:
         """Repeat the current fetch, which may have been lost with the previous link to ``peer``."""
+        if self.journal.is_full:
+            return  # on_tick asks again
         if self.transfer is not None and self.transfer.source == peer and self.transfer.asked_s < math.inf:
             self.context.reach(CoverageProbe.FETCHED_AGAIN_OVER_NEW_LINK)
             self.context.send(peer, self.transfer.fetch(self.context))
@@ -340,7 +344,8 @@ class Follower:
             if self.committed > self.journal.committed:
                 self.context.reach(CoverageProbe.COMMITTED_BEFORE_ADOPTION)
             return
-        self.journal.append(self._take_window())
+        if not self.journal.is_full:
+            self.journal.append(self._take_window())
         if is_awaited or not self.journal.writing:
             self.advance_commit()
         if self.ahead and self.journal.tail + 1 not in self.ahead and self.transfer is None:
@@ -409,6 +414,7 @@ class Follower:
     def on_tick(self, timeout_s: float) -> None:
         """Fetch missing entries if the log has not grown since the last tick, and retry a fetch that timed out."""
         stuck, self.tail_at_tick = self.tail_at_tick == self.journal.tail, self.journal.tail
+        stuck = stuck and not self.journal.is_full
         if self.transfer is not None:
             if max(self.journal.stored, 0) < self.journal.tail:  # the next request is only sent after the write
                 self.transfer.asked_s = max(self.transfer.asked_s, self.context.now_s)

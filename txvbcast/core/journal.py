@@ -21,7 +21,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import Effect, Install, Persist, Send
 from txvbcast.core.hash_chain import Chain
 from txvbcast.core.membership_table import Member, MembershipTable, is_same_disk, with_members, with_standing
-from txvbcast.core.signals import IncarnationKept, Signal, SnapshotInstalled
+from txvbcast.core.signals import IncarnationKept, Signal, SnapshotInstalled, TermContinues
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine, MembersEntry, Run
 
@@ -30,6 +30,14 @@ RUNS_MAX = 64
 #: When a member gets a new disk, its incarnation number jumps to the next multiple of 2**INCARNATION_BITS. Restarts
 #: with the previous disk can never count that high.
 INCARNATION_BITS = 32
+#: The log stops growing while this many writes, or entries of this size, are waiting for the disk.
+WRITES_MAX = 8192
+UNWRITTEN_BYTES_MAX = 256 << 20
+#: The size counted for each entry and each of its transactions, in addition to the payloads.
+ENTRY_MEMORY_BYTES = 512
+TRANSACTION_MEMORY_BYTES = 64
+#: The maximum number of replies that wait for the disk. Beyond it, the oldest message is dropped.
+WAITING_MAX = 1024
 
 
 class LogDiverged(Exception):
@@ -48,6 +56,10 @@ def flight_bytes(flight: Flight) -> int:
 def payload_bytes(entry: Entry) -> int:
     """Return the size of an entry's transactions, or 0 if it is not a flight."""
     return flight_bytes(entry.flight) if entry.flight is not None else 0
+
+
+def _overhead_bytes(entry: Entry) -> int:
+    return ENTRY_MEMORY_BYTES + (TRANSACTION_MEMORY_BYTES * len(entry.flight.items) if entry.flight is not None else 0)
 
 
 def members_of(entry: Entry) -> tuple[int, ...]:
@@ -100,6 +112,7 @@ class _Write(msgspec.Struct, frozen=True):
     token: int
     tail: int
     log_epoch: int
+    size_bytes: int
 
 
 class Journal:
@@ -141,6 +154,8 @@ class Journal:
         self._writes: deque[_Write] = deque()
         self._waiting: deque[tuple[int, tuple[Effect, ...], tuple[Signal, ...]]] = deque()
         self._token = 0
+        self._unwritten_bytes = 0
+        self._is_promise_postponed = False
 
     # --- queries --------- ---------------------------------------------------------
 
@@ -440,11 +455,17 @@ class Journal:
         self._context.signal(SnapshotInstalled())
 
     def promise(self, epoch: int) -> None:
-        """Durably promise to reject all messages from epochs below ``epoch``."""
+        """Durably promise to reject all messages from epochs below ``epoch``.
+
+        A full journal postpones the write until the disk responds, so that any number of elections need only one.
+        """
         if epoch < self.promised:
             raise LocalProtocolError(f"epoch {epoch} is below the promised epoch {self.promised}")
         self.promised = epoch
-        self._persist(promised_epoch=epoch)
+        if self.is_full:
+            self._is_promise_postponed = True
+        else:
+            self._persist(promised_epoch=epoch)
 
     def change_disk(self, disk_id: str, was: str) -> None:
         """Persist this disk's new ID, and discard the unsent replies that carry the old ID."""
@@ -534,7 +555,7 @@ class Journal:
         self.chain.truncate(first)
         self.tail = first - 1
         self.stored = min(self.stored, self.tail)
-        self._writes = deque(_Write(write.token, min(write.tail, self.tail), write.log_epoch) for write in self._writes)
+        self._writes = deque(msgspec.structs.replace(write, tail=min(write.tail, self.tail)) for write in self._writes)
 
     # --- the disk ------------------------------------------------------------------
 
@@ -551,8 +572,12 @@ class Journal:
         snapshot: SnapshotInfo | None = None,
         is_recovery: bool = False,
     ) -> None:
+        if self._is_promise_postponed:
+            promised_epoch, self._is_promise_postponed = self.promised, False
+        size_bytes = self.bytes_above(self.tail - len(entries)) + sum(map(_overhead_bytes, entries))
+        self._unwritten_bytes += size_bytes
         self._token += 1
-        self._writes.append(_Write(self._token, self.tail, self.log_epoch))
+        self._writes.append(_Write(self._token, self.tail, self.log_epoch, size_bytes))
         numbers = (promised_epoch, log_epoch, self.committed, incarnation)
         if snapshot is not None:
             begin = snapshot.prefix.seq
@@ -567,12 +592,26 @@ class Journal:
         """Whether any write is not yet durable."""
         return bool(self._writes)
 
+    @property
+    def is_full(self) -> bool:
+        """Whether so much is waiting for the disk that no further entries may be ordered, appended or requested."""
+        return len(self._writes) >= WRITES_MAX or self._unwritten_bytes >= UNWRITTEN_BYTES_MAX
+
     def when_durable(self, effects: tuple[Effect, ...] = (), signals: tuple[Signal, ...] = ()) -> None:
         """Emit ``effects`` and ``signals`` once all writes requested so far are durable."""
-        if self._writes:
-            self._waiting.append((self._writes[-1].token, effects, signals))
+        if not self._writes:
+            self._release(effects, signals)
             return
-        self._release(effects, signals)
+        if len(self._waiting) >= WAITING_MAX:
+            self._drop_oldest_message()
+        token = self._token + 1 if self._is_promise_postponed else self._token
+        self._waiting.append((token, effects, signals))
+
+    def _drop_oldest_message(self) -> None:
+        for index, (_, effects, signals) in enumerate(self._waiting):
+            if not signals and all(isinstance(effect, Send) for effect in effects):
+                del self._waiting[index]
+                return
 
     def on_persisted(self, token: int) -> bool:
         """Handle the completion of disk writes up to ``token``.
@@ -580,8 +619,14 @@ class Journal:
         Return whether the durable part of the log has grown.
         """
         done: _Write | None = None
+        was_full = self.is_full
         while self._writes and self._writes[0].token <= token:
             done = self._writes.popleft()
+            self._unwritten_bytes -= done.size_bytes
+        if self._is_promise_postponed:
+            self._persist()
+        if was_full and not self.is_full:
+            self._context.signal(TermContinues())
         while self._waiting and self._waiting[0][0] <= token:
             _, effects, signals = self._waiting.popleft()
             self._release(effects, signals)

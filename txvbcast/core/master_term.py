@@ -31,6 +31,8 @@ NEXT_ORDER_S = 0.002
 #: If more than this many bytes were newly committed, the commit notification is delayed. More entries probably follow,
 #: and followers should store those first.
 NOTIFY_BYTES_MAX = 16 << 10
+#: A master whose journal has been full for this many heartbeat timeouts makes way for one with a working disk.
+STUCK_TIMEOUTS = 3
 
 
 @attrs.define(eq=False)
@@ -49,6 +51,7 @@ class MasterTerm:
     :ivar to_notify: the members to notify at the end of this reactor turn.
     :ivar notify_timer_seq: the commit watermark when the notification timer was armed, or None if it is not armed.
     :ivar is_busy: whether an entry was ordered while that timer was last armed, so that more entries probably follow.
+    :ivar filled_s: when an entry last made the journal full, or None if none has.
     """
 
     context: ReplicaContext
@@ -69,6 +72,7 @@ class MasterTerm:
     to_notify: set[int] = attrs.field(factory=set)
     notify_timer_seq: int | None = None
     is_busy: bool = False
+    filled_s: float | None = None
 
     def start_message(self) -> Start:
         """Return the START message, with which a new master describes the log that the other members must adopt."""
@@ -92,7 +96,17 @@ class MasterTerm:
             return "waiting for all members to store the log"
         if self.journal.names_disk:
             return "waiting for a membership entry to commit"
+        if self.journal.is_full:
+            return "waiting for the master's disk"
         return self.paused
+
+    @property
+    def is_stuck_on_disk(self) -> bool:
+        """Whether this master's stalled disk keeps it from ordering, although the others have committed without it."""
+        journal = self.journal
+        if self.filled_s is None or not journal.is_full or journal.committed <= journal.stored:
+            return False
+        return self.context.now_s - self.filled_s > STUCK_TIMEOUTS * self.context.config.heartbeat.timeout_s
 
     # --- ordering ------------------------------------------------------------------
 
@@ -132,6 +146,8 @@ class MasterTerm:
         order = msgspec.structs.replace(order, parent=self.journal.chain.last or UNSET)
         self.is_busy = self.notify_timer_seq is not None
         self.journal.append((entry,))
+        if self.journal.is_full:
+            self.filled_s = self.context.now_s
         self.context.send_others(order)
 
     def _watermarks(self) -> tuple[int, int]:

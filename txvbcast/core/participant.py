@@ -47,7 +47,8 @@ class Participant:
         if held is None:
             if len(self.held) >= FLIGHTS_MAX and self._held_of(flight.id.origin) >= FLIGHTS_MAX:
                 return False
-            if not voting and self.held_bytes >= LAGGING_BYTES_MAX and self.journal.tail < flight.seen:
+            is_excess = self.held_bytes >= LAGGING_BYTES_MAX and self.journal.tail < flight.seen
+            if is_excess and (not voting or self.journal.is_full):
                 return False
             held = self.held[flight.id] = HeldFlight.make(self.context, flight)
             self.held_bytes += held.payload_bytes

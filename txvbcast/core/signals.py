@@ -29,7 +29,7 @@ class TermOpened(msgspec.Struct, frozen=True):
 
 
 class TermContinues(msgspec.Struct, frozen=True):
-    """The master may resume appending log entries, after a cancelled handover."""
+    """The master may resume appending log entries, after a cancelled handover or a full journal."""
 
 
 class TermEnded(msgspec.Struct, frozen=True):

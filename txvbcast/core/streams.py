@@ -33,6 +33,8 @@ READ_BYTES_MAX = 4 << 20
 QUEUE_DELAY_S = 0.025
 #: The highest delivery rate counts for one to two such periods, so that a stall on either node does not slow a stream.
 RATE_PERIOD_S = 1.0
+#: A peer may take this many of its shortest round trips, which include a disk write, before it counts as idle.
+IDLE_ROUND_TRIPS = 4
 
 
 @attrs.frozen
@@ -85,6 +87,8 @@ class Stream:
     :ivar asked_s: when the peer's latest request arrived.
     :ivar acknowledged: the position before the first response in flight.
     :ivar snapshot_bytes: the size of the snapshot that is being sent, once it is known.
+    :ivar read_began_s: when the latest read of the log began.
+    :ivar read_took_s: how long the last completed one took.
     """
 
     next: Fetch | FetchSnapshot
@@ -93,6 +97,8 @@ class Stream:
     acknowledged: int
     in_flight: deque[InFlight] = attrs.field(factory=deque)
     snapshot_bytes: int = 0
+    read_began_s: float = 0.0
+    read_took_s: float = 0.0
 
     @property
     def _limit_bytes(self) -> int:
@@ -109,7 +115,13 @@ class Stream:
 
     @property
     def responses_per_read(self) -> int:
-        """The number of responses for which to read entries: as many as fit in the window."""
+        """The number of responses for which to read entries: as many as fit in the window.
+
+        A slow read may outlast the responses in flight. It must then fill the whole window, which otherwise never
+        grows, and so also covers the window's growth meanwhile.
+        """
+        if self.read_took_s > QUEUE_DELAY_S:
+            return min(2 * self._limit_bytes, READ_BYTES_MAX) // self.response_bytes
         room_bytes = min(self._limit_bytes - self._in_flight_bytes, READ_BYTES_MAX)
         return max(1, min(room_bytes // self.response_bytes, IN_FLIGHT_RESPONSES_MAX - len(self.in_flight)))
 
@@ -117,6 +129,11 @@ class Stream:
     def has_room(self) -> bool:
         """Whether the window allows another response."""
         return self._in_flight_bytes < self._limit_bytes and len(self.in_flight) < IN_FLIGHT_RESPONSES_MAX
+
+    def was_idle(self, now_s: float, timeout_s: float) -> bool:
+        """Return whether the peer has been silent for ``timeout_s`` longer than the disks and the link explain."""
+        active_s = max(self.asked_s, self.in_flight[-1].sent_s) if self.in_flight else self.asked_s
+        return now_s - active_s > timeout_s + IDLE_ROUND_TRIPS * self.window.shortest_s
 
     def is_repeated_by(self, request: Fetch | FetchSnapshot) -> bool:
         """Return whether ``request`` asks for responses that are in flight, and acknowledges none."""

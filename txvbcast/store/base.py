@@ -29,8 +29,8 @@ from txvbcast.wire.messages import Entry
 
 log = Logger()
 
-#: The maximum number of outstanding writes and reads. The replication core stays far below this limit, so reaching it
-#: is a bug.
+#: The maximum number of outstanding writes and reads. The replication core stops at about half of this limit, even if
+#: the disk hangs, so reaching it is a bug.
 OPERATIONS_MAX = 16384
 
 #: A caller's ``done`` callback, with its result already bound.

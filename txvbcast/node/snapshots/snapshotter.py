@@ -128,13 +128,13 @@ class Snapshotter:
     def stop(self) -> None:
         """Cancel all background work."""
         self._stop_using_files()
+        self.sender.stop()
         self.receiver.stop()
 
     def _stop_using_files(self) -> None:
         if self._writing is not None:
             self._writing.cancel()
         self._merger.stop()
-        self.sender.stop()
         self._writing = None
 
     def to_json(self) -> SnapshotStatus:
