@@ -278,6 +278,8 @@ class Election:
 
         A VM change may have stalled an inactive node's disk. The node could then depose a master, but not win.
         """
+        if self.journal.is_full:
+            return False
         if self.own.state is OwnState.INACTIVE:
             return self.allows_stand_in and not self.journal.writing and self.disks.may_lead
         return not self.own.is_away and self.disks.may_lead
@@ -530,6 +532,9 @@ class Election:
         if not is_quorum(self.journal.table.voters, heard):
             self.context.reach(CoverageProbe.MASTER_HEARS_NO_QUORUM)
             self.mastership.machine.stand_down(self._why_no_quorum())
+            return
+        if term.is_stuck_on_disk:
+            self.mastership.machine.stand_down("too many writes are waiting for this node's stalled disk")
             return
         for peer in term.missing_bootstrap_members & self.context.links.keys():
             if not self.disks.is_registered(peer):
