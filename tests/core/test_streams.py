@@ -9,7 +9,7 @@ from tests.core.test_catchup import FIRST, CatchupCase
 from txvbcast.core.catchup import ENTRY_OVERHEAD_BYTES, RESEND_TIMEOUTS
 from txvbcast.core.effects import Effect, ReadLog, ReadSnapshot
 from txvbcast.core.inputs import Identity, Input, LogRead, PeerUp, Persisted, Received, SnapshotRead
-from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_BYTES_MIN, RATE_PERIOD_S, InFlight, Window
+from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_BYTES_MIN, RATE_PERIOD_S, InFlight, Stream, Window
 from txvbcast.wire.messages import STREAMS_LEVEL, Entries, Fetch, FetchSnapshot, Run, SnapshotChunk, Start
 
 LAST = 20
@@ -126,3 +126,26 @@ class WindowTests(unittest.SynchronousTestCase):
         window = Window(IN_FLIGHT_BYTES_MIN, shortest_s=0.001)
         self.run_link(window, 1e9, 0.2)
         self.assertEqual(window.size_bytes, IN_FLIGHT_BYTES_MAX)
+
+    def test_window_grows_although_responses_wait_for_the_receivers_previous_write(self) -> None:
+        window = Window()
+        for sent_s in range(0, 40, 2):
+            size = window.size_bytes // 4
+            for count, took_s in enumerate((1, 2, 2, 2), 1):
+                window.on_acknowledged(InFlight(0, size, count * size, sent_s), sent_s + took_s)
+        self.assertEqual(window.size_bytes, IN_FLIGHT_BYTES_MAX)
+
+
+class SlowDiskTests(unittest.SynchronousTestCase):
+    def setUp(self) -> None:
+        self.window = Window(shortest_s=1.0)
+        self.stream = Stream(Fetch(FIRST, FIRST, 1, LAST, IN_FLIGHT_BYTES_MAX), 0.0, self.window, 1)
+
+    def test_slow_read_of_a_snapshot_is_followed_by_a_chunk_that_fills_the_window(self) -> None:
+        self.assertLess(self.stream.chunk_bytes, self.window.size_bytes)
+        self.stream.on_chunk_sent("a", 0, 100, SNAPSHOT_BYTES, 1.0)
+        self.assertEqual(self.stream.chunk_bytes, self.window.size_bytes)
+
+    def test_neither_disk_makes_the_peer_count_as_idle(self) -> None:
+        self.stream.on_entries_sent(1, 100, 10.0)
+        self.assertEqual([self.stream.was_idle(now_s, 0.4) for now_s in (12.0, 20.0)], [False, True])

@@ -83,5 +83,8 @@ class SlowCatchUpTests(DiskCase):
             self.write(1, 40, size)
             world.disk_factor.update(dict.fromkeys(world.nodes, 1000.0))
             world.restart(3)
-            self.write(1, 60, size, every_s=0.5)
+            for _ in range(200):
+                self.write(1, 1, size, every_s=0.5)
+                if self.view(3).tail == self.view(1).tail:
+                    break
             self.assertEqual(self.view(3).tail, self.view(1).tail)

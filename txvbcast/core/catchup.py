@@ -320,19 +320,20 @@ class FetchServer:
 
     def _read(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
         stream = self.streams.get(peer)
-        stream_bytes = 0 if stream is None else stream.response_bytes
+        stream_bytes = chunk_bytes = 0
+        if stream is not None:
+            stream_bytes, chunk_bytes = stream.response_bytes, stream.chunk_bytes
+            stream.read_began_s = self.context.now_s
         self._token += 1
         self._cancel_read(peer)
         self._reads[self._token] = (peer, fetch)
         if isinstance(fetch, FetchSnapshot):
-            self.context.out.append(ReadSnapshot(self._token, fetch.name, fetch.offset, stream_bytes))
+            self.context.out.append(ReadSnapshot(self._token, fetch.name, fetch.offset, chunk_bytes))
         elif fetch.first <= self.journal.begin:
             self.context.reach(CoverageProbe.SNAPSHOT_SENT)
-            self.context.out.append(ReadSnapshot(self._token, "", 0, stream_bytes))
+            self.context.out.append(ReadSnapshot(self._token, "", 0, chunk_bytes))
         else:
-            responses = 1
-            if stream is not None:
-                responses, stream.read_began_s = stream.responses_per_read, self.context.now_s
+            responses = 1 if stream is None else stream.responses_per_read
             last = min(fetch.last, self.journal.tail, fetch.first + responses * self._entries_max(stream_bytes) - 1)
             self.context.out.append(ReadLog(self._token, fetch.first, last, responses * stream_bytes or WINDOW_BYTES))
 
@@ -351,7 +352,6 @@ class FetchServer:
         if stream is None:
             self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
             return
-        stream.read_took_s = self.context.now_s - stream.read_began_s
         for part, size_bytes in _split(entries, stream.response_bytes, self._entries_max(stream.response_bytes)):
             self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, part))
             stream.on_entries_sent(part[-1].seq, size_bytes, self.context.now_s)

@@ -33,8 +33,12 @@ READ_BYTES_MAX = 4 << 20
 QUEUE_DELAY_S = 0.025
 #: The highest delivery rate counts for one to two such periods, so that a stall on either node does not slow a stream.
 RATE_PERIOD_S = 1.0
+#: A period also lasts at least this many of the shortest round trips.
+RATE_PERIOD_ROUND_TRIPS = 2
 #: A peer may take this many of its shortest round trips, which include a disk write, before it counts as idle.
 IDLE_ROUND_TRIPS = 4
+#: Acknowledgements that arrive within this part of the shortest round trip are taken to follow the same disk write.
+SAME_WRITE_ROUND_TRIPS = 0.05
 
 
 @attrs.frozen
@@ -58,19 +62,25 @@ class Window:
     :ivar shortest_s: the shortest time from a response to its acknowledgement, which is the time without queueing.
     :ivar rates: the highest delivery rates of the previous and the current period, in bytes per second.
     :ivar period_s: when the current period began.
+    :ivar acknowledged_s: when the latest acknowledgement arrived.
     """
 
     size_bytes: int = IN_FLIGHT_BYTES_INITIAL
     shortest_s: float = inf
     rates: tuple[float, float] = (0.0, 0.0)
     period_s: float = -inf
+    acknowledged_s: float = -inf
 
     def on_acknowledged(self, response: InFlight, now_s: float) -> None:
         """Adjust the window to an acknowledged response. It at most doubles in one round trip."""
         took_s = max(now_s - response.sent_s, 1e-6)
         # A delay that remains at the minimum window has another cause, and must not starve the stream.
         self.shortest_s = took_s if self.size_bytes <= IN_FLIGHT_BYTES_MIN else min(self.shortest_s, took_s)
-        if now_s - self.period_s >= RATE_PERIOD_S:
+        if now_s - self.acknowledged_s < SAME_WRITE_ROUND_TRIPS * self.shortest_s:
+            # The response has waited for the receiver's previous write, which is no sign of a full link.
+            took_s = max(self.shortest_s, took_s - self.shortest_s)
+        self.acknowledged_s = now_s
+        if now_s - self.period_s >= max(RATE_PERIOD_S, RATE_PERIOD_ROUND_TRIPS * self.shortest_s):
             self.rates, self.period_s = (self.rates[1], 0.0), now_s
         self.rates = self.rates[0], max(self.rates[1], response.total_bytes / took_s)
         wanted = round(max(self.rates) * (self.shortest_s + max(QUEUE_DELAY_S, self.shortest_s)))
@@ -87,7 +97,7 @@ class Stream:
     :ivar asked_s: when the peer's latest request arrived.
     :ivar acknowledged: the position before the first response in flight.
     :ivar snapshot_bytes: the size of the snapshot that is being sent, once it is known.
-    :ivar read_began_s: when the latest read of the log began.
+    :ivar read_began_s: when the latest read began.
     :ivar read_took_s: how long the last completed one took.
     """
 
@@ -112,6 +122,12 @@ class Stream:
     def response_bytes(self) -> int:
         """The size limit of the next response."""
         return max(1, min(self._limit_bytes // RESPONSES_PER_WINDOW, RESPONSE_BYTES_MAX))
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The size limit of the next snapshot chunk. Each takes a read, so slow reads must fill the whole window."""
+        is_slow = self.read_took_s > QUEUE_DELAY_S
+        return min(self._limit_bytes, RESPONSE_BYTES_MAX) if is_slow else self.response_bytes
 
     @property
     def responses_per_read(self) -> int:
@@ -156,7 +172,7 @@ class Stream:
 
     def on_entries_sent(self, last: int, size_bytes: int, now_s: float) -> None:
         """Record a response with the entries up to seq ``last``."""
-        self.next = _at(self.next, last + 1)
+        self.next, self.read_took_s = _at(self.next, last + 1), now_s - self.read_began_s
         self.in_flight.append(InFlight(last + 1, size_bytes, self._in_flight_bytes + size_bytes, now_s))
 
     def on_chunk_sent(self, name: str, offset: int, size_bytes: int, snapshot_bytes: int, now_s: float) -> None:
@@ -166,7 +182,7 @@ class Stream:
             self.acknowledged = 0
         end, request = offset + size_bytes, self.next
         self.next = FetchSnapshot(request.epoch, request.log_epoch, name, end, request.window_bytes)
-        self.snapshot_bytes = snapshot_bytes
+        self.snapshot_bytes, self.read_took_s = snapshot_bytes, now_s - self.read_began_s
         self.in_flight.append(InFlight(end, size_bytes, self._in_flight_bytes + size_bytes, now_s))
 
 
