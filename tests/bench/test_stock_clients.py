@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from click import UsageError
 from click.testing import CliRunner
 from twisted.trial import unittest
 
@@ -12,11 +13,13 @@ from tests.cli.test_commands import CliCase
 from tests.tiers import exclusive, thorough
 from tests.tools import tool
 from txvbcast.admin_client.exit_codes import ExitCode
-from txvbcast.bench import tools
+from txvbcast.bench import pause_table, slowdowns, tools
 from txvbcast.bench.command import bench
 from txvbcast.bench.kubernetes import ETCD, Round, targets_of
-from txvbcast.bench.pause_table import ClientTotals, PauseRow, missed_targets
+from txvbcast.bench.pause_table import SITUATIONS, ClientTotals, PauseRow, missed_targets, over_victims
 from txvbcast.bench.runner import OURS
+
+NOBODY = ClientTotals(0, 0, 0, 0.0, "")
 
 
 class TargetTests(unittest.SynchronousTestCase):
@@ -44,6 +47,42 @@ class PauseTableTests(unittest.SynchronousTestCase):
     def test_harmful_announcement_misses_a_target_even_without_etcd(self) -> None:
         missed = self.missed(announced=(1, 0), unannounced=(0, 0))
         self.assertEqual(missed, ["long, leader: announced failed more requests than unannounced: timeout"])
+
+    def overlapping(self, **runs: tuple[int, int, int]) -> list[PauseRow]:
+        """Return the rows of runs that are given by their failed requests with each victim."""
+        return [
+            PauseRow("overlap", paused, run, ClientTotals(9, failed, 0, failed / 2, "late" * bool(failed)), NOBODY, 1.0)
+            for run, counts in runs.items()
+            for paused, failed in zip(SITUATIONS["overlap"].paused, counts, strict=True)
+        ]
+
+    def test_overlapping_operations_may_move_the_cost_to_another_victim(self) -> None:
+        self.assertEqual(list(missed_targets(self.overlapping(announced=(0, 2, 0), unannounced=(2, 0, 0)))), [])
+
+    def test_overlapping_operations_must_not_raise_the_cost_over_all_victims(self) -> None:
+        rows = self.overlapping(announced=(0, 2, 1), unannounced=(2, 0, 0))
+        self.assertEqual(over_victims(rows)[0].on_running, ClientTotals(27, 3, 0, 1.0, "late"))
+        missed = ["overlap, each: announced failed more requests than unannounced: late"]
+        self.assertEqual(list(missed_targets(rows)), missed)
+
+    def test_overlapping_operations_are_the_same_for_each_of_three_victims(self) -> None:
+        for name, announcing in (("overlap", [1, 2, 3]), ("bystander", [1, 2])):
+            roles = [SITUATIONS[name].roles([1, 2, 3], paused) for paused in SITUATIONS[name].paused]
+            self.assertEqual(sorted(roles), [([victim], announcing) for victim in (1, 2, 3)])
+
+    def test_slow_cluster_is_judged_by_all_clients_but_a_paused_one_is_not(self) -> None:
+        rows = [
+            PauseRow(situation, "all", run, NOBODY, ClientTotals(9, failed, 0, 1.0, "late"), 1.0)
+            for situation in ("cluster", "disk")
+            for run, failed in (("announced", 5), ("etcd", 0))
+        ]
+        self.assertEqual(list(missed_targets(rows)), ["disk, all: announced failed more requests than etcd: late"])
+
+    def test_without_strace_slow_disks_are_skipped_unless_they_are_asked_for(self) -> None:
+        with CliRunner().isolation(env={"PATH": ""}):
+            self.assertEqual(set(SITUATIONS) - set(pause_table.selected(None)), {"disk"})
+            self.assertEqual(pause_table.selected(["cpu"]), ["cpu"])
+            self.assertIn("strace", self.assertRaises(UsageError, pause_table.selected, ["disk"]).message)
 
     def test_usage_errors_name_what_is_missing(self) -> None:
         for option, message in (("--only=long", "needs --table"), ("--table", "install the package util-linux")):
@@ -85,6 +124,15 @@ class CommandTests(CliCase):
         )
         # A pause of 0.2 s alone fails nothing. etcd does not repeat what it has sent on a dropped connection.
         self.assertGreater(rows[-1]["on_paused"]["failed"], 0)
+
+    async def test_table_measures_slow_disks_on_both_systems(self) -> None:
+        tool("etcd")
+        if why := machine.lack("packet filter") or machine.lack("tracing"):
+            raise unittest.SkipTest(why)
+        rows = (await self.report("freeze", "--table", "--only", "disk", "--freeze", "3", "--rate", "30"))["pauses"]
+        self.assertEqual([row["paused"] for row in rows], ["leader"] * 3 + ["all"] * 3)
+        for row in rows[3:]:
+            self.assertGreaterEqual(row["on_paused"]["median_ms"], slowdowns.SYNC_MS, row)
 
     async def test_kubernetes_is_measured_on_both_systems(self) -> None:
         for name in ("etcd", "kube-apiserver"):

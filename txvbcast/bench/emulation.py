@@ -56,12 +56,16 @@ def restart_with_delays(rtt_ms: float, sync_ms: float, arguments: Sequence[str])
     command = [*_VBCAST, "bench", *arguments]
     if sync_ms:
         _require("--sync", "strace", "strace")
-        delay = f"inject={SYNC_CALLS}:delay_exit={round(sync_ms * 1000)}"
-        calls = ["--seccomp-bpf", "-e", f"trace={SYNC_CALLS}", "-e", delay]
-        command = ["strace", "-DD", "-f", "-qq", "-o", os.devnull, *calls, *command]
+        command = [*strace_command(sync_ms), "-DD", "--seccomp-bpf", *command]
     if rtt_ms:
         command = [*_unshare("--rtt"), sys.executable, "-m", __name__, *command]
     os.execvpe(command[0], command, {**os.environ, VARIABLE: f"{rtt_ms} {sync_ms}"})
+
+
+def strace_command(sync_ms: float) -> list[str]:
+    """Return the start of an strace command that delays each sync of all threads and child processes."""
+    delay = f"inject={SYNC_CALLS}:delay_exit={round(sync_ms * 1000)}"
+    return ["strace", "-f", "-qq", "-o", os.devnull, "-e", f"trace={SYNC_CALLS}", "-e", delay]
 
 
 def enter_own_network(option: str, arguments: Sequence[str]) -> None:

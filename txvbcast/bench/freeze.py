@@ -70,7 +70,7 @@ class Freeze:
     show_default=True,
     help="Requests per second.",
 )
-@click.option("--table", "as_table", is_flag=True, help="Compare several kinds of pauses that lose packets.")
+@click.option("--table", "as_table", is_flag=True, help="Compare pauses that lose packets, slow disks and slow CPUs.")
 @several_option(
     "--only",
     "only",
@@ -90,14 +90,15 @@ def freeze(freeze_s: float, rate_per_s: float, as_table: bool, only: Sequence[st
     The exit code is 1 if a request fails in the announced freeze.
 
     With --table, each member has its own client, and the leader, a follower or all nodes are paused in a private
-    network that loses their packets. This takes about 16 minutes. The exit code is then 1 if the clients of running
-    members fail more requests or lose more leases than on etcd, or more with an announcement than without.
+    network that loses their packets. The leader or all nodes also get a slow disk or a throttled CPU. This takes about
+    19 minutes. The exit code is then 1 if the clients of healthy members, or of a cluster that is slow as a whole, fail
+    more requests or lose more leases than on etcd, or more with an announcement than without.
     """
     if find_spec("grpc") is None:
         raise click.UsageError("this benchmark needs grpcio; install it with: pip install 'txvbcast[bench]'")
     if as_table:
         emulation.enter_own_network("--table", click.get_current_context().meta[ARGUMENTS])
-        return pause_table.report(only or tuple(pause_table.SITUATIONS), freeze_s, rate_per_s, as_json)
+        return pause_table.report(pause_table.selected(only), freeze_s, rate_per_s, as_json)
     if only:
         raise click.UsageError("--only needs --table")
     conditions = with_baselines((), freeze_s + AFTER_S, freeze_s=freeze_s, rate_per_s=rate_per_s)

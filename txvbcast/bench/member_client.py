@@ -61,6 +61,11 @@ class MemberClient:
         times_s = [begin_s, *sorted(at_s for at_s in done if begin_s < at_s < end_s), end_s]
         return max(later - earlier for earlier, later in itertools.pairwise(times_s))
 
+    def latencies_s(self, begin_s: float, end_s: float) -> list[float]:
+        """Return the latencies of the puts that were sent between two times. A failure counts as the deadline."""
+        sent = (each for each in self.load.outcomes if begin_s <= each.sent_s < end_s)
+        return [DEADLINE_S if each.error else each.took_s for each in sent]
+
     @contextlib.contextmanager
     def leases(self) -> Iterator[None]:
         """Hold the leases for the duration of the ``with`` block.

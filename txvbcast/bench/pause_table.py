@@ -1,7 +1,8 @@
-"""``vbcast bench freeze --table``: compare pauses that lose packets, announced, unannounced and on etcd."""
+"""``vbcast bench freeze --table``: compare pauses and slow machines, announced, unannounced and on etcd."""
 
 from __future__ import annotations
 
+import statistics
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -14,7 +15,7 @@ import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.bench import baselines, lossy_pause, runner
+from txvbcast.bench import baselines, lossy_pause, runner, slowdowns
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes
 from txvbcast.bench.conditions import NODES, with_baselines
 from txvbcast.bench.report import number, progress, show_conditions, write_report
@@ -36,25 +37,36 @@ CONFIRM_S: Final = 2.0
 COPY_S, COPY_EXPECTED_S = 1.0, 60.0
 _POLL_INTERVAL_S: Final = 0.25
 #: The paused members, as a part of the list of servers that begins with the leader.
-PAUSED: Final = {"leader": slice(1), "follower": slice(-1, None), "all": slice(None)}
+PAUSED: Final = {"leader": slice(1), "follower": slice(-1, None), "follower 2": slice(1, 2), "all": slice(None)}
+VICTIMS: Final = ("leader", "follower", "follower 2")
 HEADINGS: Final = ("situation", "paused", "run", ">failed", ">gap, s", ">leases", ">back, s")
+SLOW_HEADINGS: Final = ("situation", "slow", "run", ">failed", ">gap, s", ">leases", ">median, ms")
 
 
 @attrs.frozen
 class Situation:
-    """A kind of pause.
+    """A kind of pause or slowdown.
 
     :ivar pause_s: the length of each pause, or None for the value of ``--freeze``.
     :ivar paused: keys of :data:`PAUSED`, which are measured in turn.
-    :ivar copied: the members whose VMs have an operation that begins before the pause and cannot wait for a slot:
-        ``all``, or the ``others``, in which case the pause itself is never announced.
+    :ivar copied: the number of members, beginning with the leader, whose VMs have an operation that begins before the
+        pause and cannot wait for a slot. Only these operations are then announced.
+    :ivar slow: the resource that is slowed down, in place of a pause. Only the leader then announces.
+    :ivar load: the fraction of ``--rate`` that the clients send.
     """
 
     pause_s: float | None = None
     count: int = 1
     loses_connections: bool = False
     paused: tuple[str, ...] = ("leader", "follower")
-    copied: Literal["", "all", "others"] = ""
+    copied: int = 0
+    slow: Literal["", "disk", "cpu"] = ""
+    load: float = 1.0
+
+    def roles(self, pids: list[int], paused: str) -> tuple[list[int], list[int]]:
+        """Return the victims and the members that announce, given all process IDs with the leader's first."""
+        victims = pids[PAUSED[paused]]
+        return victims, pids[:1] if self.slow else pids[: self.copied] or victims
 
 
 SITUATIONS: Final = {
@@ -62,8 +74,10 @@ SITUATIONS: Final = {
     "firewall": Situation(0.2, loses_connections=True),
     "repeated": Situation(2.5, count=8),
     "cluster": Situation(paused=("all",)),
-    "overlap": Situation(copied="all"),
-    "bystander": Situation(copied="others"),
+    "overlap": Situation(paused=VICTIMS, copied=NODES),
+    "bystander": Situation(paused=VICTIMS, copied=NODES - 1),
+    "disk": Situation(paused=("leader", "all"), slow="disk"),
+    "cpu": Situation(paused=("leader", "all"), slow="cpu", load=0.3),
 }
 
 
@@ -73,6 +87,7 @@ class ClientTotals:
 
     :ivar gap_s: the longest time for which one of them had no successful put.
     :ivar example: the error of one failed put, or an empty string.
+    :ivar median_ms: the median latency of the puts that were sent during a slowdown, or None if there were none.
     """
 
     requests: int
@@ -80,6 +95,7 @@ class ClientTotals:
     lost_leases: int
     gap_s: float
     example: str
+    median_ms: float | None = None
 
 
 @attrs.frozen
@@ -87,7 +103,7 @@ class PauseRow:
     """The results of one situation on one new cluster.
 
     :ivar run: ``announced``, ``unannounced`` or ``etcd``.
-    :ivar on_running: the clients of the members that were not paused.
+    :ivar on_running: the clients of the members that were not paused or slowed down.
     :ivar on_paused: the other clients.
     :ivar back_s: the longest time from the end of a pause until a paused member served again, or None if one did not.
     """
@@ -113,6 +129,20 @@ class _Subject:
     prepared: Callable[[Sequence[int], float, bool], AbstractContextManager[object]] = lambda *_: nullcontext()
 
 
+def selected(only: Sequence[str] | None) -> Sequence[str]:
+    """Return the situations to measure: those of ``--only``, or all that are possible on this machine.
+
+    :raises click.UsageError: if one of ``only`` is not possible.
+    """
+    names, reason = only or tuple(SITUATIONS), slowdowns.no_slow_disks_reason()
+    if not reason or "disk" not in names:
+        return names
+    if only:
+        raise click.UsageError(f"cannot measure the situation disk: {reason}")
+    progress(f"skipping the situation disk: {reason}")
+    return [name for name in names if name != "disk"]
+
+
 def report(names: Sequence[str], freeze_s: float, rate_per_s: float, as_json: bool) -> int:
     """Measure the named situations, print the table, and return the exit code."""
     conditions = with_baselines((), freeze_s + REST_S_MIN, freeze_s=freeze_s, rate_per_s=rate_per_s)
@@ -120,22 +150,72 @@ def report(names: Sequence[str], freeze_s: float, rate_per_s: float, as_json: bo
     for program in baselines.found((ETCD,)).values():
         starters[ETCD] = partial(_etcd, program, conditions["peers"])
     rows = []
+    found: dict[tuple[Situation, str, str], tuple[ClientTotals, ClientTotals, float | None]] = {}
     for name in names:
-        for paused in SITUATIONS[name].paused:
+        situation = SITUATIONS[name]
+        for paused in situation.paused:
             for run, start in starters.items():
-                progress(f"measuring {name}, {paused}, {run}")
-                with start() as subject:  # a new cluster, because nodes remember earlier pauses
-                    found = _measure(subject, SITUATIONS[name], paused, freeze_s, rate_per_s)
-                rows.append(PauseRow(name, paused, run, *found))
+                # An operation that is not announced has no effect, so situations share those runs.
+                key = (situation if run == ANNOUNCED else attrs.evolve(situation, paused=(), copied=0), paused, run)
+                if key not in found:
+                    progress(f"measuring {name}, {paused}, {run}")
+                    with start() as subject:  # a new cluster, because nodes remember earlier pauses
+                        found[key] = _measure(subject, situation, paused, freeze_s, rate_per_s * situation.load)
+                rows.append(PauseRow(name, paused, run, *found[key]))
     missed = list(missed_targets(rows))
-    documents = {"pauses": [attrs.asdict(row) for row in rows], "missed": missed}
+    documents = {
+        "pauses": [attrs.asdict(row) for row in rows],
+        "over_victims": [attrs.asdict(row) for row in over_victims(rows)],
+        "missed": missed,
+    }
     write_report(as_json, conditions, documents, lambda: _show(conditions, rows, missed))
     return ExitCode.REFUSED if missed else ExitCode.DONE
 
 
+def over_victims(rows: Sequence[PauseRow]) -> list[PauseRow]:
+    """Combine the rows of all victims, for each run with overlapping operations.
+
+    Announcements move mastership, and thus change which victim costs an election. Single victims are not comparable.
+    """
+    groups: dict[tuple[str, str], list[PauseRow]] = {}
+    for row in rows:
+        if SITUATIONS[row.situation].copied:
+            groups.setdefault((row.situation, row.run), []).append(row)
+    return [
+        PauseRow(
+            situation,
+            "each",
+            run,
+            _combined([row.on_running for row in group]),
+            _combined([row.on_paused for row in group]),
+            _longest([row.back_s for row in group]),
+        )
+        for (situation, run), group in groups.items()
+    ]
+
+
+def _combined(parts: Sequence[ClientTotals]) -> ClientTotals:
+    return ClientTotals(
+        requests=sum(each.requests for each in parts),
+        failed=sum(each.failed for each in parts),
+        lost_leases=sum(each.lost_leases for each in parts),
+        gap_s=max(each.gap_s for each in parts),
+        example=next((each.example for each in parts if each.example), ""),
+    )
+
+
+def _longest(backs_s: Sequence[float | None]) -> float | None:
+    return None if None in backs_s else max(filter(None, backs_s))
+
+
+def _judged(row: PauseRow) -> ClientTotals:
+    return row.on_paused if SITUATIONS[row.situation].slow and row.paused == "all" else row.on_running
+
+
 def missed_targets(rows: Sequence[PauseRow]) -> Iterator[str]:
     """Describe each row whose running members served worse than etcd's, or worse than without an announcement."""
-    totals = {(row.situation, row.paused, row.run): row.on_running for row in rows}
+    compared = [row for row in rows if not SITUATIONS[row.situation].copied] + over_victims(rows)
+    totals = {(row.situation, row.paused, row.run): _judged(row) for row in compared}
     yardsticks = {ANNOUNCED: (UNANNOUNCED, ETCD), UNANNOUNCED: (ETCD,), ETCD: ()}
     for (situation, paused, run), own in totals.items():
         for yardstick in yardsticks[run]:
@@ -203,19 +283,39 @@ def _measure(
             for k, (address, pid) in enumerate(subject.system.etcd_servers().items(), 1)
         }
         time.sleep(runner.WARM_UP_S)
-        pids = list(subject.system.etcd_servers().values())[PAUSED[paused]]
+        pids, announcing = situation.roles(list(subject.system.etcd_servers().values()), paused)
         stopped = [running.pop(pid) for pid in pids]
-        announcing = {"": pids, "all": [*running, *pids], "others": [*running]}[situation.copied]
         begin_s, backs_s = time.monotonic(), []
         for _ in range(situation.count):
-            with subject.prepared(announcing, pause_s, bool(situation.copied)):
-                lossy_pause.pause(pids, pause_s, situation.loses_connections)
-                resumed_s = time.monotonic()
+            announced = subject.prepared(announcing, pause_s, bool(situation.copied or situation.slow))
+            began_s, resumed_s = _inject(situation, pids, pause_s, announced)
             time.sleep(REST_S_MIN)
             backs_s += [_wait_until_served(client, resumed_s) for client in stopped]
         end_s = time.monotonic()
-    back_s = None if None in backs_s else max(filter(None, backs_s))
-    return _totals(running.values(), begin_s, end_s), _totals(stopped, begin_s, end_s), back_s
+    slow_s = (began_s, resumed_s) if situation.slow else None
+    on_running, on_paused = (_totals(clients, begin_s, end_s, slow_s) for clients in (running.values(), stopped))
+    return on_running, on_paused, _longest(backs_s)
+
+
+def _inject(
+    situation: Situation, pids: Sequence[int], length_s: float, announced: AbstractContextManager[object]
+) -> tuple[float, float]:
+    """Pause or slow down the processes, and return the times at which that began and ended."""
+    with ExitStack() as absence:
+        if situation.slow == "disk":  # a backup of other VMs already loads the storage
+            with slowdowns.slow_disks(pids):
+                began_s = time.monotonic()
+                absence.enter_context(announced)
+                time.sleep(max(0.0, began_s + length_s - time.monotonic()))
+            return began_s, time.monotonic()
+        absence.enter_context(announced)
+        began_s = time.monotonic()
+        if situation.slow == "cpu":
+            with slowdowns.throttled(pids):
+                time.sleep(length_s)
+        else:
+            lossy_pause.pause(pids, length_s, situation.loses_connections)
+        return began_s, time.monotonic()
 
 
 def _wait_until_served(client: MemberClient, resumed_s: float) -> float | None:
@@ -224,7 +324,10 @@ def _wait_until_served(client: MemberClient, resumed_s: float) -> float | None:
     return took_s
 
 
-def _totals(clients: Collection[MemberClient], begin_s: float, end_s: float) -> ClientTotals:
+def _totals(
+    clients: Collection[MemberClient], begin_s: float, end_s: float, slow_s: tuple[float, float] | None
+) -> ClientTotals:
+    latencies_s = [each for client in clients for each in client.latencies_s(*slow_s)] if slow_s else []
     errors = [error for client in clients for error in client.errors]
     return ClientTotals(
         requests=sum(client.load.sent for client in clients),
@@ -232,21 +335,30 @@ def _totals(clients: Collection[MemberClient], begin_s: float, end_s: float) -> 
         lost_leases=sum(client.lost_leases for client in clients),
         gap_s=max((client.gap_s(begin_s, end_s) for client in clients), default=0.0),
         example=next(iter(errors), ""),
+        median_ms=1000 * statistics.median(latencies_s) if latencies_s else None,
     )
 
 
 def _show(conditions: Mapping[str, Any], rows: Sequence[PauseRow], missed: Sequence[str]) -> None:
     show_conditions(conditions)
-    click.echo("\nfailed puts, longest gap and lost leases of the running members' clients (and the paused members')")
-    console().print(table(HEADINGS, [_cells(row) for row in rows]))
+    pauses = [row for row in rows if not SITUATIONS[row.situation].slow] + over_victims(rows)
+    slow = [row for row in rows if SITUATIONS[row.situation].slow]
+    for shown, headings, others in ((pauses, HEADINGS, "running"), (slow, SLOW_HEADINGS, "healthy")):
+        if shown:
+            clients = f"the {others} members' clients (and the {headings[1]} members')"
+            click.echo(f"\nfailed puts, longest gap and lost leases of {clients}")
+            console().print(table(headings, [_cells(row) for row in shown]))
     for line in missed:
         click.echo(printable(f"missed: {line}"))
 
 
 def _cells(row: PauseRow) -> list[str]:
     running, paused = (
-        (each.failed, number(each.gap_s, 1), each.lost_leases) if each.requests else ("-",) * 3
+        (each.failed, number(each.gap_s, 1), each.lost_leases, number(each.median_ms, 0))
+        if each.requests
+        else ("-",) * 4
         for each in (row.on_running, row.on_paused)
     )
     back = f"over {REST_S_MAX:g}" if row.back_s is None else number(row.back_s, 1)
-    return [row.situation, row.paused, row.run, *(f"{a} ({b})" for a, b in zip(running, paused, strict=True)), back]
+    *cells, median = (f"{a} ({b})" for a, b in zip(running, paused, strict=True))
+    return [row.situation, row.paused, row.run, *cells, median if SITUATIONS[row.situation].slow else back]

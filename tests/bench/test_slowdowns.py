@@ -1,0 +1,67 @@
+"""Tests of slowing the disk and the CPU of a running process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from twisted.trial import unittest
+
+from tests.blackbox import machine
+from tests.tiers import extended
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.bench import slowdowns
+
+#: Prints the duration of one sync, in a thread, for each line of input.
+SERVER = """
+import os, sys, tempfile, threading, time
+def serve(file):
+    for _ in sys.stdin:
+        began_s = time.monotonic()
+        os.fdatasync(file)
+        print(time.monotonic() - began_s, flush=True)
+threading.Thread(target=serve, args=(tempfile.TemporaryFile(),)).start()
+"""
+
+
+class ServerCase(unittest.SynchronousTestCase):
+    def setUp(self) -> None:
+        pipe = subprocess.PIPE
+        self.server = subprocess.Popen([sys.executable, "-c", SERVER], stdin=pipe, stdout=pipe, bufsize=0)
+        self.addCleanup(self.server.communicate)
+        self.addCleanup(self.server.kill)
+        self.sync_s()
+
+    def sync_s(self) -> float:
+        self.server.stdin.write(b"\n")
+        return float(self.server.stdout.readline())
+
+
+class ThrottleTests(ServerCase):
+    def test_process_stops_repeatedly_and_runs_on_after_an_error(self) -> None:
+        with self.assertRaises(KeyError), slowdowns.throttled([self.server.pid]):
+            for _ in range(2):
+                os.waitid(os.P_PID, self.server.pid, os.WSTOPPED)
+            raise KeyError
+        self.sync_s()
+
+
+@extended
+class SlowDiskTests(ServerCase):
+    def setUp(self) -> None:
+        if why := machine.lack("tracing"):
+            raise unittest.SkipTest(why)
+        super().setUp()
+
+    def test_syncs_are_delayed_until_the_block_ends(self) -> None:
+        with slowdowns.slow_disks([self.server.pid]):
+            self.assertGreaterEqual(self.sync_s(), slowdowns.SYNC_MS / 1000)
+        self.assertEqual(slowdowns.tracers_of(self.server.pid), {0})
+        self.sync_s()
+
+    def test_process_that_cannot_be_traced_is_an_error(self) -> None:
+        pids = [self.server.pid]
+        with slowdowns.slow_disks(pids), self.assertRaises(CommandError) as caught, slowdowns.slow_disks(pids):
+            pass
+        self.assertIn("cannot delay syncs", caught.exception.message)
