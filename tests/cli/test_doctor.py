@@ -323,6 +323,44 @@ class DiskTests(DoctorCase):
         self.assertIn("\nnode 3 was stopped\n", await self.text("status"))
 
 
+class SlownessTests(DoctorCase):
+    """Tests of the findings about a slow disk, late timers and slow links."""
+
+    async def test_slow_disk_is_a_warning_and_is_not_called_ok(self) -> None:
+        self.change_status(disk=DiskTests.disk, slowness={"sync_ms": 300})
+        await self.expect(WARNING, "disk", "about 300 ms", "data_dir")
+        self.assertNotRegex(await self.text("doctor"), "ok +disk")
+
+    async def test_slow_disk_hides_neither_a_stall_nor_low_space(self) -> None:
+        self.change_status(disk={**DiskTests.disk, "standing_ms": 2500}, slowness={"sync_ms": 300})
+        await self.expect(PROBLEM, "disk", "2.5s so far", "about 300 ms")
+        self.change_status(disk={**DiskTests.disk, "shortage": "20MiB are left"})
+        await self.expect(WARNING, "disk", "20MiB are left", "free up space", "about 300 ms")
+
+    async def test_late_timers_are_a_warning(self) -> None:
+        self.change_status(slowness={"late_ms": 120})
+        await self.expect(WARNING, "timers", "120 ms late", "CPU limit")
+
+    async def test_slow_or_lossy_link_is_a_warning(self) -> None:
+        self.change_status(slowness={"links": [{"node_id": 2}, {"node_id": 3, "round_trip_ms": 200}]})
+        await self.expect(WARNING, "round trips to node 3", "about 200 ms", "wan preset")
+        self.change_status(slowness={"links": [{"node_id": 3, "retransmissions": 40}]})
+        await self.expect(WARNING, "packets to node 3", "40 recent retransmissions")
+
+    async def test_missing_master_is_blamed_on_slowness_only_if_a_majority_is_linked(self) -> None:
+        for linked, advice in ((True, "this node's disk is slow"), (False, "can reach this node")):
+            members = [{"node_id": k, "linked": linked and k == 2} for k in (1, 2, 3)]
+            quorum = {"voters": [1, 2, 3], "needed": 2}
+            self.change_status(master=None, members=members, quorum=quorum, slowness={"sync_ms": 300})
+            self.assertIn(advice, (await self.findings(1))["master"].advice)
+
+    async def test_older_node_has_no_findings_about_slowness(self) -> None:
+        status = {**self.node.status(), "disk": DiskTests.disk}
+        status.pop("slowness", None)
+        self.node.status = lambda: status  # type: ignore[method-assign]
+        await self.expect(OK, "disk")
+
+
 class AdapterTests(DoctorCase):
     async def test_no_adapter_is_a_warning(self) -> None:
         self.node.adapters = []

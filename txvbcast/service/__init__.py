@@ -448,6 +448,7 @@ class Service(TwistedService):
                 self._running.node.driver.halt()
             if isinstance(self._running.node, RunningNode):
                 self._running.node.progress.stop()
+                self._running.node.slowness.stop()
         if isinstance(error, errors.StateDiffers):
             quarantine(self.config.data_dir, errors.reason_of(error))
         self._on_halt(error)

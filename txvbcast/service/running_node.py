@@ -25,6 +25,7 @@ from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
 from txvbcast.node.session_keys import SessionKeyPublisher
+from txvbcast.node.slowness import SlownessMonitor
 from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.runtime.threads import start_thread
 from txvbcast.runtime.work_meter import run_queue_s
@@ -69,6 +70,7 @@ class RunningNode:
     driver: Driver
     assembled: AssembledNode
     progress: ProgressMonitor
+    slowness: SlownessMonitor
     viewer_tokens: ViewerTokens
     session_keys: SessionKeyPublisher
     actions: ActionService
@@ -92,6 +94,7 @@ class RunningNode:
         warn_about_actions(action_problems(config.actions))
         if not self.driver.halted:
             self.progress.start()
+            self.slowness.start()
         log.info(
             "node {node_id} ({name}) of cluster {cluster} started: incarnation {incarnation}, last seq {last_seq}",
             node_id=config.node_id,
@@ -142,6 +145,9 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             driver=driver,
             assembled=assembled,
             progress=ProgressMonitor(driver, components.turn, components.clock, callbacks.halted),
+            slowness=SlownessMonitor(
+                driver.view, store.write_timer.durations, network.sample_link, components.clock, time.thread_time
+            ),
             viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver), users=components.users),
             session_keys=SessionKeyPublisher(
                 driver, components.users, lambda: components.credentials, components.turn.at_end

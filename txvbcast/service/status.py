@@ -45,6 +45,7 @@ def status_details(
         "hooks": components.hooks.documents(with_output),
         "actions": node.actions.to_json() if isinstance(node, RunningNode) else [],
         "disk": None if disk is None else disk.to_json(),
+        "slowness": node.slowness.to_json() if isinstance(node, RunningNode) else None,
         "configuration_differs": network.difference,
         "settings": network.compared_settings(),
         "missing_managers": list(node.driver.resource_managers.ignored),

@@ -269,6 +269,22 @@ class DiskStatus(TypedDict):
     set_aside: list[SetAsideStatus]
 
 
+class LinkSlowness(TypedDict):
+    """Recent measurements of the link to one member. Each is 0 unless it shows slowness."""
+
+    node_id: int
+    round_trip_ms: int
+    retransmissions: int
+
+
+class SlownessStatus(TypedDict):
+    """Recent measurements of a node's disk, timers and links. Each is 0 unless it shows slowness."""
+
+    sync_ms: int
+    late_ms: int
+    links: list[LinkSlowness]
+
+
 class SettingValue(TypedDict):
     """One node's value of a cluster-wide setting."""
 
@@ -363,6 +379,7 @@ class NodeDetails(TypedDict):
     hooks: list[HookStatus]
     actions: list[ActionStatus]
     disk: DiskStatus | None
+    slowness: SlownessStatus | None  # None if the version does not measure it
     configuration_differs: str | None
     settings: SettingsStatus | None  # None if the version does not compare settings
     missing_managers: list[str]

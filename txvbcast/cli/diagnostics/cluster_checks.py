@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
+from txvbcast.cli.diagnostics.slowness_checks import slow_resources
 from txvbcast.cli.output.status_text import (
     absence_text,
     differences,
@@ -65,9 +66,23 @@ def _no_master(status: NodeStatus) -> Finding:
         return Finding(PROBLEM, "master", f"no master can be elected: {quorum['hindrance']}", advice)
     if status["master"] is None:
         advice = "check that a majority of the voters are running and can reach this node; see vbcast events"
-        return Finding(PROBLEM, "master", "this node knows of no master, so it cannot commit", advice)
+        return Finding(
+            PROBLEM, "master", "this node knows of no master, so it cannot commit", _slowness_advice(status) or advice
+        )
     detail = f"no quorum: {needed(quorum)}"
-    return Finding(PROBLEM, "quorum", detail, "start the missing voters, or restore their network")
+    return Finding(
+        PROBLEM, "quorum", detail, _slowness_advice(status) or "start the missing voters, or restore their network"
+    )
+
+
+def _slowness_advice(status: NodeStatus) -> str:
+    """Return the advice for a node that is slow and has links to enough voters, or an empty string for any other."""
+    quorum, slow = status["quorum"], slow_resources(status)
+    reached = {status["node_id"], *(each["node_id"] for each in status["members"] if each["linked"])}
+    if not slow or len(reached.intersection(quorum["voters"])) < quorum["needed"]:
+        return ""
+    cause = f"this node's {' and '.join(slow)} {'are' if slow[1:] else 'is'} slow, which delays elections"
+    return f"{cause}; see the warnings, and run vbcast doctor on the other nodes"
 
 
 def _quorum(status: NodeStatus) -> Finding:

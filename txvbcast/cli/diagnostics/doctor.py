@@ -16,6 +16,7 @@ from txvbcast.cli.diagnostics.cluster_checks import of_cluster, of_settings
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.cli.diagnostics.security_checks import of_plaintext_clients, of_renewal, of_security
+from txvbcast.cli.diagnostics.slowness_checks import with_slowness
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
     alarms,
@@ -63,9 +64,9 @@ PROC_STAT = Path("/proc/stat")
 def doctor(session: CommandSession) -> int:
     """Diagnose a node and its environment, and suggest fixes.
 
-    Checks the node's status, its adapters and the accuracy of its announced absence durations. Also checks the
-    platform, the clock and the CPU steal time of the machine that runs this command. Exits with 1 if there is a
-    problem, and with 3 if the node is unreachable.
+    Checks the node's status, its adapters and the accuracy of its announced absence durations, and warns if its disk,
+    CPU or links have recently been slow. Also checks the platform, the clock and the CPU steal time of the machine that
+    runs this command. Exits with 1 if there is a problem, and with 3 if the node is unreachable.
     """
     findings, reached = _of_node(session)
     findings += of_machine()
@@ -110,7 +111,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += of_security(status["security"])
     findings += of_plaintext_clients(status)
     findings += _etcd_connections(status)
-    findings += _disk(status["disk"])
+    findings += with_slowness(_disk(status["disk"]), status)
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]

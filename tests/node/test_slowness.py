@@ -1,0 +1,163 @@
+"""Tests of detecting a slow disk, late timers and slow links, on a simulated clock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+
+from twisted.internet.task import Clock
+from twisted.logger import LogLevel, capturedLogs, formatEvent
+from twisted.trial.unittest import SynchronousTestCase
+
+from txvbcast.node.link_monitor import LinkSample
+from txvbcast.node.slowness import LOG_INTERVAL_S, SlownessMonitor
+from txvbcast.runtime.histogram import Histogram
+
+HEALTHY = {"sync_ms": 0, "late_ms": 0, "links": [{"node_id": 2, "round_trip_ms": 0, "retransmissions": 0}]}
+
+
+class MonitorCase(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.clock, self.writes, self.cpu_s = Clock(), Histogram(()), 0.0
+        self.link: LinkSample | None = LinkSample()
+        self.heartbeat = SimpleNamespace(timeout_s=0.4)
+        view = SimpleNamespace(node_id=1, member_ids=[1, 2], config=SimpleNamespace(heartbeat=self.heartbeat))
+        self.logged = self.enterContext(capturedLogs())
+        self.monitor = SlownessMonitor(view, self.writes, lambda peer: self.link, self.clock, lambda: self.cpu_s)
+        self.monitor.start()
+        self.run_for(20)
+
+    def run_for(
+        self,
+        seconds: float,
+        sync_ms: int = 10,
+        runs: Callable[[int], bool] = lambda at_ms: True,
+        round_trip_s: float = 0.05,
+        loses_every_ms: int = 0,
+        packets: int = 1,
+        cpu: float = 0.1,
+    ) -> None:
+        """Run in steps of 10 ms, with continuous writes unless ``sync_ms`` is 0, and ``packets`` in each step."""
+        began_s = self.clock.seconds()
+        for at_ms in range(10, round(seconds * 1000) + 1, 10):
+            self.cpu_s += cpu / 100
+            if sync_ms and at_ms % sync_ms == 0:
+                self.writes.observe(sync_ms / 1000)
+            if self.link is not None:
+                losses = self.link.losses + bool(loses_every_ms and at_ms % loses_every_ms == 0)
+                received, sent = self.link.received + 100 * packets, self.link.sent + packets
+                self.link = LinkSample(received, sent, round_trip_s=round_trip_s, losses=losses)
+            if runs(at_ms):
+                self.clock.advance(began_s + at_ms / 1000 - self.clock.seconds())
+
+    def assert_healthy(self) -> None:
+        self.assertEqual((self.monitor.to_json(), self.logged), (HEALTHY, []))
+
+    def assert_warned(self, text: str) -> None:
+        (line,) = self.logged
+        self.assertIs(line["log_level"], LogLevel.warn)
+        self.assertIn(text, formatEvent(line))
+
+
+class DiskTests(MonitorCase):
+    def test_slow_syncs_are_reported_until_the_disk_recovers(self) -> None:
+        for sync_ms in (100, 300, 1500):
+            self.run_for(6, sync_ms)
+            self.assertEqual(self.monitor.to_json(), {**HEALTHY, "sync_ms": sync_ms})
+            self.run_for(11)
+            self.assertEqual(self.monitor.to_json(), HEALTHY)
+        self.assert_warned("the disk is slow: recent synced writes took about 100 ms")
+
+    def test_one_stall_is_not_slowness(self) -> None:
+        self.run_for(8, 8000)
+        self.run_for(1, 100)
+        self.assert_healthy()
+
+    def test_rare_slow_writes_are_reported_and_later_forgotten(self) -> None:
+        for _ in range(5):
+            self.run_for(0.3, 300)
+            self.run_for(8, 0)
+        self.assertEqual(self.monitor.to_json()["sync_ms"], 300)
+        self.run_for(60, 0)
+        self.assertEqual(self.monitor.to_json(), HEALTHY)
+
+    def test_lasting_slowness_is_logged_once_per_interval(self) -> None:
+        self.run_for(1.5 * LOG_INTERVAL_S, 300)
+        self.assertEqual(len(self.logged), 2)
+
+
+class TimerTests(MonitorCase):
+    def test_throttling_is_reported_whatever_its_period(self) -> None:
+        for period_ms in (50, 100, 250, 1000):
+            self.run_for(8, runs=lambda at_ms, period_ms=period_ms: at_ms % period_ms == 0)
+            self.assertTrue(0 < self.monitor.to_json()["late_ms"] < period_ms, period_ms)
+            self.run_for(11)
+            self.assertEqual(self.monitor.to_json(), HEALTHY)
+        self.assert_warned("short of CPU")
+
+    def test_recurring_stops_are_reported(self) -> None:
+        self.run_for(12, runs=lambda at_ms: at_ms % 2000 >= 600)
+        self.assert_warned("short of CPU")
+
+    def test_throttling_is_blamed_on_neither_disk_nor_network(self) -> None:
+        self.run_for(20, 100, runs=lambda at_ms: at_ms % 100 == 0, round_trip_s=0.12)
+        self.assertEqual({**self.monitor.to_json(), "late_ms": 0}, HEALTHY)
+        self.assert_warned("short of CPU")
+
+    def test_one_pause_and_its_recovery_are_not_slowness(self) -> None:
+        for pause_s in (0.5, 5, 9, 30, 600):
+            self.clock.advance(pause_s)
+            self.run_for(1.2, 100, runs=lambda at_ms: at_ms % 100 == 0, round_trip_s=0.3, loses_every_ms=50)
+            self.assert_healthy()
+            self.run_for(11)
+
+    def test_timers_that_the_nodes_own_work_delays_are_not_reported(self) -> None:
+        self.run_for(20, runs=lambda at_ms: at_ms % 100 == 0, cpu=0.9)
+        self.assert_healthy()
+
+    def test_stopping_cancels_the_timer(self) -> None:
+        self.monitor.stop()
+        self.assertEqual(self.clock.getDelayedCalls(), [])
+
+
+class LinkTests(MonitorCase):
+    def test_long_round_trips_are_reported_while_the_link_exists(self) -> None:
+        self.run_for(6, round_trip_s=0.2)
+        self.assertEqual(self.monitor.to_json()["links"], [{"node_id": 2, "round_trip_ms": 200, "retransmissions": 0}])
+        self.assert_warned("the link to node 2 is slow: recent round trips took about 200 ms")
+        self.link = None
+        self.run_for(1)
+        self.assertEqual(self.monitor.to_json(), HEALTHY)
+
+    def test_longer_heartbeat_timeout_allows_longer_round_trips(self) -> None:
+        self.heartbeat.timeout_s = 5.0
+        self.run_for(20, round_trip_s=0.2)
+        self.assert_healthy()
+
+    def test_retransmissions_are_counted(self) -> None:
+        self.run_for(6, loses_every_ms=10)
+        self.run_for(1)
+        self.assertEqual(self.monitor.to_json()["links"], [{"node_id": 2, "round_trip_ms": 0, "retransmissions": 600}])
+        self.assert_warned("the link to node 2 is losing packets")
+
+    def test_rare_losses_in_heavy_traffic_are_not_reported(self) -> None:
+        self.run_for(20, loses_every_ms=100, packets=100)
+        self.assert_healthy()
+
+    def test_single_retransmissions_count_only_on_a_quiet_link(self) -> None:
+        self.run_for(20, loses_every_ms=500)
+        self.assert_healthy()
+        for _ in range(20):
+            self.run_for(0.5, loses_every_ms=500, packets=0)
+            self.run_for(0.01)
+        self.assert_warned("losing packets")
+
+    def test_retransmissions_to_a_paused_peer_are_not_reported(self) -> None:
+        self.run_for(8, loses_every_ms=200, packets=0, round_trip_s=0.3)
+        self.run_for(1)
+        self.assert_healthy()
+
+    def test_reopened_link_is_measured_from_its_own_counters(self) -> None:
+        self.link = LinkSample()
+        self.run_for(6, loses_every_ms=100)
+        self.assert_warned("losing packets")
