@@ -24,10 +24,12 @@ from txvbcast.core import (
     member_entries,
     member_monitor,
     reads,
+    replica,
 )
 from txvbcast.core import membership_table as table
 from txvbcast.core.absence import AbsenceProtocol
 from txvbcast.core.catchup import FetchServer, Transfer
+from txvbcast.core.claim_backoff import ClaimBackoff
 from txvbcast.core.compacted_prefix import SnapshotInfo
 from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import ReplicaContext
@@ -49,6 +51,7 @@ from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership, MastershipCore
 from txvbcast.core.member_monitor import MemberMonitor
 from txvbcast.core.membership_table import Member, needed
+from txvbcast.core.pace import Pace
 from txvbcast.core.participant import Participant
 from txvbcast.core.reconfiguration import Reconfiguration, is_fulfilled
 from txvbcast.core.replica import Replica
@@ -56,6 +59,7 @@ from txvbcast.core.roll_call import RollCall
 from txvbcast.core.signals import Advanced
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import CoordinatorPhase, OwnState, ParticipantPhase
+from txvbcast.core.view import ReplicaView
 from txvbcast.errors import LocalProtocolError
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import Absence, AbsenceState
@@ -64,6 +68,7 @@ from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
+from txvbcast.store.disk_monitor import DiskMonitor
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.wire.messages import (
     NEW_DISK,
@@ -127,6 +132,9 @@ SNAPSHOTS = attrs.evolve(
     queue_bytes=1000,
 )
 
+#: Faults of machines persist, in a cluster with the default settings.
+MACHINES = attrs.evolve(QUIET.with_default_quorum().with_lasting_faults(), seconds=12.0, disk_s=(0.0002, 0.002))
+
 #: The fault profiles, by name.
 PROFILES: Mapping[str, Options] = {
     "quiet": QUIET,
@@ -158,6 +166,10 @@ PROFILES: Mapping[str, Options] = {
     "queued absences": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_confirmed_absences(),
     "evacuations": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_evacuations(),
     "lasting faults": attrs.evolve(QUIET, planned_floor=2, disk_s=(0.0002, 0.002)).with_lasting_faults(),
+    "slow disks": attrs.evolve(MACHINES, lasting_kinds=("sync_s", "announced")),
+    "throttled CPUs": attrs.evolve(MACHINES, lasting_kinds=("cpu_stalls",)),
+    "hung disks": attrs.evolve(MACHINES, lasting_kinds=("disk_hangs", "process")),
+    "hung disks and announcements": attrs.evolve(MACHINES, lasting_kinds=("disk_hangs", "announced")),
     "platforms": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(),
     "platforms and a rollback": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(rolls_back=True),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
@@ -1334,4 +1346,53 @@ def copied_member_never_campaigns() -> Iterator[None]:
 def traits_not_announced() -> Iterator[None]:
     """An absence has no traits, so a VM's image can be that of a sole voter."""
     with replaced(AbsenceTraits, "__bool__", lambda self: False):
+        yield
+
+
+# --- slow machines ----------------------------------------------------------------------------
+
+
+@mutant(25, profile="slow disks")
+def claim_has_a_fixed_timeout() -> Iterator[None]:
+    """An election must end within one heartbeat timeout, however slow the disks are."""
+    with replaced(ClaimBackoff, "on_writing", lambda self: None), replaced(ClaimBackoff, "extra_s", 0.0):
+        yield
+
+
+@mutant(25, 29, profile="throttled CPUs")
+def every_stop_restarts_the_return() -> Iterator[None]:
+    """A node recovers from each late tick as from a long pause."""
+    with replaced(replica, "LONG_STOP_S", 0.0):
+        yield
+
+
+@mutant(31, profile="hung disks")
+def stalled_disk_suspends_leases() -> Iterator[None]:
+    """The absence of a node whose disk has stalled suspends all leases."""
+    with replaced(ReplicaView, "has_stalled_disk", lambda self, member: False):
+        yield
+
+
+@mutant(29, profile="slow disks")
+def member_needs_the_end_of_the_log() -> Iterator[None]:
+    """A member has caught up only when it has stored the log as of the previous tick."""
+    with replaced(Pace, "has_caught_up", lambda self, term, k: term.stored.get(k, -1) >= self.tail_before):
+        yield
+
+
+@mutant(25, profile="hung disks and announcements")
+def handover_has_no_deadline() -> Iterator[None]:
+    """A master keeps its term until its promise to the successor is durable."""
+    on_tick = Election._on_term_tick
+    with replaced(Election, "_on_term_tick", lambda self: on_tick(self) if self.mastership.is_leading else None):
+        yield
+
+
+@mutant(25, profile="hung disks", seed=33)
+def stalled_disk_takes_votes() -> Iterator[None]:
+    """A node announces its stalled disk whatever the other disks do, and that absence takes votes."""
+    with (
+        replaced(DiskMonitor, "_is_left_behind", lambda self, others: True),
+        replaced(member_monitor, "are_votes_kept", lambda *arguments: False),
+    ):
         yield

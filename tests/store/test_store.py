@@ -494,7 +494,7 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
         self.persist(store, 1, entries=entries(1, 1))
         store.read(1, 1, 1, self.found.append)
         self.clock.advance(0)
-        self.clock.advance(0.0099)
+        self.clock.advance(0.0499)  # the first entry opens a segment, which makes five syncs
         self.assertEqual((self.acked, self.found), ([], []))
         self.clock.advance(0.0002)
         self.assertEqual((self.acked, self.found), ([1], [entries(1, 1)]))
@@ -505,7 +505,7 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
     def test_crash_loses_unsynced_writes_without_callbacks(self) -> None:
         store, _ = self.open()
         self.persist(store, 1, entries=entries(1, 1))
-        self.clock.pump([0, 0.02])
+        self.clock.pump([0, 0.06])
         self.persist(store, 2, entries=entries(2, 2))
         self.clock.advance(0)
         self.persist(store, 3, entries=entries(3, 3))
@@ -542,7 +542,7 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
         self.persist(store, 3, entries=entries(3, 3))
         self.clock.advance(0)
         closing = store.close()
-        self.clock.pump([0.02, 0.02])
+        self.clock.pump([0.06, 0.06])
         self.assertNoResult(closing)
         self.assertIsNone(self.successResultOf(store.close()))
         ((_, state),) = incarnations

@@ -149,7 +149,7 @@ def _disk(disk: DiskStatus | None) -> list[Finding]:
         return []
     if disk["standing_ms"]:
         detail = f"stalled: a write has taken {short_duration(disk['standing_ms'])} so far"
-        advice = "check the disk that holds data_dir; the node is absent until the disk responds"
+        advice = "check the disk that holds data_dir; the node stores nothing until the disk responds"
         return [Finding(PROBLEM, "disk", detail, advice)]
     if disk["shortage"]:
         advice = "free up space, or move data_dir to a larger disk; a node stops when its disk is full"

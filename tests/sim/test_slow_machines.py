@@ -1,0 +1,117 @@
+"""Scripted simulations of clusters whose disks, CPUs or links stay slow."""
+
+from __future__ import annotations
+
+from twisted.trial import unittest
+
+from txvbcast.core.states import MastershipRole
+from txvbcast.sim.machines import Cycle, Machines
+from txvbcast.sim.verdict import Exemption, Verdict
+from txvbcast.sim.world import World
+
+ALL = (1, 2, 3)
+
+
+class SlowMachineTests(unittest.SynchronousTestCase):
+    def start(self, nodes=3):
+        self.world = world = World(1, nodes)
+        world.run_until(lambda: world.settled() and world.master() == 1, 20, "the start", 0.05)
+        world.events.clear()
+        self.machines = Machines(world)
+        self.verdict = Verdict(world, self.machines)
+
+    def impair(self, nodes, **faults):
+        for node_id in nodes:
+            self.machines.change(node_id, **faults)
+            self.world.run(0.07)
+
+    def announce(self, node_id, copying=False):
+        sink = self.world.nodes[node_id].sink
+        sink.begin("snapshot", {"expected_s": 900}, "job", False, keep_vote=True, copying=copying)
+        self.verdict.absent.add(node_id)
+
+    def write_for(self, seconds):
+        for _ in range(round(seconds * 10)):
+            self.world.submit(2, b"k=%d" % len(self.world.outcomes))
+            self.world.run(0.1)
+
+    def count(self, field, value):
+        return sum(event.get(field) == value for _, _, event in self.world.events)
+
+    def assert_serves(self):
+        self.assertIsNone(self.verdict.check())
+
+    def test_writes_resume_on_slow_disks_after_the_master_announces_stops_or_crashes(self):
+        for sync_s in (0.05, 0.15, 1.0):
+            for process in ("running", "stopped", "crashed"):
+                self.start()
+                self.impair(ALL, sync_s=sync_s)
+                if process == "running":
+                    self.announce(1)
+                self.impair([1], process=process)
+                self.write_for(1 + 20 * sync_s)
+                committed = [each for each in self.world.outcomes if each.kind == "committed"]
+                self.assertTrue(committed and self.world.master() in (2, 3), (sync_s, process))
+
+    def test_throttled_nodes_stay_normal_and_replace_a_frozen_master(self):
+        self.start()
+        self.impair(ALL, cpu_stalls=Cycle(0.24, 0.01))
+        self.assert_serves()
+        self.assertEqual((self.count("state", "returning"), self.count("role", "claiming")), (0, 0))
+        self.impair([1], process="frozen")
+        self.assert_serves()
+
+    def test_short_pause_of_all_nodes_is_counted_and_closes_no_link(self):
+        self.start()
+        driver = self.world.nodes[1].driver
+        link = driver.view.link_of(2)
+        self.impair(ALL, process="frozen")
+        self.world.run(0.6)
+        self.impair(ALL, process="running")
+        self.assertIs(driver.view.link_of(2), link)
+        self.assertEqual(driver.node_metrics.unannounced_pauses, 1)
+
+    def test_slower_member_becomes_normal_under_steady_writes(self):
+        self.start()
+        self.impair([3], sync_s=0.3)
+        self.announce(3)
+        self.write_for(1)
+        self.world.nodes[3].sink.end("job", "done")
+        self.write_for(4)
+        self.assertTrue(self.world.nodes[3].driver.view.is_normal)
+
+    def test_master_whose_handover_waits_for_its_disk_steps_down(self):
+        self.start()
+        self.announce(2, copying=True)
+        self.announce(3, copying=True)
+        self.world.run(0.5)
+        self.impair([1], disk_hangs=True)
+        self.assert_serves()
+        self.assertIs(self.world.nodes[1].driver.replica.mastership.role, MastershipRole.FOLLOWER)
+
+    def test_equally_slow_disks_cause_no_absence(self):
+        self.start()
+        self.impair(ALL, sync_s=1.5)
+        self.write_for(10)
+        self.assertEqual(self.count("kind", "node_inactive"), 0)
+
+    def test_hung_disk_is_announced_and_suspends_no_lease_even_in_a_pair(self):
+        for nodes, hung in ((3, 3), (2, 2), (2, 1)):
+            self.start(nodes)
+            self.impair([hung], disk_hangs=True)
+            self.assert_serves()
+            self.assertTrue(self.world.nodes[hung].driver.view.is_away)
+
+    def test_followers_whose_disks_stalled_survive_the_crash_of_the_master(self):
+        self.start()
+        self.impair([2, 3], disk_hangs=True)
+        self.assertIs(self.verdict.check(), Exemption.HUNG_DISKS)
+        self.impair([1], process="crashed")
+        self.impair([2, 3], disk_hangs=False)
+        self.assert_serves()
+
+    def test_handback_backs_off_after_the_second_disk_stall(self):
+        self.start()
+        self.impair([1], disk_stalls=Cycle(2.0, 3.0))
+        self.write_for(17)
+        self.assertEqual(self.count("role", "master"), 3)
