@@ -143,9 +143,9 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(3, Propose(self.flight(1, origin=3)))
         self.assertEqual(self.replica.journal.tail, 1)
 
-    def test_pause_drops_queued_datagrams_before_the_next_message_is_handled(self) -> None:
+    def test_long_pause_drops_queued_datagrams_before_the_next_message_is_handled(self) -> None:
         self.assertFalse(any(isinstance(effect, DropDatagrams) for effect in self.receive(1, Start(FIRST, 0, (), 0))))
-        self.now_s = 5.0
+        self.now_s = 6.0
         stopped, *_ = self.receive(1, Propose(self.flight(1)))
         self.assertEqual(stopped, DropDatagrams())
         self.assertFalse(any(isinstance(effect, DropDatagrams) for effect in self.receive(1, self.order(1, 1))))
@@ -301,7 +301,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(3, ProbeReply(FIRST, nonce, lost=True))
         self.assertEqual(self.replica.mastership.role, MastershipRole.CLAIMING)
 
-    def test_successor_reports_the_master_lost_only_after_its_claim_ends(self) -> None:
+    def test_successor_does_not_report_the_master_lost_while_it_stores_its_promise(self) -> None:
         """Found with real processes: a third node claimed a higher epoch while the successor stored its promise."""
         self.replica.step(0.0, PeerUp(3, Identity(1, "disk-3")))
         self.receive(1, Start(FIRST, 0, (), 0))
@@ -313,7 +313,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         for tick in range(1, 41):
             self.replica.step(0.05 * tick, TimerFired(TICK))
         (reply,) = self.sent(self.replica.step(2.0, Received(3, Probe(FIRST, 8))), ProbeReply)
-        self.assertTrue(reply.lost)
+        self.assertEqual((reply.lost, self.replica.mastership.role), (False, MastershipRole.CLAIMING))
 
     def test_node_becomes_normal_if_its_catching_up_entry_was_dropped(self) -> None:
         """Found by simulation: the node waited for an entry that no log contained any more."""
@@ -331,12 +331,12 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(3, self.heartbeat(SECOND, 2, 2, Standing.NORMAL))
         self.assertEqual(self.replica.own.state, OwnState.NORMAL)
 
-    def test_heartbeat_queued_during_a_pause_is_ignored(self) -> None:
+    def test_heartbeat_queued_during_a_long_pause_is_ignored(self) -> None:
         """Found with real nodes: the node became normal, took an old proxy announcement for a new one, and left."""
         self.receive(1, Start(FIRST, 0, (), 0))
         for seq, standing in ((1, Standing.CATCHING_UP), (2, Standing.NORMAL)):
             self.receive(1, Order(FIRST, seq, seq, 0, standing=StandingEntry(2, standing, True, 1, 0)))
-        self.now_s = 2.0
+        self.now_s = 6.0
         self.receive(1, self.heartbeat(FIRST, 1, 2, Standing.NORMAL))
         self.assertEqual(self.replica.own.state, OwnState.RETURNING)
         self.receive(1, self.heartbeat(FIRST, 2, 2, Standing.NORMAL))

@@ -49,7 +49,7 @@ class ConfirmingReadTests(unittest.SynchronousTestCase):
 
     def test_master_that_was_paused_first_confirms_its_quorum(self) -> None:
         request = self.start(3)
-        self.step(1, inputs.PauseSeen(0.1, "a test", False))
+        self.step(1, inputs.PauseSeen(5.0, "a test", False))
         self.assertNotIn(ReadAt, self.responses(request))
 
 

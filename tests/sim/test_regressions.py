@@ -215,7 +215,7 @@ class HandoverTests(unittest.SynchronousTestCase):
         for mode in Mode:
             for node_id in (1, 2, 3):
                 loop = ClosedLoop(node_id, mode)
-                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.0005, 0.001), watchers=[loop])
+                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.00025, 0.0005), watchers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
                 loop.submit()
                 for move in range(20):
@@ -234,7 +234,7 @@ class HandoverTests(unittest.SynchronousTestCase):
         for mode in Mode:
             for absent, node_id in ((1, 2), (1, 3), (3, 1), (3, 2)):
                 loop = ClosedLoop(node_id, mode)
-                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.0005, 0.001), SOON_BACK, watchers=[loop])
+                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.00025, 0.0005), SOON_BACK, watchers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
                 loop.submit()
                 opened: list[Absence] = []

@@ -89,6 +89,22 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.assert_serves()
         self.assertIs(self.world.nodes[1].driver.replica.mastership.role, MastershipRole.FOLLOWER)
 
+    def test_master_makes_way_if_a_lagging_voter_waits_for_its_hung_disk(self):
+        self.start()
+        self.impair([3], process="crashed")
+        self.write_for(2)
+        self.impair([1], disk_hangs=True)
+        self.write_for(0.2)
+        self.impair([3], process="running")
+        self.assert_serves()
+
+    def test_stopping_master_waits_until_its_promise_is_durable(self):
+        self.start()
+        self.world.nodes[1].store._delay = lambda: 0.3
+        epoch, stopped = self.world.disks[1].promised_epoch, self.world.stop(1)
+        self.world.run_until(lambda: stopped.called, 5, "the shutdown")
+        self.assertGreater(self.world.disks[1].promised_epoch, epoch)
+
     def test_equally_slow_disks_cause_no_absence(self):
         self.start()
         self.impair(ALL, sync_s=1.5)

@@ -8,6 +8,7 @@ and hands over mastership. To return, it sends RESUMED, catches up, and sends NO
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 
 import attrs
 from msgspec import UNSET
@@ -47,6 +48,8 @@ from txvbcast.wire.messages import (
 
 #: A leaving node waits at most this many heartbeat timeouts for its own flights, and as long again for a handover.
 LEAVE_AFTER_TIMEOUTS = 1
+#: A proxy announcement that arrives within this many heartbeat intervals after a short pause was about that pause.
+AFTER_PAUSE_INTERVALS = 2
 
 
 @attrs.define(eq=False)
@@ -71,6 +74,7 @@ class AbsenceProtocol:
     _leave_by_s: float = 0.0
     _accepted: frozenset[int] = frozenset()  # the tickets that were pending when the latest change began
     _has_ended: bool = False  # whether this node is returning because its VM changes have ended
+    _resumed_s: float = -inf  # the end of the latest short pause, unless this node is throttled
     _answered: tuple[int, int] = (0, 0)
 
     @property
@@ -114,6 +118,15 @@ class AbsenceProtocol:
 
     # --- proxy announcements about this node -------------------------------------------
 
+    def on_short_pause(self) -> None:
+        """Record that an unannounced pause has ended without starting a return."""
+        if self.own.is_normal:
+            self._resumed_s = self.context.now_s
+
+    @property
+    def _has_just_resumed(self) -> bool:
+        return self.context.now_s - self._resumed_s < AFTER_PAUSE_INTERVALS * self.context.config.heartbeat.interval_s
+
     def on_proxy_announcement(self, message: Inactive | StandingEntry) -> bool:
         """Adopt an absence that another node has announced on this node's behalf, as if this node had announced it.
 
@@ -128,6 +141,8 @@ class AbsenceProtocol:
         if incarnation != self.context.incarnation or (number <= self.changes.last_number and not is_missed):
             self.context.reach(CoverageProbe.PROXY_TOO_LATE)
             return False
+        if self._has_just_resumed:
+            self.own.machine.marked_absent()
         if self.own.is_returning and not (can_overlap and self._has_ended):
             self.context.reach(CoverageProbe.PROXY_WHILE_RETURNING)
             self._skip_to(key)
@@ -312,7 +327,7 @@ class AbsenceProtocol:
 
     def _on_back(self) -> None:
         """Tell all members that this node is back (NORMAL), and vote on the proposals from its absence."""
-        self._has_ended = False
+        self._has_ended, self._resumed_s = False, -inf
         self.context.send_others(Normal(self.context.me, *self._key))
         self.peers[self.context.me].machine.returned()
         self.participant.resume_voting()
@@ -355,7 +370,7 @@ class AbsenceProtocol:
             return
         key = (heartbeat.incarnation, heartbeat.change_id)
         if key > self._key:
-            if heartbeat.standing is Standing.INACTIVE and self.own.is_normal:
+            if heartbeat.standing is Standing.INACTIVE and self.own.is_normal and not self._has_just_resumed:
                 return  # a proxy announcement that has not reached this node yet
             self._skip_to(key)
         if key < self._key or heartbeat.standing in (Standing.FAILED, Standing.INACTIVE):

@@ -266,6 +266,10 @@ class FetchServer:
             self.streams.pop(peer, None)
             self._read(peer, fetch)
 
+    def is_reading_for(self, peer: int) -> bool:
+        """Return whether a request of ``peer`` is waiting for this node's disk."""
+        return any(asker == peer for asker, _ in self._reads.values())
+
     def _is_being_read(self, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
         """Return whether a request only repeats one that waits for the disk, which starting over would not speed up."""
         stream = self.streams.get(peer)

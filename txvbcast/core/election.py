@@ -337,7 +337,8 @@ class Election:
         if reply.hindrance:
             self.blocked_reasons[peer] = f"node {peer} reports: {reply.hindrance}"
         probing = self.mastership.core.probing
-        if probing is not None and self.mastership.core.stale_nonce < reply.nonce <= probing.nonce and reply.lost:
+        first_nonce = self.mastership.core.stale_nonce + 1
+        if probing is not None and min(first_nonce, probing.nonce) <= reply.nonce <= probing.nonce and reply.lost:
             probing.lost.add(peer)
             self._check_probe()
 

@@ -40,6 +40,7 @@ class Liveness:
     :ivar theirs_s: each peer's configured heartbeat timeout, if it has sent one.
     :ivar leeway_s: the time added to every peer's timeout to allow for this node's own scheduling delay.
     :ivar stopped_after_s: if no tick occurs by this time, the node was paused.
+    :ivar is_throttled: whether the node ran for less than a heartbeat timeout between its last two stops.
     """
 
     heartbeat: HeartbeatConfig
@@ -50,6 +51,7 @@ class Liveness:
     unlinked_s: dict[int, float] = attrs.field(factory=dict)
     leeway_s: float = 0.0
     stopped_after_s: float = inf
+    is_throttled: bool = False
     _expected_s: float = inf
     _resumed_s: float = -inf
     _excused_s: float = inf
@@ -86,7 +88,7 @@ class Liveness:
         """Restart the peers' timers after a stop of this node, or suspend them for a recurring one."""
         ran_s = now_s - stop_s - self._resumed_s
         is_recurring = stop_s < LONG_STOP_S and ran_s < RECURRING_TIMEOUTS * self.heartbeat.timeout_s
-        self._resumed_s = now_s
+        self._resumed_s, self.is_throttled = now_s, is_recurring and ran_s < self.heartbeat.timeout_s
         self._excused_s = max(0.0, stop_s - self.heartbeat.interval_s) if is_recurring else inf
         self.heard_s = {peer: self.excused(at_s) for peer, at_s in self.heard_s.items()}
         self.unlinked_s = {peer: self.excused(at_s) for peer, at_s in self.unlinked_s.items()}

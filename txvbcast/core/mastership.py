@@ -270,6 +270,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         core.enter(MastershipRole.HANDING_OVER, f"handing over to node {to}: {why.value}")
         epoch = epochs.pair(epochs.number_of(core.journal.promised) + 1, to)
         core.promise(epoch)
+        core.granted = (epoch, core.disks.start_of(to))
         handoff = Handoff(epoch, core.own_grant(epoch), sticky=why is HandoverWhy.OPERATOR)
         core.journal.when_durable((Send(to, handoff),), (HandedOver(to, why),))
 

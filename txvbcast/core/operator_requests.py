@@ -144,7 +144,9 @@ class OperatorRequests:
 
     def _continue_stopping(self) -> None:
         """Allow the shutdown once no handover is in progress and this node's flights have completed."""
-        handing_over = self.election.plan is not None or self.election.mastership.role is MastershipRole.HANDING_OVER
+        core = self.election.mastership.core
+        owes_handoff = core.is_promising and self.election.follower.master == self.context.me  # even after its term
+        handing_over = self.election.plan is not None or core.role is MastershipRole.HANDING_OVER or owes_handoff
         unanswered = self.coordinator.in_progress or self.coordinator.forwarding.in_progress
         if self.stopping and not handing_over and not unanswered:
             self.context.out.append(StopAllowed())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from txvbcast.core.membership_table import majority_watermark
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import Standing
 
@@ -29,7 +30,13 @@ def other_disks(replica: Replica) -> OtherDisks | None:
     takes_vote = step.voter != table[step.node_id].voter
     if term is not None:
         staying = [term.stored.get(k, 0) for k in table.voters_of(Standing.NORMAL) if takes_vote and k != me]
-        return OtherDisks(replica.journal.tail, max(replica.journal.committed, min(staying, default=0)))
+        # A voter whose fetch waits for this node's disk would get the entries from another master.
+        stored = {k: seq for k, seq in term.stored.items() if k != me}
+        stored |= dict.fromkeys(
+            filter(replica.server.is_reading_for, replica.context.links), max(stored.values(), default=0)
+        )
+        reachable = majority_watermark(table.voters, stored)
+        return OtherDisks(replica.journal.tail, max(replica.journal.committed, reachable, min(staying, default=0)))
     if not replica.election.has_live_master():
         return None
     follower = replica.follower

@@ -566,15 +566,19 @@ class Replica:
         """
         self._reach_woke()
         reason = f"this node was paused for about {late_s:.1f} s: {evidence}"
+        is_short = late_s < LONG_STOP_S and not loaded
+        if not is_short:
+            self.context.out.append(DropDatagrams())
         self.context.notify({"kind": "own_standing", "reason": reason})
         has_backed_off = late_s > self.context.config.heartbeat.timeout_s
-        if late_s < LONG_STOP_S and not loaded:
+        if is_short:
+            if not self.liveness.is_throttled:
+                self.absence.on_short_pause()
             # An older peer does not reopen a link on which TCP has backed off.
             older = tuple(peer for peer, its in self.context.links.items() if its.level < messages.PROGRESS_LEVEL)
             if older and has_backed_off:
                 self._reset_links("this node was paused", older)
             return
-        self.context.out.append(DropDatagrams())
         if loaded or has_backed_off:
             self._reset_links("this node was paused")
         self.own.machine.woke()

@@ -266,7 +266,9 @@ class Lessor:
             for message in self._carried:
                 if message.epoch == self._node.view.preceding_epoch:
                     state.term.carry_over(message)
-        if state is not None or master_of(self._node.view.promised) != self._node_id:
+        promised = self._node.view.promised
+        precedes_handoff = bool(self._carried) and self._carried[-1].epoch == promised  # the sender's disk is slow
+        if state is not None or not (precedes_handoff or master_of(promised) == self._node_id):
             self._carried.clear()
 
     # --- on the master --------------------------------------------------------------------------
