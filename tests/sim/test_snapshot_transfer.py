@@ -70,8 +70,8 @@ class InterruptionTests(SnapshotCase):
 
 class MissingManagerTests(SnapshotCase):
     def restart(self, world: World, node_id: int, wiped: bool = False) -> None:
-        """Restart a node with a key-value store."""
-        world.further_managers = lambda: [KeyValueManager()]
+        """Restart a node with a second key-value store."""
+        world.further_managers = lambda: [KeyValueManager(), KeyValueManager("second")]
         world.crash(node_id)
         if wiped:
             world.change_disk(node_id, Disk(f"{NEW_DISK}wiped"))
@@ -82,7 +82,7 @@ class MissingManagerTests(SnapshotCase):
         """Return a cluster that has compacted a transaction for a store that only one node has."""
         world = self.world()
         self.restart(world, node_id)
-        world.nodes[node_id].driver.submit("kv", put_payload("key", b"value"))
+        world.nodes[node_id].driver.submit("second", put_payload("key", b"value"))
         self.write(world, 100)
         world.run(2)
         return world
@@ -91,9 +91,9 @@ class MissingManagerTests(SnapshotCase):
         for holder in (1, 2):
             world = self.use_store_on(holder)
             self.restart(world, 3, wiped=True)
-            self.assertEqual(world.nodes[3].managers[0].get("key")[0], b"value")
+            self.assertEqual(world.nodes[3].managers[1].get("key")[0], b"value")
 
     def test_node_stops_if_no_member_has_the_manager(self) -> None:
         error = self.assertRaises(Violation, self.restart, self.use_store_on(3), 3, wiped=True)
-        self.assertIn("taken without resource manager kv, which this node has now; no other member", str(error))
+        self.assertIn("taken without resource manager second, which this node has now; no other member", str(error))
         self.assertEqual(len(self.flushLoggedErrors(StoreError)), 1)

@@ -273,7 +273,8 @@ class MasterConfig:
         DURATION,
         UnconfiguredFloat(1.0),
         "Delay before mastership is returned to that voter. Unless it is set, the delay "
-        "[grows](../design/elections.md#handback) for a voter that is paused repeatedly without an announcement.",
+        "[grows](../design/elections.md#handback) for a voter with repeated unannounced pauses, disk stalls or "
+        "link faults.",
         reloadable=True,
         cluster_wide=True,
     )
