@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Protocol
 
 import attrs
+from twisted.internet.defer import Deferred
 
 from txvbcast.config import KvConfig, LeasesConfig, ProtocolConfig
 from txvbcast.core.inputs import StoredState
@@ -87,14 +88,12 @@ class AssembledNode:
             publisher.start(kv_config)
         self.disk_monitor.start(self.environment.threads)
 
-    async def stop(self) -> None:
+    def stop(self) -> Deferred[None]:
         """Hand over mastership, which needs the network and the store. The driver may be halted afterwards."""
         for publisher in self.limits_publishers:
             publisher.stop()
         self.disk_monitor.stop()
-        await self.driver.stop()
-        if self.leases is not None:
-            self.leases.stop()
+        return self.driver.stop().addCallback(lambda _: self.leases.stop() if self.leases else None)
 
 
 def assemble_node(

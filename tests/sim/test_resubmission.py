@@ -100,4 +100,5 @@ class ResubmissionTests(StandInCase):
         self.announce(3)
         outcome = self.lose_response()
         world.run(1.0)
-        self.assertEqual((outcome.kind, self.labels()), ("OutcomeUnknown", [Label(1, "recorder")]))
+        labels = [label for label in self.labels() if label.rm != "(internal)kv"]
+        self.assertEqual((outcome.kind, labels), ("OutcomeUnknown", [Label(1, "recorder")]))

@@ -20,6 +20,7 @@ DISK_FACTOR = 3
 class ClaimBackoff:
     """The time that a candidate and its granters allow for a claim, beyond the heartbeat timeout.
 
+    :ivar timeouts_max: the limit of that time, in heartbeat timeouts.
     :ivar number: the number of the latest epoch that this node has promised since a term last opened, or 0.
     :ivar factor: the multiple of the heartbeat timeout for that claim, which doubles with each failed one.
     :ivar promised_s: when this node made that promise.
@@ -27,6 +28,7 @@ class ClaimBackoff:
     """
 
     context: ReplicaContext
+    timeouts_max: int = EXTRA_TIMEOUTS_MAX
     number: int = 0
     factor: int = 1
     promised_s: float = -inf
@@ -35,7 +37,7 @@ class ClaimBackoff:
     def on_promise(self, epoch: int) -> None:
         """Begin to time a claim. Competing claims of one round have the same number, and count once."""
         if 0 < self.number < epochs.number_of(epoch):
-            self.factor = min(2 * self.factor, EXTRA_TIMEOUTS_MAX)
+            self.factor = min(2 * self.factor, self.timeouts_max + 1)
         self.number = epochs.number_of(epoch)
         self.promised_s = self.written_s = self.context.now_s
 
@@ -57,4 +59,4 @@ class ClaimBackoff:
         heartbeat = self.context.config.heartbeat
         disk_s = max(0.0, self.written_s - self.promised_s - heartbeat.interval_s)
         extra_s = (self.factor - 1) * heartbeat.timeout_s + DISK_FACTOR * disk_s
-        return min(extra_s, EXTRA_TIMEOUTS_MAX * heartbeat.timeout_s)
+        return min(extra_s, self.timeouts_max * heartbeat.timeout_s)

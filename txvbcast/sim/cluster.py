@@ -272,7 +272,7 @@ class Cluster:
         """Shut a node down cleanly. Return a Deferred that fires when its process may exit."""
         node = self.nodes[node_id]
         self.notify_watchers("on_stop", node)
-        return Deferred.fromCoroutine(node.assembled.stop())
+        return node.assembled.stop()
 
     def restart(self, node_id: int) -> None:
         """Restart a killed node from its disk."""

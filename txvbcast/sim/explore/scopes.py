@@ -181,6 +181,7 @@ class Scope:
         multiply the states.
         """
         replica.server.window, replica.server.may_stream = self.window, False
+        replica.mastership.core.backoff.timeouts_max = 0  # extra time would only hide competing claims
         for node_id in self.node_ids:
             replica.peers.setdefault(node_id, Peer.make(replica.context, node_id))
         replica.coordinator.forwarding.refused_s = dict.fromkeys(self.node_ids, inf)

@@ -41,11 +41,11 @@ OLD_S = -1_000.0
 #: Fields that hold durations rather than points in time.
 _DURATIONS = frozenset({"leeway_s", "timeout_s", "previous_s", "_excused_s"})
 #: Times that must not be rounded, because they appear in a message or accumulate over several silences.
-_EXACT = frozenset({"masterless_since_s", "ends_s", "quiet_since_s"})
+_EXACT = frozenset({"masterless_since_s", "ends_s", "quiet_since_s", "promised_s", "written_s"})
 #: Fields that never change during a replica's lifetime.
 _CONSTANT = frozenset({"config", "heartbeat", "theirs_s", "wait_s"})
 #: Fields that are only diagnostic, that the core never reads, or that matter only under overload.
-_UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s", "follows", "master_stored"})
+_UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s", "follows", "master_stored", "claim_heard_s"})
 #: Dictionaries whose order matters.
 _ORDERED = frozenset({"queued", "grants"})
 _PLAIN: frozenset[type] = frozenset({int, str, bool, bytes, type(None)})
