@@ -371,8 +371,12 @@ def simulate(seed: int, *faults: str) -> SimActions:
     actions = SimActions()
     swarm = Swarm(seed, options, (actions,))
     actions.start_load(Random(f"actions {seed}"), runs_per_s=4.0)
-    swarm.run()
-    actions.finish()
+    try:
+        swarm.run()
+        actions.finish()
+    finally:
+        for node in swarm.world.alive:  # otherwise the garbage collector ends their requests, during a later test
+            node.crash(0.0)
     return actions
 
 
