@@ -110,7 +110,7 @@ class RunTests(unittest.SynchronousTestCase):
         world = World(nodes=3, watchers=(watcher,))
         world.run_until(world.settled, 10.0, "the cluster has started")
         world.freeze(3)
-        world.run(0.5)
+        world.run(6.0)
         world.thaw(3)
         world.run_until(world.settled, 10.0, "node 3 has woken")
         world.crash(3)
