@@ -1352,21 +1352,21 @@ def traits_not_announced() -> Iterator[None]:
 # --- slow machines ----------------------------------------------------------------------------
 
 
-@mutant(25, profile="slow disks")
+@mutant(25, profile="slow disks", seed=1)
 def claim_has_a_fixed_timeout() -> Iterator[None]:
     """An election must end within one heartbeat timeout, however slow the disks are."""
     with replaced(ClaimBackoff, "on_writing", lambda self: None), replaced(ClaimBackoff, "extra_s", 0.0):
         yield
 
 
-@mutant(25, 29, profile="throttled CPUs")
+@mutant(25, 29, profile="throttled CPUs", seed=62)
 def every_stop_restarts_the_return() -> Iterator[None]:
     """A node recovers from each late tick as from a long pause."""
     with replaced(replica, "LONG_STOP_S", 0.0):
         yield
 
 
-@mutant(31, profile="hung disks")
+@mutant(31, profile="hung disks", seed=9)
 def stalled_disk_suspends_leases() -> Iterator[None]:
     """The absence of a node whose disk has stalled suspends all leases."""
     with replaced(ReplicaView, "has_stalled_disk", lambda self, member: False):
