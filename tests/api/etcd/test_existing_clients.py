@@ -320,3 +320,31 @@ class PolicyTests(EtcdPortCase):
             self.assertEqual(await deferToThread(idle.sock.recv, 1), b"")
         with self.assertRaises(OSError):
             await self.call(self.app, *PUT)
+
+    async def test_request_that_arrives_with_a_refused_handshake_gets_no_response(self) -> None:
+        await self.follow_etcd("required")
+        self.assertIn(b"HTTP/1.1 200", await deferToThread(self.request_with_handshake))
+        await self.vbcast("cert", "revoke", self.app.certificate)
+        self.assertEqual(await deferToThread(self.request_with_handshake), b"")
+
+    def request_with_handshake(self) -> bytes:
+        """Send a request in the same segment as the end of the TLS handshake, and return the response's start."""
+        context = ssl.create_default_context(cafile=self.app.ca)
+        context.load_cert_chain(self.app.certificate, self.app.key)
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        tls = context.wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
+
+        def complete(operation) -> Any:
+            while True:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    return operation()
+                connection.sendall(outgoing.read())
+                if not incoming.write(connection.recv(65536)):
+                    raise ConnectionError
+
+        with socket.create_connection(("127.0.0.1", self.etcd_port), TIMEOUT_S) as connection:
+            complete(tls.do_handshake)
+            tls.write(b"GET /version HTTP/1.1\r\nHost: node\r\n\r\n")
+            with contextlib.suppress(ConnectionError):
+                return complete(tls.read)
+        return b""

@@ -244,6 +244,8 @@ class _SniffingProtocol(Protocol):
     def dataReceived(self, data: bytes) -> None:
         """Inspect the first byte, and either start TLS or hand the connection to the wrapped protocol."""
         sniffer = self._sniffer
+        if self._tcp is not None:
+            return  # a refused client sent a request together with the end of its handshake
         if data[0] != HANDSHAKE or not (sniffer.tls or sniffer.no_tls):
             self.transport.protocol = self._own
             self._own.set_auth(sniffer.plain(self.transport))
@@ -272,12 +274,13 @@ class _SniffingProtocol(Protocol):
         """Identify the client, and hand the connection to the wrapped protocol."""
         self._end_handshake()
         self.transport.transport = self._below
-        self.transport.wrappedProtocol = self._own
         auth = self._sniffer.authenticate(self.transport, self._tcp, self._host)
         if auth == WITHOUT_TLS:
             self._sniffer.log_failure(self._host, "its certificate is not accepted at this address")
             self._tcp.abortConnection()
-        elif self._sniffer.relies_on_certificate(auth):
+            return
+        self.transport.wrappedProtocol = self._own
+        if self._sniffer.relies_on_certificate(auth):
             self.transport.on_lost = self._sniffer.close_on_withdrawal(auth, self._below)
         self._own.set_auth(auth)
 
