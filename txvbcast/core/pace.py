@@ -11,19 +11,21 @@ from txvbcast.wire.messages import Standing
 #: Two rounds are equally long if they differ by at most this fraction, or by at most this many heartbeat timeouts.
 EQUAL_FRACTION = 0.125
 EQUAL_TIMEOUTS = 0.5
+#: The number of earlier rounds with which a round is compared.
+ROUNDS_KEPT = 4
 
 
 @attrs.define(eq=False)
 class CatchUpRound:
     """The time that a member takes to store the log up to ``target``, which was its end at ``began_s``.
 
-    :ivar previous_s: the duration of the member's previous round, if it had one.
-    :ivar is_steady: whether that round took as long as the one before it.
+    :ivar previous_s: the durations of the member's latest complete rounds.
+    :ivar is_steady: whether the last of them was neither longer nor shorter than all the others.
     """
 
     target: int
     began_s: float
-    previous_s: float | None = None
+    previous_s: tuple[float, ...] = ()
     is_steady: bool = False
 
 
@@ -32,7 +34,7 @@ class Pace:
     """The master's record of how the members that are not normal follow its log.
 
     Under steady writes, a member with a slower disk or link never has the end of the log. It has caught up once it
-    neither gains nor loses ground, as shown by two equally long rounds.
+    neither gains nor loses ground, which would make each round shorter or longer than all recent ones.
 
     :ivar tail_before: the last seq as of the previous tick.
     """
@@ -62,10 +64,12 @@ class Pace:
             return CatchUpRound(self.tail_now, now_s)
         took_s = now_s - current.began_s
         tolerance_s = max(EQUAL_FRACTION * took_s, EQUAL_TIMEOUTS * self.context.config.heartbeat.timeout_s)
-        growth_s = float("inf") if current.previous_s is None else took_s - current.previous_s
+        is_losing = all(took_s > each + tolerance_s for each in current.previous_s)
         if stored >= current.target:
-            return CatchUpRound(self.tail_now, now_s, took_s, abs(growth_s) <= tolerance_s)
-        current.is_steady &= growth_s <= tolerance_s
+            is_gaining = all(took_s < each - tolerance_s for each in current.previous_s)
+            previous_s = (*current.previous_s, took_s)[-ROUNDS_KEPT:]
+            return CatchUpRound(self.tail_now, now_s, previous_s, not is_losing and not is_gaining)
+        current.is_steady &= not is_losing
         return current
 
     def has_caught_up(self, term: MasterTerm, node_id: int) -> bool:
