@@ -73,6 +73,7 @@ class Transfer:
     :ivar seq: the last entry that the snapshot covers.
     :ivar began_s: when its first chunk arrived.
     :ivar retries: how many more times a request for it may time out before its source is given up.
+    :ivar timeouts: the number of requests that have timed out since the transfer last advanced.
     :ivar snapshot: a fully received snapshot that covers the log up to ``match`` and is not yet installed.
     """
 
@@ -91,6 +92,7 @@ class Transfer:
     began_s: float = 0.0
     retries: int = 0
     snapshot: SnapshotInfo | None = None
+    timeouts: int = 0
 
     @property
     def next_seq(self) -> int:
@@ -189,6 +191,7 @@ class Transfer:
         :returns: True if the transfer is complete. The caller must then write the entries left in ``received``.
         :raises LogDiverged: the entries do not continue this node's log.
         """
+        self.timeouts = 0
         self._skip_known(journal)
         if self.received and self.snapshot is None:
             journal.check_hash(self.source, self.received[0].seq - 1, self.received[0].parent)

@@ -12,7 +12,7 @@ import attrs
 import msgspec
 
 from txvbcast.core import epochs
-from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES, Transfer
+from txvbcast.core.catchup import RESEND_TIMEOUTS, WINDOW_BYTES, WINDOW_ENTRIES, Transfer
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.inputs import SnapshotChunkStored
@@ -250,8 +250,14 @@ class Follower:
 
     def _ask_again(self, transfer: Transfer) -> None:
         """Repeat a request that has timed out. Only its source can continue a snapshot."""
+        transfer.timeouts += 1
+        others = sorted(self.context.links.keys() - {self.master} - self.avoided)
+        turn, waited = divmod(transfer.timeouts, RESEND_TIMEOUTS)
         if transfer.name and transfer.retries:
             transfer.retries -= 1
+            self.context.send(transfer.source, transfer.fetch(self.context))
+        elif others and not waited and not transfer.name:
+            transfer.source = others[turn % len(others)]  # the master's disk may hang
             self.context.send(transfer.source, transfer.fetch(self.context))
         else:
             self._ask_master(transfer)
