@@ -98,6 +98,39 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.impair([3], process="running")
         self.assert_serves()
 
+    def test_stand_in_makes_way_if_a_lagging_voter_waits_for_its_hung_disk(self):
+        self.start()
+        self.impair([3], process="crashed")
+        self.announce(2, copying=True)
+        self.world.run(0.5)
+        self.announce(1, copying=True)
+        self.write_for(2)
+        self.assertEqual(self.world.master(), 1)
+        self.impair([1], disk_hangs=True)
+        self.write_for(0.2)
+        self.impair([3], process="running")
+        self.assert_serves()
+
+    def test_master_hands_over_only_once_to_a_copied_member_whose_disk_hangs(self):
+        self.start()
+        self.impair([2], disk_hangs=True)
+        for node_id in (3, 2, 1):
+            self.announce(node_id, copying=node_id == 2)
+            self.world.run(0.2)
+        self.assert_serves()
+        self.assertEqual(self.count("role", "handing_over"), 1)
+
+    def test_absent_master_stands_in_if_the_only_normal_voter_is_too_slow_to_win(self):
+        self.start()
+        self.world.nodes[2].store._delay = lambda: 0.22
+        self.announce(3)
+        self.world.run(0.2)
+        self.announce(1)
+        self.write_for(12)
+        self.world.events.clear()
+        self.assert_serves()
+        self.assertEqual(self.count("role", "claiming"), 0)
+
     def test_stopping_master_waits_until_its_promise_is_durable(self):
         self.start()
         self.world.nodes[1].store._delay = lambda: 0.3

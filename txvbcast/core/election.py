@@ -17,6 +17,7 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import Send
+from txvbcast.core.failed_successors import FailedSuccessors
 from txvbcast.core.follower import Follower
 from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
@@ -73,6 +74,7 @@ class Election:
     :ivar pauses_s: by peer, the extra delay before the next handback if the last one did not make it master. Each
         failed attempt stalls the cluster for up to a heartbeat timeout.
     :ivar backoffs: the unannounced pauses of each member with a lower ID.
+    :ivar stand_in_epoch: the epoch of the latest heartbeat if its master has passed over all successors, or else 0.
     """
 
     context: ReplicaContext
@@ -92,6 +94,8 @@ class Election:
     blocked_reasons: dict[int, str] = attrs.field(factory=dict)
     pauses_s: dict[int, float] = attrs.field(factory=dict)
     backoffs: dict[int, PauseBackoff] = attrs.field(factory=dict)
+    failed: FailedSuccessors = attrs.field(factory=FailedSuccessors)
+    stand_in_epoch: int = 0
     _asked: dict[int, int] = attrs.field(factory=dict)
 
     # --- is there a master? --------------------------------------------------------
@@ -165,7 +169,9 @@ class Election:
 
     def _must_be_replaced(self, master: int) -> bool:
         """Return whether the master is inactive, and may not stand in."""
-        return self._is_leaving(master) and (not self.allows_stand_in or bool(self._normal_candidates(master)))
+        if not self._is_leaving(master) or self.stand_in_epoch == self.follower.epoch:
+            return False
+        return not self.allows_stand_in or bool(self._normal_candidates(master))
 
     def _normal_candidates(self, master: int) -> list[int]:
         """Return the members other than ``master`` that could lead, if they are reachable."""
@@ -180,6 +186,7 @@ class Election:
     def on_tick(self) -> None:
         """Check the timeouts of the master's heartbeats, the current pre-vote or election, and any planned handover."""
         core = self.mastership.core
+        self.failed.on_tick(core.term, self.own.is_away)
         if core.is_promising:
             core.backoff.on_writing()
         elif core.term is None and self.follower.adopted and self.has_live_master():
@@ -347,6 +354,9 @@ class Election:
         if probing is not None and (
             not self.disks.blocked_reason(probing.lost) or self._newer_log_allows_election(probing.lost)
         ):
+            candidate = epochs.master_of(self.journal.promised)
+            if self.own.is_away and self.journal.promised > self.follower.epoch and candidate != self.context.me:
+                self.failed.add(candidate)
             self.mastership.machine.claim(ClaimWhy.SILENCE, self.follower.epoch, None)
 
     def _newer_log_allows_election(self, lost: set[int]) -> bool:
@@ -455,8 +465,14 @@ class Election:
 
     def successor(self) -> int:
         """Return the voter with the lowest ID that can take over, preferring normal ones, or 0 if there is none."""
-        able = filter(self.can_take_over, self.context.others)
+        passed_over = self.failed.passed_over(self.context.now_s)
+        able = (k for k in self.context.others if k not in passed_over and self.can_take_over(k))
         return min(able, key=lambda node_id: (not self._is_eligible(node_id), node_id), default=0)
+
+    @property
+    def passes_over_all(self) -> bool:
+        """Whether this absent master stands in, although the log shows a member that could replace it."""
+        return bool(self.failed.passed_over(self.context.now_s)) and self.allows_stand_in and not self.successor()
 
     def can_take_over(self, node_id: int) -> bool:
         """Return whether mastership can be handed over to ``node_id`` now."""

@@ -137,6 +137,7 @@ class Heartbeats:
             table_digest=self.journal.committed_table.digest,
             chain=self.journal.chain.at(self.journal.committed) or UNSET,
             stored=max(0, self.journal.stored) if self.journal.stored < self.journal.tail else UNSET,
+            stands_in=self.election.passes_over_all or UNSET,
         )
 
     def on_heartbeat(self, peer: int, message: Heartbeat) -> None:
@@ -153,6 +154,7 @@ class Heartbeats:
             return  # reordered in transit
         self.follower.beat = message.beat
         self.master_stored = message.ordered if message.stored is UNSET else message.stored
+        self.election.stand_in_epoch = message.epoch if message.stands_in else 0
         if message.lags is not UNSET:
             self.lags = message.lags
         self.follower.want_start()

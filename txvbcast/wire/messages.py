@@ -1227,6 +1227,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     :ivar chain: the chain hash of entry ``committed``; absent if it has none.
     :ivar lags: the members whose lag is not 0, or the 16 with the highest lag; absent below feature level 10.
     :ivar stored: the last seq that the master has on disk; absent if that is ``ordered``.
+    :ivar stands_in: true if an inactive master stays because its successors have failed to take over; otherwise absent.
     """
 
     epoch: Positive
@@ -1244,6 +1245,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     chain: Positive | UnsetType = UNSET
     lags: tuple[Lag, ...] | UnsetType = UNSET
     stored: Count | UnsetType = UNSET
+    stands_in: bool | UnsetType = UNSET
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):
