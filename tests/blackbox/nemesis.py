@@ -25,6 +25,7 @@ from tests.blackbox.maintenance import AddStore, Join
 from tests.blackbox.migrations import DropConnections, DropLarge, PauseMachine, RefuseTcp
 from tests.blackbox.partitions import Bridge, CutMaster, Deafen, Flap, Lose, Mute, Reset, Shatter, SlowLink, Split
 from tests.blackbox.processes import Depose, Freeze, FreezeAnnounced, Kill, MoveMaster, Starve, Stop
+from tests.blackbox.slow_machines import SlowMachines
 
 KINDS: Final[tuple[type[Disturbance], ...]] = (
     Kill, Stop, Freeze, Depose, FreezeAnnounced, Starve, MoveMaster,
@@ -36,7 +37,7 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
 #: The faults that only a session of the whole product injects.
 SOLE_KINDS: Final[tuple[type[Disturbance], ...]] = (
     QueuedAbsences, SimultaneousAbsences, CrossedAbsences, Evacuation, PlatformEvacuation, FailMaster, FreezeLockWaiter,
-    CorruptDisk, LoseDisk, RollBackDisk, Diverge, Join, AddStore,
+    CorruptDisk, LoseDisk, RollBackDisk, Diverge, Join, AddStore, SlowMachines,
 )  # fmt: skip
 
 #: The range of fault durations: from too short to be noticed, to several heartbeat timeouts.

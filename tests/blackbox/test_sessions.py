@@ -140,6 +140,7 @@ class WholeProductTests(SessionCase):
             "FreezeLockWaiter",
             "CorruptDisk",
             "Join",
+            "SlowMachines",
         ]
         kinds = [kind.__name__ for kind in nemesis.available(WholeSession.kinds) if THOROUGH or kind.__name__ in short]
         options = ["--story=whole", "--heartbeat-timeout=3"]
