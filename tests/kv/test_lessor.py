@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from typing import Any
 
+from twisted.internet.defer import Deferred, fail
 from twisted.trial import unittest
 
 from tests.kv.contents import lease_times
 from tests.kv.lease_cluster import STEP_S, LeaseCluster, no_quorum
 from txvbcast.config.settings import LimitsConfig
-from txvbcast.errors import OutcomeUnknown
+from txvbcast.errors import NoQuorum, OutcomeUnknown
 from txvbcast.kv import lease_term
 from txvbcast.kv.deadline_queue import DeadlineQueue
 from txvbcast.kv.lease_term import BATCH_MAX
@@ -134,6 +136,41 @@ class OlderLevelExpiryTests(ExpiryTests):
         self.assertEqual(len(self.cluster.submitted), 1)
 
 
+class TimeoutTests(LeaseCase):
+    def slow_down(self, method: str, needed_s: float) -> list[float]:
+        """Make a method of the master fail if its timeout is too short, and return the list of the timeouts used."""
+        original, timeouts_s = getattr(self.cluster.master, method), []
+
+        def call(*arguments: Any, **options: Any) -> Deferred[Any]:
+            timeouts_s.append(arguments[-1])
+            return fail(NoQuorum("timed out")) if arguments[-1] < needed_s else original(*arguments, **options)
+
+        self.patch(self.cluster.master, method, call)
+        return timeouts_s
+
+    def test_timeout_doubles_until_a_renewal_is_confirmed_and_then_stays(self) -> None:
+        timeouts_s = self.slow_down("read_barrier", 10)
+        renewed = self.cluster.nodes[3].lessor.keep(7)
+        self.cluster.run(2)
+        self.assertEqual(self.successResultOf(renewed).full_s, TTL_S)
+        self.renew()
+        self.assertEqual(timeouts_s, [2, 4, 8, 16, 16])
+
+    def test_timeout_doubles_until_an_expiry_commits(self) -> None:
+        timeouts_s = self.slow_down("submit", 10)
+        self.assert_expires_after(TTL_S, 2)
+        self.assertEqual(timeouts_s, [2, 4, 8, 16])
+
+    def test_timeout_is_limited_and_is_reset_for_the_next_term(self) -> None:
+        timeouts_s = self.slow_down("submit", 1000)
+        self.cluster.run(TTL_S + 3)
+        self.assertEqual(timeouts_s[:7], [2, 4, 8, 16, 32, 64, 64])
+        timeouts_s.clear()
+        self.cluster.elect(1)
+        self.cluster.run(TTL_S + 3)
+        self.assertEqual(timeouts_s[:2], [2, 4])
+
+
 class AbsenceTests(LeaseCase):
     def held(self) -> list[tuple[int, list[str]]]:
         """Return each absent member with the keys that its absence preserves, according to the status."""
@@ -223,6 +260,16 @@ class HandoverTests(LeaseCase):
         self.cluster.do(RevokeLease(7), GrantLease(8, TTL_S))
         self.cluster.run(3)
         self.assertEqual(lease_times(self.cluster.kv), {8: TTL_S})
+
+    def test_deadlines_that_arrive_before_the_handoff_are_kept(self) -> None:
+        successor = self.cluster.nodes[2]
+        self.cluster.run(15)
+        without_handoff = self.patch(successor, "follow", lambda: None)
+        self.cluster.hand_over(2)
+        self.cluster.run(1)
+        without_handoff.restore()
+        successor.follow()
+        self.assert_expires_after(TTL_S - 16, 2)
 
     def test_late_deadlines_do_not_undo_a_renewal(self) -> None:
         (message,) = self.delay_deadlines()
