@@ -8,6 +8,7 @@ from twisted.trial import unittest
 
 from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core.pause_backoff import PauseBackoff
+from txvbcast.sim.network import PACKET_BYTES
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Standing, StandingEntry
 
@@ -79,6 +80,20 @@ class RepeatedPauseTests(unittest.SynchronousTestCase):
     def test_handback_backs_off_from_the_second_pause(self):
         self.start()
         self.assertEqual(self.delays_s(3), [1, 30, 60])
+
+    def link_fault(self):
+        """Drop the large packets of node 1 until it is replaced. It is still heard, so it is not marked failed."""
+        world = self.world
+        world.network.small_mtu.add(1)
+        world.submit(1, (b"%d" % len(world.outcomes)).ljust(PACKET_BYTES))
+        world.run_until(lambda: world.nodes[2].driver.view.term is not None, 5.0, "node 2 is elected", 0.001)
+        world.network.heal()
+        world.run_until(lambda: world.master() == 2 and world.settled(), 5.0, "node 1 follows node 2")
+
+    def test_handback_backs_off_from_the_second_link_fault(self):
+        self.start()
+        self.assertEqual([self.link_fault() or self.handback_s() for _ in range(3)], [1, 31, 61])
+        self.assertNotIn("node_failed", [event["kind"] for _, _, event in self.world.events])
 
     def test_configured_delay_holds_even_if_it_equals_the_default(self):
         self.start(handback_delay_s=1.0)
