@@ -55,6 +55,17 @@ BATCHES: dict[str, list[Persist | PastAbsence]] = {
     "disk ID": [write(disk_id=OLD_DISK)],
     "compaction": [write(begin=1, state="snapshot")],
     "append after a compaction": [write(10)],
+    "append and promise": [write(11), write(promised_epoch=pair(4, 1))],
+    "commit watermark and append": [write(committed=3), write(12)],
+    "compaction between appends": [write(13), write(begin=2), write(14), absence(3)],
+    "recovery": [write(begin=3, is_recovery=True)],
+    "append after a recovery": [write(15)],
+    "snapshot beyond the log": [write(begin=20, committed=20, state="received")],
+    "append after a gap": [write(21, 22)],
+    "truncation and append": [write(truncate_from=22), write(22)],
+    "second truncation": [write(truncate_from=22)],
+    "promise and append without a segment": [write(promised_epoch=pair(5, 1)), write(22)],
+    "new epoch and its commit watermark": [write(23, log_epoch=pair(5, 1)), write(committed=21, log_epoch=pair(5, 1))],
 }
 
 

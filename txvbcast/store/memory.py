@@ -263,7 +263,7 @@ class MemoryStore(BaseStore):
         self._syncing: list[Operation] = []
         self._timer: Timer | None = None
         self._stopping = False
-        self._has_open_segment = False
+        self._segment_next_seq: int | None = None  # None if the real store would have no open segment
         self.snapshots = MemoryFiles(disk.files, clock, delay)
         self.write_timer = WriteTimer()
 
@@ -325,19 +325,36 @@ class MemoryStore(BaseStore):
         self._timer = self._timers.callLater(duration_s, self._synced)
 
     def _count_syncs(self, batch: list[Operation]) -> int:
-        """Return the number of syncs with which the real store writes ``batch``, and track its open segment."""
-        writes = [item.persist for item in batch if isinstance(item, QueuedWrite)]
-        truncates = any(write.truncate_from is not None for write in writes)
-        changes_metadata = truncates or any(
-            getattr(write, name) not in (None, getattr(self._disk, name)) for write in writes for name in _METADATA
-        )
-        if not any(write.entries for write in writes):
-            self._has_open_segment &= not truncates
+        """Return the number of syncs with which the real store writes ``batch``.
+
+        While a segment is open, that store commits writes with entries separately from those without.
+        """
+        metadata = {name: getattr(self._disk, name) for name in _METADATA}
+        writes: list[Persist] = []
+        syncs, has_absences = 0, False
+        for item in batch:
+            if isinstance(item, QueuedWrite):
+                if writes and self._segment_next_seq and bool(writes[-1].entries) != bool(item.persist.entries):
+                    syncs += self._count_commit_syncs(writes, has_absences, metadata)
+                    writes, has_absences = [], False
+                writes.append(item.persist)
+            has_absences |= isinstance(item, QueuedAbsence)
+        return syncs + self._count_commit_syncs(writes, has_absences, metadata)
+
+    def _count_commit_syncs(self, writes: list[Persist], has_absences: bool, metadata: dict[str, object]) -> int:
+        """Return the number of syncs for one commit, and update ``metadata`` and the open segment."""
+        values = {name: value for write in writes for name in _METADATA if (value := getattr(write, name)) is not None}
+        closes_segment = any(write.truncate_from is not None or write.is_recovery for write in writes)
+        changes_metadata = closes_segment or not values.items() <= metadata.items()
+        metadata.update(values)
+        appends = [write.entries for write in writes if write.entries]
+        if not appends:
+            if closes_segment:
+                self._segment_next_seq = None
             return METADATA_SYNCS if changes_metadata else 1
-        if self._has_open_segment and not changes_metadata:
-            return 1 + any(isinstance(item, QueuedAbsence) for item in batch)
-        self._has_open_segment = True
-        return 1 + SEGMENT_SYNCS + METADATA_SYNCS
+        only_appends = appends[0][0].seq == self._segment_next_seq and not changes_metadata
+        self._segment_next_seq = appends[-1][-1].seq + 1
+        return 1 + has_absences if only_appends else 1 + SEGMENT_SYNCS + METADATA_SYNCS
 
     def _synced(self) -> None:
         self._timer = None
