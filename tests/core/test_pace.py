@@ -62,6 +62,12 @@ class PaceTests(unittest.SynchronousTestCase):
     def test_long_rounds_may_differ_by_an_eighth(self) -> None:
         self.assertEqual(self.rounds(7, 8, 9.25), [False, True, False])
 
+    def test_member_whose_rounds_vary_without_a_trend_keeps_pace(self) -> None:
+        self.assertEqual(self.rounds(1, 3, 2), [False, False, True])
+
+    def test_member_that_stays_far_behind_has_not_caught_up(self) -> None:
+        self.assertEqual(self.rounds(60, 60), [False, False])
+
     def test_member_that_stalls_no_longer_keeps_pace(self) -> None:
         self.rounds(1, 1)
         self.assertEqual([self.wait(1), self.wait(0.25)], [True, False])

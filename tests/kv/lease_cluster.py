@@ -38,6 +38,7 @@ class Node:
         self.kv.on_level(level, 1)
         self.applied, self.resumes_s = 0, 0.0
         self.view: Any = SimpleNamespace(term=None, master=0, promised=0, config=cluster.config, request_base=0)
+        self.view.live_master = 0
         self.links: dict[int, object] = {}
         self.view.link_of = self.links.get
         self.view.members = [SimpleNamespace(id=member) for member in cluster.peers]
@@ -114,6 +115,7 @@ class Node:
         cluster, view = self.cluster, self.view
         if view.promised != cluster.epoch:
             view.promised, view.master = cluster.epoch, epochs.master_of(cluster.epoch)
+            view.live_master = view.master
             term = SimpleNamespace(epoch=cluster.epoch, opened=True, paused="")
             view.preceding_epoch = cluster.follows
             view.term = term if view.master == self.node_id else None

@@ -8,6 +8,8 @@ from txvbcast.core.states import MastershipRole
 from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.verdict import Exemption, Verdict
 from txvbcast.sim.world import World
+from txvbcast.wire.kv_operations import GrantLease, encode_command
+from txvbcast.wire.messages import Mode
 
 ALL = (1, 2, 3)
 
@@ -30,9 +32,9 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         sink.begin("snapshot", {"expected_s": 900}, "job", False, keep_vote=True, copying=copying)
         self.verdict.absent.add(node_id)
 
-    def write_for(self, seconds):
+    def write_for(self, seconds, mode=Mode.BROADCAST):
         for _ in range(round(seconds * 10)):
-            self.world.submit(2, b"k=%d" % len(self.world.outcomes))
+            self.world.submit(2, b"k=%d" % len(self.world.outcomes), mode)
             self.world.run(0.1)
 
     def count(self, field, value):
@@ -131,6 +133,62 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.assert_serves()
         self.assertEqual(self.count("role", "claiming"), 0)
 
+    def test_candidate_whose_disk_stays_hung_after_a_shared_stall_is_soon_replaced(self):
+        self.start()
+        self.impair(ALL, disk_hangs=True)
+        self.announce(1)
+        self.world.run(6)
+        self.impair([1, 3], disk_hangs=False)
+        self.world.run(1.5)
+        self.assertEqual(self.world.master(), 3)
+
+    def test_disk_that_stays_hung_after_a_shared_stall_is_soon_announced(self):
+        self.start()
+        self.impair(ALL, disk_hangs=True)
+        self.write_for(6, Mode.THREE_PHASE)
+        self.impair([1, 2], disk_hangs=False)
+        self.write_for(4.5, Mode.THREE_PHASE)
+        self.assertTrue(self.world.nodes[3].driver.view.is_away)
+
+    def test_node_whose_hung_disk_prevents_an_adoption_still_renews_leases(self):
+        self.start()
+        node, kv = self.world.nodes[3], self.world.nodes[2].kv_managers[0]
+        node.driver.submit(kv.name, encode_command(GrantLease(7, 2)))
+        self.world.run(0.1)
+        self.impair([3], disk_hangs=True)
+        steps = {
+            4: lambda: node.reset_links("to miss an entry"),
+            7: lambda: self.announce(1),
+            8: lambda: self.world.nodes[1].sink.end("job", "done"),
+        }
+        for step in range(18):
+            node.assembled.leases.keep(7)
+            steps.get(step, bool)()
+            self.write_for(0.5)
+        self.assertEqual((node.driver.view.master, 7 in kv.store.held), (0, True))
+
+    def test_handback_waits_while_the_member_is_slow(self):
+        self.start()
+        self.announce(1)
+        self.write_for(0.5)
+        self.impair([1], sync_s=0.2)
+        self.world.nodes[1].sink.end("job", "done")
+        self.write_for(8)
+        self.assertEqual((self.world.nodes[1].driver.view.is_normal, self.count("role", "handing_over")), (True, 1))
+        self.machines.repair(1)
+        self.write_for(3)
+        self.assertEqual(self.world.master(), 1)
+
+    def test_proxy_announcement_soon_after_a_short_stop_is_adopted(self):
+        self.start()
+        self.world.freeze(1)
+        self.world.run(0.28)
+        self.world.thaw(1)
+        self.world.run(0.03)
+        self.world.nodes[2].sink.begin("snapshot", {"expected_s": 900}, "job", False, member=1)
+        self.world.run(0.5)
+        self.assertTrue(self.world.nodes[1].driver.view.is_away)
+
     def test_stopping_master_waits_until_its_promise_is_durable(self):
         self.start()
         self.world.nodes[1].store._delay = lambda: 0.3
@@ -143,6 +201,7 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.impair(ALL, sync_s=1.5)
         self.write_for(10)
         self.assertEqual(self.count("kind", "node_inactive"), 0)
+        self.assertEqual(self.world.nodes[1].driver.node_metrics.unannounced_pauses, 1)
 
     def test_hung_disk_is_announced_and_suspends_no_lease_even_in_a_pair(self):
         for nodes, hung in ((3, 3), (2, 2), (2, 1)):

@@ -1,7 +1,7 @@
 """The ``pause`` adapter: detects after the fact that this node was paused, restored from a VM snapshot or cloned.
 
-The replication core already detects a pause that makes its timers fire late, and then checks with its peers before it
-acts. This adapter detects events that the core's monotonic clock cannot show: a system suspend (CLOCK_BOOTTIME), a
+The replication core already detects a pause that makes its timers fire late, and checks with its peers after a long
+one. This adapter detects events that the core's monotonic clock cannot show: a system suspend (CLOCK_BOOTTIME), a
 migration or restore (the vmclock device), a new VM generation ID, and a clone that has been given its own machine ID.
 """
 

@@ -48,7 +48,7 @@ from txvbcast.wire.messages import (
 
 #: A leaving node waits at most this many heartbeat timeouts for its own flights, and as long again for a handover.
 LEAVE_AFTER_TIMEOUTS = 1
-#: A proxy announcement that arrives within this many heartbeat intervals after a short pause was about that pause.
+#: An absence that the master reports within this many heartbeat intervals after a short pause was about that pause.
 AFTER_PAUSE_INTERVALS = 2
 
 
@@ -75,6 +75,7 @@ class AbsenceProtocol:
     _accepted: frozenset[int] = frozenset()  # the tickets that were pending when the latest change began
     _has_ended: bool = False  # whether this node is returning because its VM changes have ended
     _resumed_s: float = -inf  # the end of the latest short pause, unless this node is throttled
+    _ticks_since_pause: int = 0  # the messages that waited during that pause are read between the first two
     _answered: tuple[int, int] = (0, 0)
 
     @property
@@ -121,7 +122,7 @@ class AbsenceProtocol:
     def on_short_pause(self) -> None:
         """Record that an unannounced pause has ended without starting a return."""
         if self.own.is_normal:
-            self._resumed_s = self.context.now_s
+            self._resumed_s, self._ticks_since_pause = self.context.now_s, 0
 
     @property
     def _has_just_resumed(self) -> bool:
@@ -141,7 +142,7 @@ class AbsenceProtocol:
         if incarnation != self.context.incarnation or (number <= self.changes.last_number and not is_missed):
             self.context.reach(CoverageProbe.PROXY_TOO_LATE)
             return False
-        if self._has_just_resumed:
+        if self._has_just_resumed and (self._ticks_since_pause < 2 or not isinstance(message, Inactive)):
             self.own.machine.marked_absent()
         if self.own.is_returning and not (can_overlap and self._has_ended):
             self.context.reach(CoverageProbe.PROXY_WHILE_RETURNING)
@@ -200,6 +201,7 @@ class AbsenceProtocol:
 
     def on_tick(self) -> None:
         """End overdue VM changes, and become inactive if outstanding transactions have not finished in time."""
+        self._ticks_since_pause += 1
         for change_id in self.changes.overdue():
             self.context.reach(CoverageProbe.CHANGE_OVERDUE)
             self.end_change(change_id, "overdue")

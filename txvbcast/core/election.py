@@ -23,6 +23,7 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.mastership import Candidacy, Mastership
 from txvbcast.core.membership_table import claim_rank, is_quorum
+from txvbcast.core.pace import StoreDelay
 from txvbcast.core.pause_backoff import PauseBackoff
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.roll_call import RollCall
@@ -96,6 +97,7 @@ class Election:
     backoffs: dict[int, PauseBackoff] = attrs.field(factory=dict)
     failed: FailedSuccessors = attrs.field(factory=FailedSuccessors)
     stand_in_epoch: int = 0
+    _lower_delay: StoreDelay = attrs.field(factory=StoreDelay)
     _asked: dict[int, int] = attrs.field(factory=dict)
 
     # --- is there a master? --------------------------------------------------------
@@ -206,16 +208,20 @@ class Election:
     def _on_claim_tick(self, candidacy: Candidacy) -> None:
         """Give up a claim that has timed out, and repeat any other, so that its granters keep waiting for it.
 
-        The time of this node's own writes does not count, because another claim would need them again.
+        The time of this node's own writes does not count, because another claim would need them again. But if
+        a quorum of the others has long stored its promises, this node's disk may hang, and they need not wait for it.
         """
         now_s, timeout_s = self.context.now_s, self.context.config.heartbeat.timeout_s
         backoff, master = self.mastership.core.backoff, self.follower.master
         claim = Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch)
         is_missing = candidacy.transfer is None and master not in candidacy.grants
+        if self.context.me in candidacy.grants or not is_quorum(self.journal.table.voters, set(candidacy.grants)):
+            candidacy.needed_s = now_s
+        is_overtaken = now_s > candidacy.needed_s + backoff.factor * timeout_s
         if now_s >= max(candidacy.until_s, backoff.written_s + timeout_s) + backoff.extra_s:
             self.context.reach(CoverageProbe.CLAIM_NOT_GRANTED_IN_TIME)
             self.mastership.give_up("the claim timed out without a quorum of grants")
-        elif now_s >= candidacy.repeat_s and backoff.extra_s:
+        elif now_s >= candidacy.repeat_s and backoff.extra_s and not is_overtaken:
             candidacy.repeat_s = now_s + timeout_s / 2
             self.context.send_others(claim)
         elif is_missing and master in self.context.links and self._is_leaving(master):
@@ -225,7 +231,7 @@ class Election:
     def _awaits_claim(self) -> bool:
         """Whether a slow election is in progress, which a new one would only start from the beginning.
 
-        A node whose disk hangs stays in this state. That delays no election, because it could not vote anyway.
+        A node whose disk hangs stays in this state. The others do not need its support, because it could not vote.
         """
         core, now_s = self.mastership.core, self.context.now_s
         is_claimed = core.candidacy is not None or now_s - self.claim_heard_s <= self.liveness.timeout_s
@@ -596,10 +602,11 @@ class Election:
             self.all_back_since_s = None
             return
         if self.all_back_since_s is None:
-            self.all_back_since_s = self.context.now_s
+            self.all_back_since_s, self._lower_delay = self.context.now_s, StoreDelay()
+        self._lower_delay.on_tick(term, lower)
         pause_s = self.pauses_s.get(lower, 0.0)
         if self.context.now_s - self.all_back_since_s >= self.context.config.master.handback_delay_s + pause_s:
-            if self._keeps_pausing(lower):
+            if self._keeps_pausing(lower) or self.context.now_s < self._lower_delay.slow_until_s:
                 return
             self.all_back_since_s = None
             self.pauses_s[lower] = min(2 * pause_s + self.liveness.timeout_s, HANDBACK_PAUSE_S_MAX)

@@ -594,7 +594,7 @@ class Journal:
 
     @property
     def is_full(self) -> bool:
-        """Whether so much is waiting for the disk that no further entries may be ordered, appended or requested."""
+        """Whether the pending writes are at their limit, so that no entries are ordered, appended or requested."""
         return len(self._writes) >= WRITES_MAX or self._unwritten_bytes >= UNWRITTEN_BYTES_MAX
 
     def when_durable(self, effects: tuple[Effect, ...] = (), signals: tuple[Signal, ...] = ()) -> None:

@@ -76,6 +76,7 @@ class Candidacy:
 
     :ivar until_s: when the claim times out, before the extra time for slow machines.
     :ivar repeat_s: when CLAIM is next repeated.
+    :ivar needed_s: when this node's own promise was last either durable or needed for a quorum.
     :ivar transfer: the fetch of the most up-to-date log among the voters, once a quorum has voted for this node.
     :ivar bootstrap_members: the members that bootstrap together if there is no quorum; otherwise empty.
     """
@@ -86,6 +87,7 @@ class Candidacy:
     of_epoch: int
     sticky: bool
     repeat_s: float
+    needed_s: float
     asked_others: bool = False
     grants: dict[int, Grant] = attrs.field(factory=dict)
     bootstrap_members: dict[int, Identity] = attrs.field(factory=dict)
@@ -219,7 +221,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         core.enter(MastershipRole.CLAIMING, reason)
         now_s, timeout_s = core.context.now_s, core.context.config.heartbeat.timeout_s
         sticky = handoff is not None and handoff.sticky
-        core.candidacy = Candidacy(epoch, now_s + timeout_s, why, of_epoch, sticky, now_s + timeout_s / 2)
+        core.candidacy = Candidacy(epoch, now_s + timeout_s, why, of_epoch, sticky, now_s + timeout_s / 2, now_s)
         core.promise(epoch)
         own = core.own_grant(epoch)
         core.journal.when_durable((Send(core.context.me, own),))

@@ -1,4 +1,4 @@
-"""Tell how far the cluster gets without this node's disk. Safety does not depend on this module."""
+"""Determine how far the cluster gets without this node's disk. Safety does not depend on this module."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class OtherDisks(NamedTuple):
 
 
 def other_disks(replica: Replica) -> OtherDisks | None:
-    """Return the other voters' progress, or None if this node hears from no master.
+    """Return the other voters' progress, or None if this node has no contact with a master.
 
     The commit watermark shows it, unless the quorum needs this node until its absence takes a vote, as in a pair.
     """

@@ -1,4 +1,4 @@
-"""Decide whether a returning member has caught up with a log that keeps growing."""
+"""Measure how closely a member follows a log that keeps growing."""
 
 from __future__ import annotations
 
@@ -13,6 +13,29 @@ EQUAL_FRACTION = 0.125
 EQUAL_TIMEOUTS = 0.5
 #: The number of earlier rounds with which a round is compared.
 ROUNDS_KEPT = 4
+#: A member whose round takes more heartbeat timeouts than this is too far behind, however steady its pace is.
+ROUND_TIMEOUTS_MAX = 64
+#: An election takes four syncs. A member that needs more of a heartbeat timeout than this for one entry is slow, and
+#: counts as such for this many timeouts.
+SLOW_TIMEOUTS = 0.25
+REMEMBERED_TIMEOUTS = 3
+
+
+@attrs.define(eq=False)
+class StoreDelay:
+    """A check of whether a member stores entries too slowly for a quick election. It times one entry at a time."""
+
+    seq: int = 0
+    sampled_s: float = 0.0
+    slow_until_s: float = 0.0
+
+    def on_tick(self, term: MasterTerm, node_id: int) -> None:
+        """Check the sampled entry, and sample the end of the log once the member has stored that."""
+        now_s, timeout_s = term.context.now_s, term.context.config.heartbeat.timeout_s
+        if term.stored.get(node_id, 0) >= self.seq:
+            self.seq, self.sampled_s = term.journal.tail, now_s
+        elif now_s - self.sampled_s >= SLOW_TIMEOUTS * timeout_s:
+            self.slow_until_s = now_s + REMEMBERED_TIMEOUTS * timeout_s
 
 
 @attrs.define(eq=False)
@@ -59,12 +82,13 @@ class Pace:
         }
 
     def _advance(self, current: CatchUpRound | None, stored: int) -> CatchUpRound:
-        now_s = self.context.now_s
+        now_s, timeout_s = self.context.now_s, self.context.config.heartbeat.timeout_s
         if current is None:
             return CatchUpRound(self.tail_now, now_s)
         took_s = now_s - current.began_s
-        tolerance_s = max(EQUAL_FRACTION * took_s, EQUAL_TIMEOUTS * self.context.config.heartbeat.timeout_s)
+        tolerance_s = max(EQUAL_FRACTION * took_s, EQUAL_TIMEOUTS * timeout_s)
         is_losing = all(took_s > each + tolerance_s for each in current.previous_s)
+        is_losing |= took_s > ROUND_TIMEOUTS_MAX * timeout_s
         if stored >= current.target:
             is_gaining = all(took_s < each - tolerance_s for each in current.previous_s)
             previous_s = (*current.previous_s, took_s)[-ROUNDS_KEPT:]

@@ -352,7 +352,7 @@ class OwnInputs(Protocol):
         """Become inactive, now that outstanding transactions are complete and mastership is handed over."""
 
     def woke(self) -> None:
-        """Check with the master whether this node is still a normal member, after an unannounced pause."""
+        """Check with the master whether this node is still a normal member, after a long unannounced pause."""
 
     def marked_normal(self) -> None:
         """Become normal, because the applied log marks this node normal."""

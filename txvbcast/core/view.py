@@ -104,6 +104,14 @@ class ReplicaView:
         return self._replica.watch.master
 
     @property
+    def live_master(self) -> int:
+        """The ID of the master that this node has contact with, even if it has not adopted its log, or 0."""
+        replica = self._replica
+        return self.master or (
+            replica.follower.master if replica.term is None and replica.election.hears_master() else 0
+        )
+
+    @property
     def has_had_master(self) -> bool:
         """Whether this process has known a master at some time."""
         return bool(self._replica.watch.reported_master)

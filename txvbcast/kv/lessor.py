@@ -201,7 +201,7 @@ class Lessor:
     def _send_to_master(self) -> None:
         """Send all outstanding requests to the master, including earlier ones, which may have been lost."""
         self._is_due = False
-        master = self._node.view.master
+        master = self._node.view.live_master  # a node whose disk hangs may be unable to adopt its log
         for renews in (True, False):
             numbers = [number for number, request in self._outstanding.items() if request.renews is renews]
             if master and numbers:

@@ -39,6 +39,9 @@ POLL_INTERVAL_S = 1.0
 ANNOUNCE_AFTER_TIMEOUTS = 3
 #: The write must also have taken this many times as long as the others need for an entry. It may consist of five syncs.
 SLOWER_FACTOR = 6
+#: After a shared stall, their last entry took as long as that stall. It is then enough that they have been ahead for
+#: this many heartbeat timeouts, and for that multiple of this node's previous write.
+BEHIND_TIMEOUTS = 10
 
 
 @attrs.frozen
@@ -117,6 +120,8 @@ class DiskMonitor:
         self._warned_at_bytes = math.inf
         self._work = 0
         self._ticks = 0
+        self._previous_ticks = 0
+        self._behind_ticks = 0
         self._stored = 0
         self._latency = OthersLatency()
         self._extend_at_s = 0.0
@@ -172,18 +177,23 @@ class DiskMonitor:
             self._ticks += 1
             others = self._driver.view.other_disks()
             self._latency.on_tick(others)
+            self._behind_ticks += others is not None and others.stored > self._stored
             if self._is_stalled and not was_stalled:
                 text = "the disk of {data_dir} has stalled: a write has taken longer than a heartbeat timeout"
                 log.warn(text, data_dir=str(self._data_dir))
             if self._absence is not None and not self._absence.over:
                 self._extend_absence(self._absence)
-            elif self._stalled_s > ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s and self._is_left_behind(others):
-                self._announce_absence()
+            elif self._stalled_s > ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s and self._driver.view.is_normal:
+                self._driver.pause_history.count(self._wall_s())
+                if self._is_left_behind(others):
+                    self._announce_absence()
             return
         if was_stalled:
             text = "the disk of {data_dir} resumed after stalling for {s:.1f} s"
             log.warn(text, data_dir=str(self._data_dir), s=self._stalled_s)
-        self._work, self._ticks = work, 0
+        if self._work:
+            self._previous_ticks = self._ticks
+        self._work, self._ticks, self._behind_ticks = work, 0, 0
         self._latency = OthersLatency()
         absence, self._absence = self._absence, None
         if absence is not None:
@@ -192,17 +202,17 @@ class DiskMonitor:
     def _is_left_behind(self, others: OtherDisks | None) -> bool:
         """Return whether enough other members store entries that this node cannot, and do so much faster."""
         is_slower = self._ticks > SLOWER_FACTOR * max(self._latency.latest, self._latency.age)
-        return others is not None and others.stored > self._stored and is_slower
+        behind_min = BEHIND_TIMEOUTS * self._heartbeat.timeout_s / self._heartbeat.interval_s
+        stays_behind = self._behind_ticks > max(behind_min, SLOWER_FACTOR * self._previous_ticks)
+        return others is not None and others.stored > self._stored and (is_slower or stays_behind)
 
     def _announce_absence(self) -> None:
         """Announce this node's absence. The stall is expected to continue for as long as it has already lasted."""
-        if self._driver.view.is_normal:
-            self._driver.pause_history.count(self._wall_s())
-            notice = Notice(
-                "storage", {}, STALLED_DISK, False, expected_s=self._stalled_s, keep_vote=True, stalled_disk=True
-            )
-            self._absence = self._driver.absences.hold(notice)
-            self._extend_at_s = self._clock.seconds() + self._stalled_s
+        notice = Notice(
+            "storage", {}, STALLED_DISK, False, expected_s=self._stalled_s, keep_vote=True, stalled_disk=True
+        )
+        self._absence = self._driver.absences.hold(notice)
+        self._extend_at_s = self._clock.seconds() + self._stalled_s
 
     def _extend_absence(self, absence: Absence) -> None:
         # The absence expires by the clock, which runs faster than a busy node's ticks.
