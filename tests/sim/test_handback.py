@@ -6,6 +6,7 @@ from collections import Counter
 
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core.pause_backoff import PauseBackoff
 from txvbcast.sim.network import PACKET_BYTES
@@ -40,6 +41,7 @@ def away_and_back(world: World) -> None:
 class HandbackTests(unittest.SynchronousTestCase):
     """Handback to a node that appears healthy, but whose disk is too slow for it to take over."""
 
+    @extended
     def test_failed_handbacks_back_off_and_success_resets_the_delay(self) -> None:
         world = World(1, 3)
         world.run_until(lambda: world.master() == 1 and world.quiet(), 30.0, "node 1 is master")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.config import HeartbeatConfig, ProtocolConfig, QuorumConfig, ResponseTimeoutConfig
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.world import World
@@ -20,9 +21,11 @@ class LivenessTests(unittest.SynchronousTestCase):
         world.run(seconds)
         return [event["kind"] for _, _, event in world.events if event["kind"] in ("node_failed", "master_changed")]
 
+    @extended
     def test_idle_cluster_raises_no_alarm(self) -> None:
         self.assertEqual(self.idle_alarms(Conditions(), 600.0), [])
 
+    @extended
     def test_losing_a_third_of_datagrams_raises_no_alarm(self) -> None:
         self.assertEqual(self.idle_alarms(Conditions(datagram_loss=0.33), 600.0), [])
 
@@ -68,6 +71,7 @@ class LivenessTests(unittest.SynchronousTestCase):
             alarms += [(node_id, kind) for kind in kinds if kind in ("node_failed", "master_changed")]
         return alarms
 
+    @extended
     def test_mixed_timeouts_raise_no_alarm_even_without_datagrams(self) -> None:
         self.assertEqual((self.upgrade(0.1), self.upgrade(1.0)), ([], []))
 

@@ -122,6 +122,15 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.assert_serves()
         self.assertEqual(self.count("role", "handing_over"), 1)
 
+    def test_granter_also_passes_over_a_failed_successor(self):
+        self.start()
+        self.impair([2], disk_hangs=True)
+        for node_id in (3, 2, 1):
+            self.announce(node_id, copying=node_id != 1)
+            self.world.run(0.2)
+        self.assert_serves()
+        self.assertEqual(self.world.nodes[3].driver.replica.election.failed.passed_over(0.0), [2])
+
     def test_absent_master_stands_in_if_the_only_normal_voter_is_too_slow_to_win(self):
         self.start()
         self.world.nodes[2].store._delay = lambda: 0.22

@@ -125,6 +125,7 @@ class Election:
         self.master_heard_s = self.context.now_s
         self.mastership.core.stale_nonce = self.mastership.core.nonce
         self.pauses_s.pop(self.follower.master, None)
+        self.failed.backoffs.pop(self.follower.master, None)
 
     def on_master_gone(self, node_id: int) -> None:
         """Expire the election timeout if ``node_id`` is the master, because it has restarted or stepped down."""
@@ -360,10 +361,14 @@ class Election:
         if probing is not None and (
             not self.disks.blocked_reason(probing.lost) or self._newer_log_allows_election(probing.lost)
         ):
-            candidate = epochs.master_of(self.journal.promised)
-            if self.own.is_away and self.journal.promised > self.follower.epoch and candidate != self.context.me:
-                self.failed.add(candidate)
+            self._note_failed_claim()
             self.mastership.machine.claim(ClaimWhy.SILENCE, self.follower.epoch, None)
+
+    def _note_failed_claim(self) -> None:
+        """Remember the candidate of this node's last promise if it has not won, before a new election begins."""
+        candidate = epochs.master_of(self.journal.promised)
+        if self.own.is_away and self.journal.promised > self.follower.epoch and candidate != self.context.me:
+            self.failed.add(candidate)
 
     def _newer_log_allows_election(self, lost: set[int]) -> bool:
         """Return whether to start an election that this node's own log would not allow.
@@ -411,6 +416,8 @@ class Election:
                 self.context.reach(CoverageProbe.MASTER_GRANTS_CLAIM)
             if self.mastership.role is MastershipRole.CLAIMING:
                 self.context.reach(CoverageProbe.CLAIM_LOST_TO_HIGHER)
+            if not handover and epochs.number_of(claim.epoch) > epochs.number_of(journal.promised):
+                self._note_failed_claim()
             self.mastership.core.promise(claim.epoch)
             self.mastership.machine.stand_down(f"node {peer} claimed epoch {epochs.text(claim.epoch)}")
             self.mastership.core.quiet_since_s = self.context.now_s

@@ -10,7 +10,7 @@ from txvbcast.core.pause_backoff import PauseBackoff
 
 @attrs.define(eq=False)
 class FailedSuccessors:
-    """The members whose claim this node has had to replace with its own during its current absence.
+    """The members whose claim has failed during this node's current absence, and that have not been master since.
 
     Such a member is passed over until it has stored the new term's log. After repeated failures, it also waits as long
     as for a handback. Safety does not depend on this class.

@@ -78,7 +78,7 @@ class PauseHistory:
             self._was_normal, self._is_absent = True, False
 
     def count(self, now_s: float) -> None:
-        """Count a pause in the metrics. A stalled disk needs no other record, because it becomes an absence."""
+        """Count a pause in the metrics. A stalled disk gets no record in the history of pauses."""
         if abs(now_s - self._counted_s) >= SAME_PAUSE_S:
             self._counted_s = now_s
             self._metrics.unannounced_pauses += 1
