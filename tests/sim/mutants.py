@@ -39,6 +39,7 @@ from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import Effect, Prepare, ReadReady, ReplyAborted, Send
 from txvbcast.core.election import Election
 from txvbcast.core.election_quorum import ElectionQuorum, Grantor
+from txvbcast.core.failed_successors import FailedSuccessors
 from txvbcast.core.flight_machines import CoordinatorCore
 from txvbcast.core.follower import Follower
 from txvbcast.core.hash_chain import Chain
@@ -66,6 +67,7 @@ from txvbcast.node.absence.deferrable_changes import Absence, AbsenceState
 from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.sim import verdict
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
 from txvbcast.store.disk_monitor import DiskMonitor
@@ -133,7 +135,9 @@ SNAPSHOTS = attrs.evolve(
 )
 
 #: Faults of machines persist, in a cluster with the default settings.
-MACHINES = attrs.evolve(QUIET.with_default_quorum().with_lasting_faults(), seconds=12.0, disk_s=(0.0002, 0.002))
+MACHINES = attrs.evolve(
+    QUIET.with_default_quorum().with_lasting_faults(), seconds=12.0, rate=3.0, disk_s=(0.0002, 0.002)
+)
 
 #: The fault profiles, by name.
 PROFILES: Mapping[str, Options] = {
@@ -170,6 +174,8 @@ PROFILES: Mapping[str, Options] = {
     "throttled CPUs": attrs.evolve(MACHINES, lasting_kinds=("cpu_stalls",)),
     "hung disks": attrs.evolve(MACHINES, lasting_kinds=("disk_hangs", "process")),
     "hung disks and announcements": attrs.evolve(MACHINES, lasting_kinds=("disk_hangs", "announced")),
+    "broken links": attrs.evolve(MACHINES, lasting_kinds=("links",)),
+    "slow links and announcements": attrs.evolve(MACHINES, lasting_kinds=("delay_s", "announced")),
     "platforms": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(),
     "platforms and a rollback": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(rolls_back=True),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
@@ -1395,4 +1401,25 @@ def stalled_disk_takes_votes() -> Iterator[None]:
         replaced(DiskMonitor, "_is_left_behind", lambda self, others: True),
         replaced(member_monitor, "are_votes_kept", lambda *arguments: False),
     ):
+        yield
+
+
+@mutant(25, profile="hung disks and announcements")
+def failed_successor_is_chosen_again() -> Iterator[None]:
+    """An absent master keeps handing over to a member that cannot win the election."""
+    with replaced(FailedSuccessors, "add", lambda self, node_id: None):
+        yield
+
+
+@mutant(30, profile="broken links")
+def running_node_is_always_ready() -> Iterator[None]:
+    """A node reports that it is ready, although it has no master."""
+    with replaced(verdict, "why_not_ready", lambda view: ""):
+        yield
+
+
+@mutant(32, 25, profile="slow links and announcements")
+def absent_master_serves_nobody() -> Iterator[None]:
+    """A master that has announced an absence coordinates nothing, even if no member can take over."""
+    with replaced(AbsenceProtocol, "stands_in", False):
         yield
