@@ -359,7 +359,7 @@ def stored_of_another_epoch_counted() -> Iterator[None]:
         yield
 
 
-@mutant(1, 6, profile="elections with slow disks", seed=113, scope="three", broken=1)
+@mutant(1, 6, profile="elections with slow disks", seed=43, scope="three", broken=1)
 def committed_trusted_with_another_log() -> Iterator[None]:
     """A follower trusts COMMITTED although its log belongs to another epoch."""
 
@@ -397,7 +397,7 @@ def two_grants_in_one_epoch() -> Iterator[None]:
         yield
 
 
-@mutant(3, 6, 17, profile="elections with slow disks", scope="crash", broken=7)
+@mutant(3, 6, 17, profile="elections with slow disks", seed=1, scope="crash", broken=7)
 def tail_dropped_before_adoption() -> Iterator[None]:
     """A node truncates its uncommitted entries when it receives START, before it adopts the new log."""
     on_start = Follower.on_start
@@ -438,21 +438,21 @@ def _changing_members(waits: Callable[[MasterTerm, Journal], object]) -> Abstrac
     return replaced(Reconfiguration, "on_change", on_change)
 
 
-@mutant(14, profile="membership changes", seed=32)
+@mutant(14, profile="membership changes", seed=7)
 def member_changed_before_start_has_majority() -> Iterator[None]:
     """The master orders a membership change before a majority has its initial log."""
     with _changing_members(lambda term, journal: term.blocked_reason or journal.open_standings):
         yield
 
 
-@mutant(14, 22, profile="membership changes", seed=7, scope="members", broken=14)
+@mutant(14, 22, profile="membership changes", seed=8, scope="members", broken=14)
 def members_changed_two_at_a_time() -> Iterator[None]:
     """The master orders a membership change before the previous one is committed."""
     with _changing_members(lambda term, journal: not term.opened):
         yield
 
 
-@mutant(9, profile="absences (2 nodes)", scope="pair", broken=9)
+@mutant(9, profile="absences (2 nodes)", seed=1, scope="pair", broken=9)
 def master_without_vote_counts_itself() -> Iterator[None]:
     """A master without the voter flag counts its own disk."""
 
@@ -574,7 +574,7 @@ def half_is_a_majority() -> Iterator[None]:
         yield
 
 
-@mutant(14, 9, profile="elections", seed=6)
+@mutant(14, 9, profile="elections", seed=1)
 def heartbeat_replies_counted_for_any_log() -> Iterator[None]:
     """The master counts the watermark in a heartbeat reply, regardless of its log epoch."""
     on_reply = Heartbeats.on_reply
@@ -625,7 +625,7 @@ def dropped_tail_keeps_its_table() -> Iterator[None]:
         yield
 
 
-@mutant(9, profile="absences (2 nodes)", seed=6)
+@mutant(9, profile="absences (2 nodes)", seed=15)
 def returning_member_counts_early() -> Iterator[None]:
     """The master counts acknowledgements from a catching-up member that has no vote."""
 
@@ -643,7 +643,7 @@ def returning_member_counts_early() -> Iterator[None]:
         yield
 
 
-@mutant(1, 3, 0, 23, profile="elections (5 nodes)", seed=5)
+@mutant(1, 3, 0, 23, profile="elections (5 nodes)", seed=11)
 def own_entries_kept_below_start() -> Iterator[None]:
     """START lists only the last epoch, and a node assumes that its earlier entries match."""
     matching = Journal.matching
@@ -794,14 +794,14 @@ def payloads_forgotten_once_applied() -> Iterator[None]:
 # --- flights ----------------------------------------------------------------------------------
 
 
-@mutant(5, 18, profile="absences and elections (4 nodes)", seed=7)
+@mutant(5, 18, profile="absences and elections (4 nodes)", seed=8)
 def fenced_flights_take_effect() -> Iterator[None]:
     """A flight from before its coordinator's absence is both applied and proposed again."""
     with replaced(Journal, "is_fenced", lambda self, flight, members: False):
         yield
 
 
-@mutant(5, profile="elections", seed=5)
+@mutant(5, profile="elections", seed=4)
 def dedup_forgotten_over_epoch_change() -> Iterator[None]:
     """A new master does not check the adopted log tail for duplicate flights."""
     adopt = Journal.adopt
@@ -828,7 +828,7 @@ def first_vote_is_enough() -> Iterator[None]:
         yield
 
 
-@mutant(8, profile="absences", seed=28)
+@mutant(8, profile="absences", seed=30)
 def one_absence_excuses_all() -> Iterator[None]:
     """When one member becomes absent, a coordinator stops waiting for all votes."""
     on_peer_absent = Coordinator.on_peer_absent
@@ -889,7 +889,7 @@ def withdrawal_ignored() -> Iterator[None]:
         yield
 
 
-@mutant(15, profile="elections", seed=4)
+@mutant(15, profile="elections", seed=5)
 def flights_not_sent_to_the_next_master() -> Iterator[None]:
     """A flight that was lost with its master is not resent to the next master."""
 
@@ -1019,7 +1019,7 @@ def half_a_heartbeat_is_failure() -> Iterator[None]:
         yield
 
 
-@mutant(20, profile="punctual")
+@mutant(20, profile="punctual", seed=1)
 def any_absence_is_the_masters() -> Iterator[None]:
     """A node treats any member's absence as the master's absence."""
     hears_master = Election.hears_master
@@ -1035,7 +1035,7 @@ def any_absence_is_the_masters() -> Iterator[None]:
         yield
 
 
-@mutant(3, 9, 6, profile="elections")
+@mutant(3, 9, 6, profile="elections", seed=5)
 def grants_report_an_empty_log() -> Iterator[None]:
     """Every GRANT reports an empty log."""
     own_grant = MastershipCore.own_grant
@@ -1047,7 +1047,7 @@ def grants_report_an_empty_log() -> Iterator[None]:
         yield
 
 
-@mutant(15, profile="proxy announcements", seed=12)
+@mutant(15, profile="proxy announcements", seed=11)
 def proxy_change_id_ignored() -> Iterator[None]:
     """A member reports its return with a lower change ID than the proxy announcement used."""
 
@@ -1197,7 +1197,7 @@ def dedup_table_left_out_of_the_snapshot() -> Iterator[None]:
         yield
 
 
-@mutant(0, 3, 15, profile="frequent snapshots", seed=3)
+@mutant(0, 3, 15, profile="frequent snapshots")
 def log_compacted_before_the_snapshot_is_durable() -> Iterator[None]:
     """Fully replicated entries are deleted even if no snapshot on disk covers them."""
     on_tick = Compaction.on_tick
@@ -1220,7 +1220,7 @@ def logs_compared_by_epochs_alone() -> Iterator[None]:
         yield
 
 
-@mutant(23, profile="lossy disks and snapshots", seed=122)
+@mutant(23, profile="lossy disks and snapshots", seed=57)
 def chain_compared_only_in_hello() -> Iterator[None]:
     """Once two nodes are linked, they ignore the chain hashes in orders, heartbeats and fetched entries."""
     with replaced(Journal, "check_hash", lambda self, peer, seq, value: None):
@@ -1252,7 +1252,7 @@ def chain_left_out_of_the_snapshot() -> Iterator[None]:
 # --- progress during absences -----------------------------------------------------------------
 
 
-@mutant(24, profile="queued absences", seed=13)
+@mutant(24, profile="queued absences", seed=14)
 def inactive_node_stays_master() -> Iterator[None]:
     """A node that becomes master while it is inactive confirms its predecessor's absence, and stays master."""
     continue_leaving, check_slot = AbsenceProtocol.continue_leaving, Absence._check_slot
@@ -1306,21 +1306,21 @@ def lone_coordinator_does_not_vote() -> Iterator[None]:
         yield
 
 
-@mutant(25, profile="lasting faults", seed=1)
+@mutant(25, profile="lasting faults")
 def stalled_link_not_reopened() -> Iterator[None]:
     """A link counts as working for as long as it is open."""
     with replaced(LinkMonitor, "on_tick", lambda self, now_s: None):
         yield
 
 
-@mutant(25, profile="lasting faults", seed=2)
+@mutant(25, profile="lasting faults")
 def datagrams_count_as_contact() -> Iterator[None]:
     """A member that has no link counts as present for as long as its datagrams arrive."""
     with replaced(Liveness, "cut_off_s", lambda self, peer: float("inf")):
         yield
 
 
-@mutant(25, profile="lasting faults", seed=41)
+@mutant(25, profile="lasting faults", seed=29)
 def handover_to_silent_member() -> Iterator[None]:
     """A leaving master hands over to any member whose link is open, even if that member does not respond."""
 
@@ -1341,7 +1341,7 @@ def platform_takes_votes() -> Iterator[None]:
         yield
 
 
-@mutant(27, profile="platforms", seed=1)
+@mutant(27, profile="platforms")
 def copied_member_never_campaigns() -> Iterator[None]:
     """Only a member without a VM change starts an election."""
     with replaced(Election, "_may_campaign", property(lambda self: not self.own.is_away and self.disks.may_lead)):
@@ -1379,14 +1379,14 @@ def stalled_disk_suspends_leases() -> Iterator[None]:
         yield
 
 
-@mutant(29, profile="slow disks")
+@mutant(29, profile="slow disks", seed=22)
 def member_needs_the_end_of_the_log() -> Iterator[None]:
     """A member has caught up only when it has stored the log as of the previous tick."""
     with replaced(Pace, "has_caught_up", lambda self, term, k: term.stored.get(k, -1) >= self.tail_before):
         yield
 
 
-@mutant(25, profile="hung disks and announcements")
+@mutant(25, profile="hung disks and announcements", seed=37)
 def handover_has_no_deadline() -> Iterator[None]:
     """A master keeps its term until its promise to the successor is durable."""
     on_tick = Election._on_term_tick
@@ -1404,7 +1404,7 @@ def stalled_disk_takes_votes() -> Iterator[None]:
         yield
 
 
-@mutant(25, profile="hung disks and announcements")
+@mutant(25, profile="hung disks and announcements", seed=37)
 def failed_successor_is_chosen_again() -> Iterator[None]:
     """An absent master keeps handing over to a member that cannot win the election."""
     with replaced(FailedSuccessors, "add", lambda self, node_id: None):
@@ -1418,7 +1418,7 @@ def running_node_is_always_ready() -> Iterator[None]:
         yield
 
 
-@mutant(32, 25, profile="slow links and announcements")
+@mutant(32, 25, profile="slow links and announcements", seed=99)
 def absent_master_serves_nobody() -> Iterator[None]:
     """A master that has announced an absence coordinates nothing, even if no member can take over."""
     with replaced(AbsenceProtocol, "stands_in", False):
