@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from txvbcast.config.settings import ProtocolConfig, QuorumConfig
 from txvbcast.core.states import MastershipRole
+from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.verdict import Exemption, Verdict
 from txvbcast.sim.world import World
@@ -15,8 +17,8 @@ ALL = (1, 2, 3)
 
 
 class SlowMachineTests(unittest.SynchronousTestCase):
-    def start(self, nodes=3):
-        self.world = world = World(1, nodes)
+    def start(self, nodes=3, config=None):
+        self.world = world = World(1, nodes, config=config)
         world.run_until(lambda: world.settled() and world.master() == 1, 20, "the start", 0.05)
         world.events.clear()
         self.machines = Machines(world)
@@ -121,6 +123,15 @@ class SlowMachineTests(unittest.SynchronousTestCase):
             self.world.run(0.2)
         self.assert_serves()
         self.assertEqual(self.count("role", "handing_over"), 1)
+
+    def test_3pc_does_not_wait_for_the_hung_disk_of_a_stand_in_without_traits(self):
+        self.start(config=ProtocolConfig(1, (), quorum=QuorumConfig(planned_floor=3)))
+        for node_id in (3, 2, 1):
+            self.world.nodes[node_id].driver.absences.hold(Notice("custom", {}, "operator", False, expected_s=900))
+            self.verdict.absent.add(node_id)
+            self.world.run(0.2)
+        self.impair([1], disk_hangs=True)
+        self.assert_serves()
 
     def test_granter_also_passes_over_a_failed_successor(self):
         self.start()

@@ -149,7 +149,10 @@ class MemberMonitor:
         if self.own.state is not OwnState.INACTIVE or any(map(self._is_unrecorded, self.context.others)):
             return None
         traits = self._traits(member, term)
-        if traits == member.traits and (not traits or member.absence >= key):
+        # While the log lists a stand-in as normal, 3PC transactions wait for its disk.
+        is_behind = self.journal.stored < min(self.pace.tail_before, self.journal.committed)
+        delays_3pc = is_behind and member.standing is Standing.NORMAL and self.journal.table.level >= PROGRESS_LEVEL
+        if traits == member.traits and (not traits or member.absence >= key) and not delays_3pc:
             return None
         # A stand-in records its traits too, because they protect the votes and order the turns.
         departure = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
