@@ -133,6 +133,13 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.impair([1], disk_hangs=True)
         self.assert_serves()
 
+    def test_master_makes_way_if_all_followers_have_missed_an_entry_that_waits_for_its_hung_disk(self):
+        self.start()
+        self.impair([1], disk_hangs=True)
+        self.world.nodes[1].reset_links("to lose an entry")
+        self.world.submit(1, b"k=lost")
+        self.assert_serves()
+
     def test_granter_also_passes_over_a_failed_successor(self):
         self.start()
         self.impair([2], disk_hangs=True)

@@ -261,8 +261,10 @@ class FetchServer:
         """
         if self._refuse(peer, fetch):
             self.context.reach(CoverageProbe.FETCH_REFUSED)
-        elif self._cancelled_reads >= CANCELLED_READS_MAX or self._is_being_read(peer, fetch):
+        elif self._cancelled_reads >= CANCELLED_READS_MAX:
             return
+        elif self._is_being_read(peer, fetch):
+            self._send_from_memory(peer, fetch)
         elif fetch.window_bytes and self.may_stream:
             self._on_stream_request(peer, fetch)
         else:
@@ -277,6 +279,15 @@ class FetchServer:
         """Return whether a request only repeats one that waits for the disk, which starting over would not speed up."""
         stream = self.streams.get(peer)
         return (peer, fetch) in self._reads.values() and (stream is None or not stream.in_flight)
+
+    def _send_from_memory(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
+        """Send uncommitted entries without waiting for the disk, which may hang. No other member may have them."""
+        journal = self.journal
+        if isinstance(fetch, Fetch) and fetch.first > journal.committed:
+            last = min(fetch.last, journal.tail, fetch.first + self.window - 1)
+            entries = tuple(map(journal.unapplied, range(fetch.first, last + 1)))
+            self._cancel_read(peer)
+            self._send_entries(peer, fetch, next(_split(entries, WINDOW_BYTES, self.window))[0])
 
     def end_stream(self, peer: int) -> None:
         """End the stream to ``peer``, because its link has changed or a request is rejected."""
