@@ -385,6 +385,11 @@ class SimNetwork:
         if link := self._open_link(sender, to):
             link.flows[to].is_dropped = True
 
+    def is_dropped(self, sender: int, to: int) -> bool:
+        """Return whether an open connection is silently dropped in this direction, which :meth:`heal` does not end."""
+        link = self._open_link(sender, to)
+        return link is not None and link.flows[to].is_dropped
+
     def _report_lost(self, link: SimLink, host: Host, peer: int, reason: str) -> None:
         link.unaware -= 1
         if host.running:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import permutations
 from random import Random
 
 import attrs
@@ -147,12 +148,17 @@ class Swarm:
     def _vote_delay(self) -> float:
         return 0.0 if self._faults_stopped else self._random.random() * self.options.vote_s
 
+    def _has_recovered(self) -> bool:
+        """Return whether the cluster is idle, and has replaced all connections that were silently dropped."""
+        world = self.world
+        return world.quiet() and not any(world.network.is_dropped(*pair) for pair in permutations(world.present, 2))
+
     def _settle(self, what: str) -> None:
         within_s = SETTLE_TIMEOUTS * self.world.config.heartbeat.timeout_s
         for part in range(1, OPERATOR_CHECKS):
             self.world.clock.post(within_s * part / OPERATOR_CHECKS / 4, self._injector.operate)
         try:
-            self.world.run_until(self.world.quiet, within_s, what, POLL_INTERVAL_S)
+            self.world.run_until(self._has_recovered, within_s, what, POLL_INTERVAL_S)
         except Violation:
             raise
         except AssertionError as error:
