@@ -11,8 +11,6 @@ import attrs
 
 #: Tolerance for rounding errors in sums of delays.
 CLOCK_ERROR_S = 1e-9
-#: The interval at which an operation on a stalled disk checks whether the disk has resumed.
-STALL_POLL_S = 0.05
 
 
 @attrs.define(eq=False, slots=True)
@@ -78,20 +76,27 @@ class DiskClock:
     def __init__(self, clock: NodeClock, is_stalled: Callable[[], bool]) -> None:
         self._clock = clock
         self._is_stalled = is_stalled
+        self._waiting: list[Call] = []
 
     def seconds(self) -> float:
         """Return the node's local time."""
         return self._clock.seconds()
 
     def callLater(self, delay_s: float, function: Callable[..., Any], *args: Any) -> Call:
-        """Call ``function`` after ``delay_s`` seconds or, if the disk is stalled then, soon after it resumes."""
+        """Call ``function`` after ``delay_s`` seconds or, if the disk is stalled then, when it resumes."""
         call = Call(self.seconds() + delay_s, function, args)
         self._clock.callLater(delay_s, self._due, call)
         return call
 
+    def resume(self) -> None:
+        """Complete the operations that have waited for the end of a stall."""
+        waiting, self._waiting = self._waiting, []
+        for call in waiting:
+            self._clock.callLater(0.0, self._due, call)
+
     def _due(self, call: Call) -> None:
         if self._is_stalled():
-            self._clock.callLater(STALL_POLL_S, self._due, call)
+            self._waiting.append(call)
         else:
             call.run()
 

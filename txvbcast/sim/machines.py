@@ -136,8 +136,11 @@ class Machines:
             (node.freeze if is_stopped else node.thaw)()
 
     def _stall_disk(self, node_id: int, is_stopped: bool) -> None:
-        stalled = self._world.stalled_disks
-        (stalled.add if is_stopped or self.faults[node_id].disk_hangs else stalled.discard)(node_id)
+        if is_stopped or self.faults[node_id].disk_hangs:
+            self._world.stalled_disks.add(node_id)
+        else:
+            self._world.stalled_disks.discard(node_id)
+            self._world.nodes[node_id].disk_clock.resume()
 
     def _stall_links(self, node_id: int, is_stopped: bool) -> None:
         until_s = self._world.clock.seconds() + self.faults[node_id].link_stalls.stop_s

@@ -153,8 +153,8 @@ class SimNode:
         self.clock = NodeClock(world.clock)
         delay = world.disk_delay(node_id)
         turn = EndOfTurnQueue(self.clock)
-        disk_clock = DiskClock(self.clock, lambda: node_id in world.stalled_disks)
-        self.store, stored = MemoryStore.open(disk, disk_clock, delay, self._disk_failed, turn)
+        self.disk_clock = DiskClock(self.clock, lambda: node_id in world.stalled_disks)
+        self.store, stored = MemoryStore.open(disk, self.disk_clock, delay, self._disk_failed, turn)
         self.incarnation = stored.incarnation
         self.start_number = world.next_incarnation()
         stored = msgspec.structs.replace(stored, start=self.start_number)
