@@ -115,6 +115,8 @@ class Machines:
         network, own = self._world.network, self.faults[node_id]
         for hosts, name in ((network.without_tcp, "tcp_blocked"), (network.small_mtu, "small_mtu")):
             (hosts.add if own.links == name else hosts.discard)(node_id)
+        is_throttled = own.process == "running" and own.cpu_stalls.stop_s > 0
+        (network.throttled.add if is_throttled else network.throttled.discard)(node_id)
         for other in self.faults.keys() - {node_id}:
             theirs = self.faults[other]
             for pair in ((node_id, other), (other, node_id)):

@@ -148,6 +148,7 @@ class SimNetwork:
     :ivar bytes_per_s: the bandwidth of each host that has a limit. All that it sends shares one queue.
     :ivar refused: the pairs between which a firewall refuses connections.
     :ivar without_tcp: the hosts with which no connection can be opened, while their datagrams pass.
+    :ivar throttled: the hosts that run only in slices. They complete a handshake without running at the same instant.
     :ivar small_mtu: the hosts whose large packets are dropped, in both directions.
     """
 
@@ -168,6 +169,7 @@ class SimNetwork:
         self._busy_until_s: dict[int, float] = {}
         self.refused: set[tuple[int, int]] = set()
         self.without_tcp: set[int] = set()
+        self.throttled: set[int] = set()
         self.small_mtu: set[int] = set()
         self.hosts: dict[int, Host] = {}
         self._links: dict[tuple[int, int], SimLink] = {}
@@ -213,7 +215,8 @@ class SimNetwork:
         if link.up and not link.flows[pair[1]].is_closed:  # only the node with the higher ID dials
             return
         one, other = (self.hosts[node_id] for node_id in pair)
-        able = all(host.running and not host.frozen for host in (one, other)) and self.without_tcp.isdisjoint(pair)
+        run = all(host.running and (not host.frozen or host.node_id in self.throttled) for host in (one, other))
+        able = run and self.without_tcp.isdisjoint(pair)
         if link.up and able and not self._is_cut(pair):
             self.break_link(*pair, "replaced by a newer connection")
             return
