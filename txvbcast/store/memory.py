@@ -29,6 +29,9 @@ _ATOMIC_FIELDS = ("truncate_from", *_METADATA)
 #: database and the progress file).
 SEGMENT_SYNCS = 2
 METADATA_SYNCS = 2
+#: The directory syncs for a new snapshot file, and the duration of a file operation without a sync, in syncs.
+NEW_FILE_SYNCS = 2
+UNSYNCED = 0.02
 
 
 @attrs.define
@@ -157,7 +160,7 @@ class MemoryFiles:
         self._files = files
         self._clock = clock
         self._delay = delay
-        self._queued: deque[Callable[[], None]] = deque()
+        self._queued: deque[tuple[Callable[[], None], float]] = deque()
         self._timer: Timer | None = None
 
     def write(
@@ -176,7 +179,7 @@ class MemoryFiles:
             self._files[name] = before + bytes(data) + stale
             done()
 
-        self._enqueue(operation)
+        self._enqueue(operation, syncs + (0 if offset else NEW_FILE_SYNCS))
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
         """Read up to ``count`` bytes from ``offset``, and pass them to ``done``."""
@@ -202,14 +205,17 @@ class MemoryFiles:
         else:
             operation()
 
-    def _enqueue(self, operation: Callable[[], None]) -> None:
-        self._queued.append(operation)
+    def _enqueue(self, operation: Callable[[], None], syncs: int = 0) -> None:
+        self._queued.append((operation, syncs or UNSYNCED))
         if self._timer is None:
-            self._timer = self._clock.callLater(self._delay(), self._next)
+            self._schedule()
+
+    def _schedule(self) -> None:
+        self._timer = self._clock.callLater(self._queued[0][1] * self._delay(), self._next) if self._queued else None
 
     def _next(self) -> None:
-        operation = self._queued.popleft()
-        self._timer = self._clock.callLater(self._delay(), self._next) if self._queued else None
+        operation, _ = self._queued.popleft()
+        self._schedule()
         operation()
 
     def crash(self) -> None:
