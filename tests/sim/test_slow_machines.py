@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 from twisted.trial import unittest
 
 from txvbcast.config.settings import ProtocolConfig, QuorumConfig
@@ -11,7 +12,7 @@ from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.verdict import Exemption, Verdict
 from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import GrantLease, encode_command
-from txvbcast.wire.messages import Mode
+from txvbcast.wire.messages import Heartbeat, Mode
 
 ALL = (1, 2, 3)
 
@@ -149,13 +150,40 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.assert_serves()
         self.assertEqual(self.world.nodes[3].driver.replica.election.failed.passed_over(0.0), [2])
 
-    def test_absent_master_stands_in_if_the_only_normal_voter_is_too_slow_to_win(self):
-        self.start()
+    def leave_only_a_slow_successor(self):
         self.world.nodes[2].store._delay = lambda: 0.22
         self.announce(3)
         self.world.run(0.2)
         self.announce(1)
         self.write_for(12)
+
+    def test_successor_is_not_passed_over_if_a_member_ignores_the_stand_in_flag(self):
+        self.start()
+        node = self.world.nodes[2]
+
+        def as_older_version(peer, message, *more, received=node.driver.received):
+            if isinstance(message, Heartbeat):
+                message = msgspec.structs.replace(message, stands_in=msgspec.UNSET)
+            received(peer, message, *more)
+
+        self.patch(node.driver, "received", as_older_version)
+        self.leave_only_a_slow_successor()
+        node.store._delay = lambda: 0.001
+        self.write_for(3)
+        self.assertEqual(self.world.master(), 2)
+
+    def test_stopping_stand_in_hands_over_to_a_member_that_it_has_passed_over(self):
+        self.start()
+        self.leave_only_a_slow_successor()
+        self.world.nodes[2].store._delay = lambda: 0.001
+        self.write_for(1)
+        self.world.stop(self.world.master())
+        self.world.run(0.2)
+        self.assertIs(self.world.nodes[2].driver.replica.mastership.role, MastershipRole.MASTER)
+
+    def test_absent_master_stands_in_if_the_only_normal_voter_is_too_slow_to_win(self):
+        self.start()
+        self.leave_only_a_slow_successor()
         self.world.events.clear()
         self.assert_serves()
         self.assertEqual(self.count("role", "claiming"), 0)

@@ -281,7 +281,7 @@ class FetchServer:
         return (peer, fetch) in self._reads.values() and (stream is None or not stream.in_flight)
 
     def _send_from_memory(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
-        """Send uncommitted entries without waiting for the disk, which may hang. No other member may have them."""
+        """Send uncommitted entries without waiting for the disk, which may hang. They may exist on no other member."""
         journal = self.journal
         if isinstance(fetch, Fetch) and fetch.first > journal.committed:
             last = min(fetch.last, journal.tail, fetch.first + self.window - 1)

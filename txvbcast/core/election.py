@@ -476,9 +476,9 @@ class Election:
 
     # --- planned handovers ---------------------------------------------------------
 
-    def successor(self) -> int:
+    def successor(self, why: HandoverWhy = HandoverWhy.ABSENCE) -> int:
         """Return the voter with the lowest ID that can take over, preferring normal ones, or 0 if there is none."""
-        passed_over = self.failed.passed_over(self.context.now_s)
+        passed_over = self.failed.passed_over(self.context.now_s) if why is HandoverWhy.ABSENCE else []
         able = (k for k in self.context.others if k not in passed_over and self.can_take_over(k))
         return min(able, key=lambda node_id: (not self._is_eligible(node_id), node_id), default=0)
 
@@ -527,7 +527,7 @@ class Election:
         if term is None or plan is None or not self.mastership.is_leading:
             return
         if not self.can_take_over(plan.to) and plan.why in (HandoverWhy.ABSENCE, HandoverWhy.STOPPING):
-            plan.to = self.successor() or plan.to
+            plan.to = self.successor(plan.why) or plan.to
             term.paused = f"handing over to node {plan.to}"
         is_fit = self.can_take_over(plan.to)
         if is_fit and min(term.stored.get(plan.to, -1), self.journal.stored) >= self.journal.tail:

@@ -251,7 +251,7 @@ class Follower:
     def _ask_again(self, transfer: Transfer) -> None:
         """Repeat a request that has timed out. Only its source can continue a snapshot."""
         transfer.timeouts += 1
-        others = sorted(self.context.links.keys() - {self.master} - self.avoided)
+        others = sorted(self.context.links.keys() - {self.master} - self.unusable)
         turn, waited = divmod(transfer.timeouts, RESEND_TIMEOUTS)
         if transfer.name and transfer.retries:
             transfer.retries -= 1

@@ -48,6 +48,7 @@ class Heartbeats:
     :ivar applied: the applied seq that each member has reported to this master.
     :ivar lags: the members' lags from the latest heartbeat that had them.
     :ivar master_stored: the last seq that the master had on disk, according to its latest heartbeat.
+    :ivar plain_beat: the number of the last heartbeat that this node sent without ``stands_in``.
     """
 
     context: ReplicaContext
@@ -69,6 +70,7 @@ class Heartbeats:
     applied: dict[int, int] = attrs.field(factory=dict)
     lags: tuple[Lag, ...] | None = None
     master_stored: int = 0
+    plain_beat: int = 0
 
     def send(self) -> None:
         """Send heartbeats if this node is the master. Otherwise, resend any unanswered absence announcement."""
@@ -124,7 +126,9 @@ class Heartbeats:
         return silence_s > after_s and (present or silence_s <= timeout_s)
 
     def _make(self, term: MasterTerm, peer: int) -> Heartbeat:
-        member = self.journal.table[peer]
+        member, stands_in = self.journal.table[peer], self.election.passes_over_all
+        if not stands_in:
+            self.plain_beat = self.beat
         return Heartbeat(
             epoch=term.epoch,
             beat=self.beat,
@@ -137,7 +141,7 @@ class Heartbeats:
             table_digest=self.journal.committed_table.digest,
             chain=self.journal.chain.at(self.journal.committed) or UNSET,
             stored=max(0, self.journal.stored) if self.journal.stored < self.journal.tail else UNSET,
-            stands_in=self.election.passes_over_all or UNSET,
+            stands_in=stands_in or UNSET,
         )
 
     def on_heartbeat(self, peer: int, message: Heartbeat) -> None:
@@ -201,6 +205,7 @@ class Heartbeats:
             disk_id=self.context.disk_id,
             state_sum=self.checksums.to_send,
             check_sum=self.checksums.checks.own or UNSET,
+            stands_in=message.stands_in,
         )
 
     def _compare_tables(self, peer: int, message: Heartbeat) -> None:
@@ -214,6 +219,8 @@ class Heartbeats:
         term = self.mastership.core.term
         if term is None or message.epoch != term.epoch:
             return
+        if message.beat > self.plain_beat and not message.stands_in:
+            self.election.failed.backoffs.clear()  # this older member would be left without a master
         self.applied[peer] = message.applied
         self.checksums.on_reply(peer, message.state_sum)
         self.checksums.checks.on_reply(peer, message.check_sum)

@@ -136,7 +136,7 @@ class OperatorRequests:
         """Reject new transactions, and hand over mastership if there is a successor."""
         self.stopping = True
         self.coordinator.refuse_all("this node is stopping")
-        term, successor = self.election.mastership.term, self.election.successor()
+        term, successor = self.election.mastership.term, self.election.successor(HandoverWhy.STOPPING)
         if term is not None and term.opened and not term.paused and successor:
             self.context.reach(CoverageProbe.HANDED_OVER_FOR_STOP)
             self.election.plan_handover(successor, HandoverWhy.STOPPING)

@@ -119,7 +119,7 @@ class Reconfiguration:
             self.context.send(peer, ChangeRefused(change, refused))
         elif change.what is MemberChange.REMOVE and change.member == self.context.me:
             self.context.reach(CoverageProbe.MASTER_TO_BE_REMOVED)
-            self.election.plan_handover(self.election.successor(), HandoverWhy.STOPPING)
+            self.election.plan_handover(self.election.successor(HandoverWhy.STOPPING), HandoverWhy.STOPPING)
         else:
             self._order(term, change, table[change.member])
 

@@ -201,9 +201,12 @@ class Lessor:
     def _send_to_master(self) -> None:
         """Send all outstanding requests to the master, including earlier ones, which may have been lost."""
         self._is_due = False
-        master = self._node.view.live_master  # a node whose disk hangs may be unable to adopt its log
+        view = self._node.view
+        master = view.live_master
         for renews in (True, False):
             numbers = [number for number, request in self._outstanding.items() if request.renews is renews]
+            if not view.master:  # a hung disk may prevent the adoption of the log, so this node's leases are stale
+                numbers = [k for k in numbers if renews and self._outstanding[k].lease in self._kv.store.held]
             if master and numbers:
                 leases = tuple(self._outstanding[number].lease for number in numbers)
                 message = KeepLeases(tuple(numbers), leases, renews)

@@ -1262,6 +1262,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     :ivar state_sum: the checksum of the sender's latest snapshot; absent if it has no comparable one.
     :ivar check_sum: the checksum of all the sender's data at the latest corruption check, with ``since`` 0; absent if
         it has none.
+    :ivar stands_in: the ``stands_in`` of the Heartbeat, if the sender obeys it.
     """
 
     epoch: Positive
@@ -1274,6 +1275,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     disk_id: str
     state_sum: SnapshotChecksum | UnsetType = UNSET
     check_sum: SnapshotChecksum | UnsetType = UNSET
+    stands_in: bool | UnsetType = UNSET
 
 
 class QuorumCheck(msgspec.Struct, frozen=True):
