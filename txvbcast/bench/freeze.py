@@ -91,7 +91,7 @@ def freeze(freeze_s: float, rate_per_s: float, as_table: bool, only: Sequence[st
 
     With --table, each member has its own client, and the leader, a follower or all nodes are paused in a private
     network that loses their packets. The leader or all nodes also get a slow disk or a throttled CPU. This takes about
-    19 minutes. The exit code is then 1 if the clients of healthy members, or of a cluster that is slow as a whole, fail
+    17 minutes. The exit code is then 1 if the clients of healthy members, or of a cluster that is slow as a whole, fail
     more requests or lose more leases than on etcd, or more with an announcement than without.
     """
     if find_spec("grpc") is None:
