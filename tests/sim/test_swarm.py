@@ -51,7 +51,7 @@ CONTESTS = attrs.evolve(
 )
 #: Probes that random options hit too rarely, each with a fault profile and the seed that last hit it.
 RARE = {
-    CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
+    CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 126),
     CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 23),
     CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 6),
     CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK: (LOSSES, 30),
