@@ -193,7 +193,8 @@ class Options:
 
     def with_evacuations(self) -> Options:
         """Return a copy of these options in which nodes announce absences, but none is paused and nothing fails."""
-        calm = self.with_confirmed_absences()
+        # A wait for the votes of inactive members would limit the rate of flights, and so overload the cluster.
+        calm = attrs.evolve(self.with_confirmed_absences(), inactive_s=0.0)
         return attrs.evolve(calm, faults=(EVACUATION_FAULT,), fault_every_s=3.0, reads=max(self.reads, 0.1))
 
     def with_confirmed_absences(self) -> Options:
