@@ -100,10 +100,16 @@ class SourceTests(CatchupCase):
         return only(ReadLog, self.receive(3, Fetch(FIRST, FIRST, first, 9, window_bytes)))
 
     def test_repeated_request_is_answered_by_the_read_in_progress(self):
+        self.begin(stored(promised_epoch=FIRST, log_epoch=FIRST, last_seq=9, committed=9), self.entries(1, 9))
         for window_bytes in (msgspec.UNSET, 1000):
             (read,) = self.reads(9, window_bytes)
             self.assertEqual(self.reads(9, window_bytes), [])
             self.assertTrue(self.sent(self.replica.step(0.0, LogRead(read.token, self.entries(9, 9))), Entries))
+
+    def test_repeated_request_for_uncommitted_entries_is_answered_once_from_memory(self):
+        (read,) = self.reads(9)
+        self.assertTrue(self.sent(self.receive(3, Fetch(FIRST, FIRST, 9, 9, 1000)), Entries))
+        self.assertFalse(self.sent(self.replica.step(0.0, LogRead(read.token, self.entries(9, 9))), Entries))
 
     def test_changing_requests_queue_a_limited_number_of_reads(self):
         self.patch(catchup, "CANCELLED_READS_MAX", 2)

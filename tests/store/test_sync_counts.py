@@ -24,6 +24,7 @@ from tests.tiers import extended
 from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence
+from txvbcast.store import checkpoints
 from txvbcast.store.base import BaseStore
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore
@@ -83,6 +84,7 @@ def submit(store: BaseStore, batch: list[Persist | PastAbsence]) -> Deferred[lis
 
 async def write_batches(reactor: Any, data_dir: str) -> None:
     """Print the ID of the store's writer thread, and then ``durable`` after each batch."""
+    checkpoints.COPIED_PAGES = 1 << 30  # after a background checkpoint, some later write syncs a new WAL header
     store, _ = SqliteStore.open(Path(data_dir), NODE, CLUSTER, reactor, lambda error: sys.exit(str(error)))
     report(next(str(each.native_id) for each in threading.enumerate() if each.name == "txvbcast-store"))
     for batch in BATCHES.values():
