@@ -276,7 +276,8 @@ class MemoryStore(BaseStore):
     @property
     def work(self) -> int:
         """The number of the transaction that is being written, or 0 if the store is idle."""
-        return self._disk.transactions + 1 if self._syncing and _is_writing(self._syncing) else 0
+        # The real store reads in another thread, so a write that is queued behind a read would have begun.
+        return self._disk.transactions + 1 if _is_writing(self._syncing) or _is_writing(self._backlog) else 0
 
     def lost(self) -> str:
         """Return an empty string, because the store has no files that could be deleted."""
