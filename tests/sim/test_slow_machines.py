@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 from twisted.trial import unittest
 
-from txvbcast.config.settings import ProtocolConfig, QuorumConfig
+from txvbcast.config.settings import MasterConfig, ProtocolConfig, QuorumConfig
+from txvbcast.core.election import Election
 from txvbcast.core.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.machines import Cycle, Machines
@@ -148,7 +149,7 @@ class SlowMachineTests(unittest.SynchronousTestCase):
             self.announce(node_id, copying=node_id != 1)
             self.world.run(0.2)
         self.assert_serves()
-        self.assertEqual(self.world.nodes[3].driver.replica.election.failed.passed_over(0.0), [2])
+        self.assertEqual(self.world.nodes[3].driver.replica.election.failed_successors.passed_over(0.0), [2])
 
     def leave_only_a_slow_successor(self):
         self.world.nodes[2].store._delay = lambda: 0.22
@@ -233,6 +234,31 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.machines.repair(1)
         self.write_for(3)
         self.assertEqual(self.world.master(), 1)
+
+    def test_configured_handback_delay_also_applies_to_a_slow_member(self):
+        self.start(config=ProtocolConfig(1, (), master=MasterConfig(handback_delay_s=1.0)))
+        self.announce(1)
+        self.write_for(0.5)
+        self.impair([1], sync_s=0.2)
+        self.world.nodes[1].sink.end("job", "done")
+        self.write_for(8)
+        self.assertTrue(self.count("reason", "handing over to node 1: handback"))
+
+    def test_no_successor_is_passed_over_at_a_feature_level_without_stand_ins(self):
+        self.start()
+        election = self.world.nodes[1].driver.replica.election
+        election.failed_successors.add(2)
+        self.assertEqual(election.successor(), 3)
+        self.patch(Election, "allows_stand_in", False)
+        self.assertEqual(election.successor(), 2)
+
+    def test_write_that_waits_behind_a_hung_read_is_announced(self):
+        self.start()
+        self.impair([3], disk_hangs=True)
+        self.world.nodes[3].store.read(1, 1, 1000, lambda entries: None)
+        self.world.run(0.1)
+        self.write_for(2)
+        self.assertTrue(self.world.nodes[3].driver.view.is_away)
 
     def test_proxy_announcement_soon_after_a_short_stop_is_adopted(self):
         self.start()

@@ -95,9 +95,9 @@ class Election:
     blocked_reasons: dict[int, str] = attrs.field(factory=dict)
     pauses_s: dict[int, float] = attrs.field(factory=dict)
     backoffs: dict[int, PauseBackoff] = attrs.field(factory=dict)
-    failed: FailedSuccessors = attrs.field(factory=FailedSuccessors)
+    failed_successors: FailedSuccessors = attrs.field(factory=FailedSuccessors)
     stand_in_epoch: int = 0
-    _lower_delay: StoreDelay = attrs.field(factory=StoreDelay)
+    _handback_target: StoreDelay = attrs.field(factory=StoreDelay)
     _asked: dict[int, int] = attrs.field(factory=dict)
 
     # --- is there a master? --------------------------------------------------------
@@ -125,7 +125,7 @@ class Election:
         self.master_heard_s = self.context.now_s
         self.mastership.core.stale_nonce = self.mastership.core.nonce
         self.pauses_s.pop(self.follower.master, None)
-        self.failed.backoffs.pop(self.follower.master, None)
+        self.failed_successors.backoffs.pop(self.follower.master, None)
 
     def on_master_gone(self, node_id: int) -> None:
         """Expire the election timeout if ``node_id`` is the master, because it has restarted or stepped down."""
@@ -189,7 +189,7 @@ class Election:
     def on_tick(self) -> None:
         """Check the timeouts of the master's heartbeats, the current pre-vote or election, and any planned handover."""
         core = self.mastership.core
-        self.failed.on_tick(core.term, self.own.is_away)
+        self.failed_successors.on_tick(core.term, self.own.is_away)
         if core.is_promising:
             core.backoff.on_writing()
         elif core.term is None and self.follower.adopted and self.has_live_master():
@@ -368,7 +368,7 @@ class Election:
         """Remember the candidate of this node's last promise if it has not won, before a new election begins."""
         candidate = epochs.master_of(self.journal.promised)
         if self.own.is_away and self.journal.promised > self.follower.epoch and candidate != self.context.me:
-            self.failed.add(candidate)
+            self.failed_successors.add(candidate)
 
     def _newer_log_allows_election(self, lost: set[int]) -> bool:
         """Return whether to start an election that this node's own log would not allow.
@@ -478,14 +478,19 @@ class Election:
 
     def successor(self, why: HandoverWhy = HandoverWhy.ABSENCE) -> int:
         """Return the voter with the lowest ID that can take over, preferring normal ones, or 0 if there is none."""
-        passed_over = self.failed.passed_over(self.context.now_s) if why is HandoverWhy.ABSENCE else []
+        may_stand_in = why is HandoverWhy.ABSENCE and self.allows_stand_in
+        passed_over = self.failed_successors.passed_over(self.context.now_s) if may_stand_in else []
         able = (k for k in self.context.others if k not in passed_over and self.can_take_over(k))
         return min(able, key=lambda node_id: (not self._is_eligible(node_id), node_id), default=0)
 
     @property
     def passes_over_all(self) -> bool:
         """Whether this absent master stands in, although the log shows a member that could replace it."""
-        return bool(self.failed.passed_over(self.context.now_s)) and self.allows_stand_in and not self.successor()
+        return (
+            bool(self.failed_successors.passed_over(self.context.now_s))
+            and self.allows_stand_in
+            and not self.successor()
+        )
 
     def can_take_over(self, node_id: int) -> bool:
         """Return whether mastership can be handed over to ``node_id`` now."""
@@ -609,11 +614,12 @@ class Election:
             self.all_back_since_s = None
             return
         if self.all_back_since_s is None:
-            self.all_back_since_s, self._lower_delay = self.context.now_s, StoreDelay()
-        self._lower_delay.on_tick(term, lower)
+            self.all_back_since_s, self._handback_target = self.context.now_s, StoreDelay()
+        self._handback_target.on_tick(term, lower)
         pause_s = self.pauses_s.get(lower, 0.0)
         if self.context.now_s - self.all_back_since_s >= self.context.config.master.handback_delay_s + pause_s:
-            if self._keeps_pausing(lower) or self.context.now_s < self._lower_delay.slow_until_s:
+            is_slow = self.context.now_s < self._handback_target.slow_until_s
+            if self._keeps_pausing(lower) or (is_slow and not self.context.config.master.has_handback_delay):
                 return
             self.all_back_since_s = None
             self.pauses_s[lower] = min(2 * pause_s + self.liveness.timeout_s, HANDBACK_PAUSE_S_MAX)

@@ -220,7 +220,7 @@ class Heartbeats:
         if term is None or message.epoch != term.epoch:
             return
         if message.beat > self.plain_beat and not message.stands_in:
-            self.election.failed.backoffs.clear()  # this older member would be left without a master
+            self.election.failed_successors.backoffs.clear()  # this older member would be left without a master
         self.applied[peer] = message.applied
         self.checksums.on_reply(peer, message.state_sum)
         self.checksums.checks.on_reply(peer, message.check_sum)
