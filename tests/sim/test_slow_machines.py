@@ -260,6 +260,17 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.write_for(2)
         self.assertTrue(self.world.nodes[3].driver.view.is_away)
 
+    def test_disk_that_resumes_while_the_clock_is_stopped_works_right_after_the_pause(self):
+        self.start()
+        self.impair([3], disk_hangs=True)
+        self.write_for(0.2)
+        self.impair([3], process="suspended")
+        self.world.run(2)
+        self.impair([3], disk_hangs=False)
+        before = self.world.disks[3].transactions
+        self.impair([3], process="running")
+        self.assertGreater(self.world.disks[3].transactions, before)
+
     def test_proxy_announcement_soon_after_a_short_stop_is_adopted(self):
         self.start()
         self.world.freeze(1)

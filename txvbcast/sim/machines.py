@@ -102,6 +102,7 @@ class Machines:
             world.restart(node_id)
         elif node.frozen:
             node.thaw(clock_stood=before == "suspended")
+            node.disk_clock.resume()
         if after == "stopped":
             world.stop(node_id).addCallback(lambda _, node: self._kill(node), world.nodes[node_id])
         elif after != "running":
@@ -142,7 +143,8 @@ class Machines:
             self._world.stalled_disks.add(node_id)
         else:
             self._world.stalled_disks.discard(node_id)
-            self._world.nodes[node_id].disk_clock.resume()
+            if self.faults[node_id].process != "suspended":  # its clock is set back when it resumes
+                self._world.nodes[node_id].disk_clock.resume()
 
     def _stall_links(self, node_id: int, is_stopped: bool) -> None:
         until_s = self._world.clock.seconds() + self.faults[node_id].link_stalls.stop_s
