@@ -33,8 +33,9 @@ class FeatureLevelTests(unittest.SynchronousTestCase):
         self.assertEqual(level_mentions(page), ["feature\nlevel", "level 5"])
 
     def test_latest_release_has_the_current_version_and_level(self) -> None:
-        release, level, _ = rows(UPGRADING.read_text(), "## Feature levels")[-1]
-        self.assertEqual((release, int(level)), (__version__, LEVEL))
+        table = rows(UPGRADING.read_text(), "## Feature levels")
+        releases = [release for release, _, _ in table if release != "unreleased"]
+        self.assertEqual((releases[-1], int(table[-1][1])), (__version__, LEVEL))
 
 
 class VersionTests(unittest.SynchronousTestCase):

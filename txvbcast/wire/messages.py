@@ -23,7 +23,7 @@ SELF = "self"
 #: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest feature level that this version supports; see ``docs/design/disk-identity.md``.
-LEVEL = 12
+LEVEL = 13
 #: From this feature level on, members can receive snapshots, so the log can be compacted.
 SNAPSHOTS_LEVEL = 3
 #: From this feature level on, the log defines the members, and membership can change.
@@ -49,6 +49,8 @@ STREAMS_LEVEL = 11
 #: From this feature level on, nodes probe quiet links, and the log deduplicates all forwarded transactions and records
 #: the traits of absences.
 PROGRESS_LEVEL = 12
+#: From this feature level on, flight IDs stay unique after a VM revert, and a vote that an absence took returns early.
+REVERTS_LEVEL = 13
 
 
 class Mode(enum.Enum):
