@@ -60,6 +60,10 @@ class SimClock:
         self.post(delay_s, call.run)
         return call
 
+    def arguments_of(self, function: Callable[..., object]) -> list[tuple[Any, ...]]:
+        """Return the arguments of the pending calls of ``function``, in the order in which they are due."""
+        return [args for _, _, each, args in sorted(self._heap) if each == function]
+
     def run(self, until_s: float) -> None:
         """Advance the clock to ``until_s``, running every call that is due by then."""
         heap = self._heap
@@ -150,6 +154,13 @@ class NodeClock:
         overdue, self._overdue = self._overdue, []
         for due_s, call in overdue:
             self._due(due_s, call)
+
+    def move_to(self, world: SimClock) -> None:
+        """Freeze the process, and take its scheduled calls to another world's clock."""
+        if self._frozen_at_s is None:
+            self.freeze()
+        self._overdue += self._world.arguments_of(self._due)
+        self._world = world
 
     def kill(self) -> None:
         """Discard all pending and future calls, because the process has died."""

@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from txvbcast.config import Address, LeasesConfig, MemberConfig, ProtocolConfig
 from txvbcast.config.addresses import parse_address
 from txvbcast.core import epochs
-from txvbcast.errors import Committed
+from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.events import Event
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.sim.callbacks import Callbacks
@@ -49,6 +49,7 @@ class Cluster:
     :ivar exemptions: how often each limit of the product has excused the cluster; see :mod:`txvbcast.sim.verdict`.
     :ivar given_up: the members whose disk an operator has declared lost.
     :ivar lost_disks: the nodes' former disks, as they were when they were replaced.
+    :ivar reverted_disks: the IDs of the disks that were replaced by an earlier copy of themselves.
     :ivar removed: the nodes that exited after learning of their removal.
     :ivar lossy: whether disks may silently lose committed entries, so that logs can diverge.
     :ivar quarantined: the nodes that stopped because their log diverged, each with its error message.
@@ -94,6 +95,7 @@ class Cluster:
         self.mean_sync_s = sum(disk_s) / 2
         self.given_up: set[int] = set()
         self.lost_disks: list[tuple[int, Disk]] = []
+        self.reverted_disks: set[str] = set()
         self.removed: set[int] = set()
         self.lossy = False
         self.quarantined: list[tuple[int, str]] = []
@@ -111,11 +113,15 @@ class Cluster:
 
     def _create(self, node_id: int) -> SimNode:
         self.disks[node_id].record = self.applied
-        node = self.nodes[node_id] = self.node_class(self, node_id, self.disks[node_id])
-        node.driver.events.subscribe(lambda event: self.events.append((self.clock.seconds(), node_id, event)))
-        self.network.add(node)
+        node = self.node_class(self, node_id, self.disks[node_id])
+        self._add(node)
         self.notify_watchers("on_life", node)
         return node
+
+    def _add(self, node: SimNode) -> None:
+        self.nodes[node.node_id] = node
+        node.driver.events.subscribe(lambda event: self.events.append((self.clock.seconds(), node.node_id, event)))
+        self.network.add(node)
 
     def config_of(self, node_id: int) -> ProtocolConfig:
         """Return a node's configuration. Its member list does not reflect later membership changes."""
@@ -231,7 +237,39 @@ class Cluster:
         """Replace the disk of a node that is down. The new disk may be one of its former disks."""
         self.lost_disks = [(owner, lost) for owner, lost in self.lost_disks if lost is not disk]
         self.lost_disks.append((node_id, self.disks[node_id]))
+        if any(lost.disk_id == disk.disk_id for _, lost in self.lost_disks):
+            self.reverted_disks.add(disk.disk_id)
         self.disks[node_id] = disk
+
+    def revert(self, node_id: int, image: Disk | SimNode, stale_links_s: float = 0.0) -> None:
+        """Put a machine back to a VM snapshot. The caller then restarts its node or, if it has its memory, thaws it.
+
+        :param image: an earlier copy of the disk, or the same node in an identical cluster at an earlier time.
+        :param stale_links_s: the time for which that node takes its former connections for open.
+        """
+        if self.nodes[node_id].running:
+            self.crash(node_id)
+        self.change_disk(node_id, image if isinstance(image, Disk) else image.disk)
+        self.reverted_disks.add(self.disks[node_id].disk_id)
+        if isinstance(image, SimNode):
+            image.move_to(self)
+            self._add(image)
+            for peer in image.driver.replica.context.links:
+                self.network.reset_stale_link(image, peer, stale_links_s)
+        self.notify_watchers("on_revert", node_id)
+
+    def forget_history(self, since_s: float) -> None:
+        """Void the commits and responses that a revert of all machines to the time ``since_s`` or later has undone."""
+        on_disks = (max(disk.committed, disk.begin) for disk in self.disks.values())
+        del self.applied[max([*on_disks, *(node.driver.applied for node in self.alive)]) :]
+        for outcome in self.outcomes:
+            if outcome.ended_s >= since_s:
+                outcome.answer = OutcomeUnknown("all machines were reverted")
+        for read in self.reads:
+            if read.ended_s >= since_s:
+                read.seq, read.failed = None, "all machines were reverted"
+        for hook in self.watchers.of("on_history_lost"):
+            hook()
 
     def change_member(self, asked: int, change: ChangeMember) -> Deferred[None]:
         """Request a membership change through node ``asked``. If a member is added, start it afterwards."""

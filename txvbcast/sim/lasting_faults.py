@@ -33,11 +33,14 @@ KINDS = (*attrs.fields_dict(MachineFaults), "connections_dropped", "announced")
 class LastingFaults:
     """Begins and ends a few faults at a time on one, several or all machines, and judges the cluster after each round.
 
-    :param make_control: creates an identical cluster, on which the faults can be replayed without announcements.
+    :param make_control: creates an identical cluster, on which the faults can be replayed without announcements, or
+        None to omit that comparison.
     :param kinds: the kinds of fault, from :data:`KINDS`. By default, a few are drawn.
     """
 
-    def __init__(self, injector: FaultInjector, make_control: Callable[[], Cluster], kinds: Sequence[str] = ()) -> None:
+    def __init__(
+        self, injector: FaultInjector, make_control: Callable[[], Cluster] | None, kinds: Sequence[str] = ()
+    ) -> None:
         self._injector = injector
         self._world = injector.world
         self._random = random = injector.random
@@ -51,8 +54,11 @@ class LastingFaults:
 
     def run(self, seconds: float) -> None:
         """Run rounds until the virtual time ``seconds``, and then end all faults."""
+        self._world.run_until(self._world.settled, seconds, "the start of the cluster", every_s=0.05)
+        self._run_rounds(seconds)
+
+    def _run_rounds(self, seconds: float) -> None:
         world, random = self._world, self._random
-        world.run_until(world.settled, seconds, "the start of the cluster", every_s=0.05)
         exemption = None
         while world.clock.seconds() < seconds:
             steps = random.choices([self._impair_some, self._repair_some], [3, 1], k=random.randint(1, 3))
@@ -153,6 +159,8 @@ class LastingFaults:
                 raise verdict.violation("invariant 32: nothing commits, but without the announcements everything does")
 
     def _control_commits(self, from_s: float) -> bool:
+        if self._make_control is None:
+            return False
         control = self._make_control()
         machines = Machines(control, self._injector.pauses_lose_packets)
         for at_s, node_id, changes in self._changes:

@@ -111,6 +111,9 @@ class Holders(Watcher):
 
     # --- checks -----------------------------------------------------------------------------------
 
+    def on_history_lost(self) -> None:
+        self._holders, self._seen = {}, len(self.world.applied)
+
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         """Check each lease expiry when the first node applies it."""
         if entry.seq <= self._seen:

@@ -187,6 +187,12 @@ class SimNetwork:
                 if self._is_started:
                     self.clock.post(self._delay(), self._try, pair)
 
+    def reset_stale_link(self, host: Host, peer: int, after_s: float) -> None:
+        """Let a reverted host find out later that a link in its memory is gone. Until then, it gets no new one."""
+        link = self._links[self._pair(host.node_id, peer)]
+        link.unaware += 1
+        self.clock.post(after_s, self._report_lost, link, host, peer, "the connection was reset")
+
     def start(self) -> None:
         """Start opening links between all hosts."""
         self._is_started = True

@@ -151,15 +151,17 @@ class SimNode:
         self.sends_left: int | None = None
         self._inbox: list[tuple[bool, Callable[..., object], tuple[Any, ...]]] = []
         self.clock = NodeClock(world.clock)
-        delay = world.disk_delay(node_id)
+        self._disk_delay = world.disk_delay(node_id)
         turn = EndOfTurnQueue(self.clock)
-        self.disk_clock = DiskClock(self.clock, lambda: node_id in world.stalled_disks)
-        self.store, stored = MemoryStore.open(disk, self.disk_clock, delay, self._disk_failed, turn)
+        self.disk_clock = DiskClock(self.clock, lambda: node_id in self.world.stalled_disks)
+        self.store, stored = MemoryStore.open(
+            disk, self.disk_clock, lambda: self._disk_delay(), self._disk_failed, turn
+        )
         self.incarnation = stored.incarnation
         self.start_number = world.next_incarnation()
         stored = msgspec.structs.replace(stored, start=self.start_number)
         self.recorder = world.make_recorder()
-        self.recorder.refuse = lambda tx: world.refuse(node_id, tx)
+        self.recorder.refuse = lambda tx: self.world.refuse(node_id, tx)
         self.recorder.wrong = self._wrong
         if world.vote_delay is not None:
             self.recorder.later = self._vote_later
@@ -173,7 +175,7 @@ class SimNode:
         environment = assembly.NodeEnvironment(
             clock=self.clock,
             turn=turn,
-            wall_s=world.clock.seconds,
+            wall_s=lambda: self.world.clock.seconds(),
             store=self.store,
             stored=stored,
             data_dir=Path(f"node{node_id}"),
@@ -363,6 +365,13 @@ class SimNode:
         self.world.notify_watchers("on_thaw", self)
         self.clock.thaw(clock_stood)
         self._read()
+
+    def move_to(self, world: NodeWorld) -> None:
+        """Pause this process, and take it to an identical cluster whose time has advanced. Queued input is lost."""
+        self.world, self._disk_delay, self.disk.record = world, world.disk_delay(self.node_id), world.applied
+        self._step_hooks, self._apply_hooks = world.watchers.of("on_step"), world.watchers.of("on_apply")
+        self.frozen, self.loses_packets, self._inbox = True, True, []
+        self.clock.move_to(world.clock)
 
     def deafen(self) -> None:
         """Hold back network input, as in a process that is too busy with timers to read its sockets."""

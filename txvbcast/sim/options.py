@@ -45,6 +45,8 @@ LINK_SHARE = 0.3
 LASTING_SHARE = 0.4
 #: The fraction of those runs that have the usual cluster sizes and quorum rules.
 DEFAULTS_SHARE = 0.7
+#: The fraction of those runs in which machines are also reverted to VM snapshots.
+REVERTS_SHARE = 0.4
 #: The share of runs with overlapping operations of a platform, and of the other runs whose absences have traits.
 PLATFORM_SHARE = 0.1
 TRAITS_SHARE = 0.4
@@ -78,6 +80,7 @@ class Options:
     :ivar platforms: whether those of :mod:`~txvbcast.sim.platform_operations` do.
     :ivar traits: whether announcements have random traits. A ``planned_floor`` of 1 then counts as unset.
     :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
+    :ivar reverts: whether the run with lasting faults begins with those of :mod:`~txvbcast.sim.reverts`.
     """
 
     nodes: int
@@ -113,6 +116,7 @@ class Options:
     platforms: bool = False
     traits: bool = False
     lasting_kinds: tuple[str, ...] = ()
+    reverts: bool = False
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -165,7 +169,7 @@ class Options:
         if not soak and (lasting := Random(f"lasting faults {seed}")).random() < LASTING_SHARE:
             if lasting.random() < DEFAULTS_SHARE:
                 options = options.with_default_quorum(nodes=lasting.choice([3, 3, 3, 5]))
-            return options.with_lasting_faults()
+            return options.with_reverts() if lasting.random() < REVERTS_SHARE else options.with_lasting_faults()
         if not soak and (platforms := Random(f"platforms {seed}")).random() < PLATFORM_SHARE:
             return options.with_platform_operations(rolls_back=platforms.random() < 0.2)
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
@@ -185,6 +189,10 @@ class Options:
     def with_lasting_faults(self) -> Options:
         """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
         return attrs.evolve(self.with_confirmed_absences(), faults=(), lasting=True, seconds=30.0, rate=2.0)
+
+    def with_reverts(self) -> Options:
+        """Return a copy of these options with lasting faults, in which machines are reverted to VM snapshots."""
+        return attrs.evolve(self.with_lasting_faults(), reverts=True, seconds=15.0, rate=5.0, upgraded=False)
 
     @property
     def must_commit(self) -> bool:

@@ -23,6 +23,7 @@ from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.platform_operations import PlatformOperations
 from txvbcast.sim.remote import RemoteClients, RemoteLoad
+from txvbcast.sim.reverts import Reverts
 from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
@@ -101,7 +102,7 @@ class Swarm:
             vote_delay=self._vote_delay if options.vote_s else None,
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),
-            lossy=options.lossy,
+            lossy=options.lossy or (options.lasting and options.reverts),
         )
 
     def run(self) -> World:
@@ -111,6 +112,8 @@ class Swarm:
         """
         world = self.world
         self._remote.begin()
+        if self.options.lasting and self.options.reverts:
+            return self._run_reverts()
         if self.options.lasting:
             LastingFaults(self._injector, self._make_world, self.options.lasting_kinds).run(self.options.seconds)
         elif self.options.platforms:
@@ -118,13 +121,32 @@ class Swarm:
         else:
             world.clock.post(1.5, self._inject)
             world.run(self.options.seconds)
+        return self._finish()
+
+    def _reverts(self) -> Reverts:
+        return Reverts(self._injector, lambda: Swarm(self.seed, self.options)._reverts(), self.options.lasting_kinds)
+
+    def _run_reverts(self) -> World:
+        reverts = self._reverts()
+        try:
+            reverts.run(self.options.seconds)
+            self._finish()
+        except Violation as violation:
+            exemption = reverts.exemption(violation)
+            if exemption is None:
+                raise
+            self.world.exemptions[exemption.value] += 1
+        return self.world
+
+    def _finish(self) -> World:
+        world = self.world
         self._faults_stopped = True
         self._clients.stop()
         self._remote.stop()
         self._injector.stop_faults()
         self._windows.stop_faults()
         world.network.conditions = attrs.evolve(self.options.conditions, link_break=0.0)
-        if world.lossy:  # Only an operator can choose between diverged histories if none has a quorum.
+        if self.options.lossy:  # Only an operator can choose between diverged histories if none has a quorum.
             world.run(LOSSY_END_TIMEOUTS * world.config.heartbeat.timeout_s)
             return world
         self._settle("a settled cluster and a response for every client")

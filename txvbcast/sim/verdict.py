@@ -42,6 +42,9 @@ class Exemption(enum.Enum):
     LONG_SYNCS = "syncs above the election limit"
     VOTES_TAKEN = "votes taken on request"
     LEASES_SUSPENDED = "leases suspended on request"
+    NOT_READMITTED = "no majority without the reverted nodes"
+    ALL_COPIES_REVERTED = "every copy of a write reverted"
+    ACTED_UNAWARE = "a reverted node acted before evidence reached it"
 
 
 class Verdict:
@@ -49,6 +52,7 @@ class Verdict:
 
     :ivar absent: the members whose absence a caller has announced, and not ended.
     :ivar returning: the members that were absent, and have not been ready since.
+    :ivar reverted: the members that were reverted, and have not been seen as voters of a working cluster since.
     :ivar may_take_votes: whether the configuration or a caller has allowed the cluster to shrink its quorum.
     """
 
@@ -56,6 +60,7 @@ class Verdict:
         quorum = world.config.quorum
         self.absent: set[int] = set()
         self.returning: set[int] = set()
+        self.reverted: set[int] = set()
         self.may_take_votes = quorum.has_planned_floor or quorum.last_man_standing or len(world.nodes) == 2
         self._world = world
         self._machines = machines
@@ -104,6 +109,7 @@ class Verdict:
             return exemption
         self._check_abandoned_lease()
         world.exemptions["none"] += 1
+        self.reverted -= set(filter(self._is_voter, able[Exemption.LONG_SYNCS] & self.reverted))
         self._slowness_s = 0.0
         self.note_slowness()
         return None
@@ -139,7 +145,9 @@ class Verdict:
         world = self._world
 
         def limit_for(voters: set[int]) -> Exemption | None:
-            for limit, machines in able.items():
+            working = able[Exemption.LONG_SYNCS]
+            trusted = working if working == world.nodes.keys() else working - self.reverted
+            for limit, machines in (*able.items(), (Exemption.NOT_READMITTED, trusted)):
                 if 2 * len(machines & voters) <= len(voters) or machines & voters <= world.witnesses:
                     return limit
             return None
@@ -151,6 +159,11 @@ class Verdict:
         # Only the nodes' status tells which votes were taken. The remaining voters must then commit.
         voters = max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters
         return limit_for(set(voters)) and (limit or Exemption.VOTES_TAKEN)
+
+    def _is_voter(self, node_id: int) -> bool:
+        node = self._world.nodes[node_id]
+        member = node.driver.view.applied_table[node_id]
+        return member.voter and member.disk_id == node.driver.identity().disk_id
 
     # --- what clients see ---------------------------------------------------------------
 

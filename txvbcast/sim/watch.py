@@ -69,6 +69,12 @@ class Watcher:
     def on_death(self, node: SimNode) -> None:
         """Called after a node's process was killed. Its disk is as the crash left it."""
 
+    def on_revert(self, node_id: int) -> None:
+        """Called after a machine was put back to a VM snapshot, before its node runs again."""
+
+    def on_history_lost(self) -> None:
+        """Called after all machines were reverted. The cluster's ``applied`` has the entries that remain."""
+
     def on_fault(self, what: str) -> None:
         """Called with a one-line description of an injected fault, or with ``peace`` when all faults end."""
 

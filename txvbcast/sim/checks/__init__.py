@@ -14,6 +14,7 @@ from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
 from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.promises import Promises
 from txvbcast.sim.checks.reads import ReadCheck
+from txvbcast.sim.checks.reverts import IntactDisks
 from txvbcast.sim.checks.standings import StandingCheck
 from txvbcast.sim.checks.steps import Steps
 from txvbcast.sim.checks.terms import Terms
@@ -42,4 +43,4 @@ def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
         Everywhere(facts),
         LimitCheck(facts),
     )
-    return (Steps(facts, checks), Agreement(), *checks, EqualSnapshots(), ReadCheck(), NoFalseAlarm())
+    return (Steps(facts, checks), Agreement(), *checks, EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())

@@ -37,6 +37,15 @@ class Agreement(Watcher):
             )
         self.applied[node.node_id, node.start_number] = seq
 
+    def on_revert(self, node_id: int) -> None:
+        node = self.world.nodes[node_id]
+        self.applied[node_id, node.start_number] = node.driver.applied
+
+    def on_history_lost(self) -> None:
+        kept = len(self.world.applied)
+        self.canonical = {seq: each for seq, each in self.canonical.items() if seq <= kept}
+        self.flights = {flight: seq for flight, seq in self.flights.items() if seq <= kept}
+
     def note(self, node_id: int, start: int, entry: Entry, dead: bool) -> None:
         """Check that a node applies ``entry`` in order, and that all other nodes applied the same entry at that seq.
 

@@ -50,6 +50,9 @@ class SingleHistory(Watcher):
                 "the master's log"
             )
 
+    def on_history_lost(self) -> None:
+        self._histories_before.clear()
+
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         """When two nodes connect, check that their logs had not diverged at the time of the handshake."""
         if type(event) is not PeerUp or not event.identity.log:
@@ -92,7 +95,7 @@ class NoFalseAlarm(Watcher):
             if type(effect) is Notify and effect.event["kind"] == "log_diverged" and not self.world.given_up:
                 raise Violation(
                     f"invariant 23: node {node.node_id} reported diverged logs although no committed entry was lost: "
-                    f"{effect.reason}"
+                    f"{effect.event['reason']}"
                 )
 
 

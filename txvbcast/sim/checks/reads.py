@@ -49,6 +49,9 @@ class ReadCheck(Watcher):
             )
         self._record_seen(read.ended_s, read.seq)
 
+    def on_history_lost(self) -> None:
+        self._seen_s, self._seen = [], []
+
     def _record_seen(self, at_s: float, seq: int) -> None:
         self._seen_s.append(at_s)
         self._seen.append(max(seq, self._seen[-1]) if self._seen else seq)

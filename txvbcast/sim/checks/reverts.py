@@ -1,0 +1,98 @@
+"""Invariants 33 and 34: no intact disk is doubted, and a peer notices the loss of what a disk has acknowledged."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from txvbcast.core.effects import Effect, Persist, Send
+from txvbcast.core.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+from txvbcast.wire import messages
+from txvbcast.wire.messages import Doubt, Message, Stored
+
+#: The messages with which a node takes part in a quorum, or adds to the log.
+_ACTIONS = (
+    messages.Claim,
+    messages.Grant,
+    messages.Handoff,
+    messages.Order,
+    messages.Stored,
+    messages.QuorumCheck,
+    messages.QuorumCheckReply,
+    messages.Propose,
+    messages.Forward,
+)
+
+
+class IntactDisks(Watcher):
+    """A check that a disk becomes untrusted only if its node was reverted, or its platform has reported that."""
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if type(effect) is Send and type(effect.message) is Doubt:
+                if effect.message.disk_id not in self.world.reverted_disks:
+                    raise Violation(f"invariant 33: node {node.node_id} doubts an intact disk: {effect.message}")
+            elif type(effect) is Persist and effect.disk_id and effect.was:
+                cause = event.message if type(event) is Received else event
+                was_told = isinstance(cause, DiskUntrusted | PauseSeen | Doubt)
+                if not was_told and effect.was.split()[-1] not in self.world.reverted_disks:
+                    raise Violation(f"invariant 33: node {node.node_id} distrusts its intact disk after {event}")
+
+
+class RevertEvidence(Watcher):
+    """A record of the evidence of each revert, and a check that the peers that have some use it.
+
+    :ivar has_acted_unaware: whether a reverted node has acted before any evidence could reach it.
+    """
+
+    def __init__(self) -> None:
+        self.has_acted_unaware = False
+        self._received: dict[SimNode, dict[str, tuple[int, int]]] = {}
+        self._lost: dict[tuple[SimNode, str], tuple[int, int]] = {}
+        self._unaware: dict[int, str] = {}
+
+    def on_revert(self, node_id: int) -> None:
+        """Find the processes that have received acknowledgements which the node no longer has."""
+        disk = self.world.disks[node_id]
+        self._unaware[node_id] = disk.disk_id
+        for peer, received in self._received.items():
+            if received.get(disk.disk_id, (0, 0)) > (disk.log_epoch, len(disk.entries)):
+                self._lost[peer, disk.disk_id] = received[disk.disk_id]
+
+    def _is_unaware(self, node_id: int, disk_id: str) -> bool:
+        return self._unaware.get(node_id) == disk_id
+
+    def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
+        if type(message) is Stored:
+            self._received.setdefault(self.world.nodes[to], {})[message.disk_id] = (message.epoch, message.seq)
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        if type(event) is PauseSeen and event.loaded:
+            self._unaware.pop(node.node_id, None)
+        elif type(event) is PeerUp:
+            self._check_hello(node, event, effects)
+        replica = node.driver.replica
+        if not self._is_unaware(node.node_id, replica.context.disk_id):
+            return
+        self.has_acted_unaware |= replica.journal.table.voters == (node.node_id,)
+        for effect in effects:
+            if type(effect) is Send and isinstance(effect.message, _ACTIONS):
+                is_linked = self.world.network.sample_link(node.node_id, effect.to) is not None
+                has_evidence = (self.world.nodes[effect.to], replica.context.disk_id) in self._lost
+                self.has_acted_unaware |= is_linked and not has_evidence
+
+    def _check_hello(self, node: SimNode, event: PeerUp, effects: Sequence[Effect]) -> None:
+        hello = event.identity
+        lost = self._lost.get((node, hello.disk_id))
+        if lost is None or any(type(effect) is Send and type(effect.message) is Doubt for effect in effects):
+            return
+        is_adopting = hello.promised > hello.log_epoch == lost[0]
+        if (hello.log_epoch, hello.stored) < lost and not is_adopting:
+            raise Violation(
+                f"invariant 34: node {event.peer} has acknowledged seq {lost[1]} to node {node.node_id}, which accepts "
+                f"its log of {hello.stored} entries"
+            )
+        del self._lost[node, hello.disk_id]  # the node has obtained the entries from elsewhere
+        self.has_acted_unaware = True
