@@ -20,6 +20,7 @@ from txvbcast.node.event_log import EventLog
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue
+from txvbcast.runtime.randomness import fresh_random
 from txvbcast.store.disk_monitor import DiskMonitor, Threads, WatchedStore
 from txvbcast.store.write_timer import WriteTimer
 from txvbcast.wire.messages import Entry
@@ -44,7 +45,7 @@ class NodeStore(LogStore, WatchedStore, Protocol):
 class NodeEnvironment:
     """Everything that differs between a real machine and a simulated one. :class:`Driver` describes the clocks.
 
-    :ivar stored: the state that the store had when it was opened. Its random process ID is the node's only randomness.
+    :ivar stored: the state that the store had when it was opened.
     :ivar threads: runs the disk monitor's blocking checks, or None if the store has no files.
     """
 
@@ -59,6 +60,7 @@ class NodeEnvironment:
     timeouts: Clock | None = None
     cpu_s: Callable[[], float] = float
     queued_s: Callable[[], float] = float
+    random: Callable[[], int] = fresh_random
 
 
 @attrs.frozen(kw_only=True)
@@ -129,6 +131,7 @@ def assemble_node(
         cpu_s=environment.cpu_s,
         queued_s=environment.queued_s,
         timeouts=environment.timeouts,
+        random=environment.random,
     )
     driver.node_metrics.disk_writes = store.write_timer.durations
     leases = None

@@ -7,6 +7,7 @@ Components never call each other's state machines. They queue effects for the dr
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 import attrs
 
@@ -44,6 +45,7 @@ QUORUM_MESSAGES = (Claim, Grant, Stored, QuorumCheckReply)
 class ReplicaContext:
     """The state shared by all components of one replica.
 
+    :ivar random: returns 63 random bits. They must not derive from the process's memory, which a VM revert restores.
     :ivar now_s: the time of the current step, on the caller's monotonic clock.
     :ivar started: whether the stored log has been restored and the node takes part in the protocol.
     :ivar started_s: when ``started`` became true.
@@ -64,6 +66,7 @@ class ReplicaContext:
 
     config: ProtocolConfig
     stored: StoredState
+    random: Callable[[], int] = int
     now_s: float = 0.0
     started: bool = False
     started_s: float = 0.0

@@ -6,8 +6,8 @@ A flight is a batch of transactions that is proposed and ordered as one log entr
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
-from itertools import accumulate, filterfalse
+from collections.abc import Collection, Sequence
+from itertools import accumulate
 from operator import attrgetter
 
 import attrs
@@ -17,7 +17,7 @@ from txvbcast.core import slices
 from txvbcast.core.admission import Admission
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.effects import ForgetResults, ReplyAborted, ReplyOverloaded, SubmissionSlice
+from txvbcast.core.effects import ForgetResults, ReplyAborted, ReplyOverloaded, ReplyUnknown, SubmissionSlice
 from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore
 from txvbcast.core.forwarding import Forwarding, PendingFlight
 from txvbcast.core.inputs import Submitted
@@ -26,6 +26,7 @@ from txvbcast.core.states import CoordinatorPhase
 from txvbcast.wire.labels import cut
 from txvbcast.wire.messages import (
     PROGRESS_LEVEL,
+    REVERTS_LEVEL,
     Flight,
     FlightId,
     ForwardRefused,
@@ -40,6 +41,9 @@ from txvbcast.wire.messages import (
 ITEM_OVERHEAD_BYTES = 16
 #: Encoded size of a label in a flight, excluding its resource manager name and session ID.
 LABEL_OVERHEAD_BYTES = 64
+
+#: The limit of the random part of a flight ID.
+NONCE_MAX = 1 << 32
 
 _deadline_s = attrgetter("deadline_s")
 
@@ -88,6 +92,14 @@ class QueuedSubmission(msgspec.Struct, frozen=True):
 def _label_bytes(label: Label) -> int:
     session = f"forward_session{label.forward_session}" if label.forward_session else label.session or ""
     return LABEL_OVERHEAD_BYTES + len(f"{label.rm}{session}{label.user or ''}".encode())
+
+
+def _is_same_flight(proposed: CoordinatorCore, applied: Flight) -> bool:
+    """Return whether an applied flight is the proposed one with its ID, which without a nonce may have recurred."""
+    items = proposed.flight.items
+    if applied.indices is not None:
+        items = tuple([items[index] for index in applied.indices if index < len(items)])
+    return proposed.phase is not CoordinatorPhase.VOTING and applied.items == items
 
 
 @attrs.define(eq=False)
@@ -217,7 +229,8 @@ class Coordinator:
     def _next_id(self) -> FlightId:
         number = self.next_number
         self.next_number += 1
-        return FlightId(self.context.me, self.context.incarnation, number)
+        nonce = self.context.random() % NONCE_MAX if self.journal.applied_table.level >= REVERTS_LEVEL else 0
+        return FlightId(self.context.me, self.context.incarnation, number, nonce)
 
     def _next_batch(self, is_numbered: bool = False) -> PendingFlight:
         mode, timeout_s = key = next(iter(self.queued))
@@ -283,10 +296,19 @@ class Coordinator:
         self._resubmit(self.forwarding.recall(self.absent_s, master))
 
     def on_rolled_back(self) -> None:
-        """Fail the numbered transactions, because the log may have results of others with the same numbers."""
-        reason = "this node was rolled back to an earlier state"
-        self.forwarding.abandon_numbered(reason)
-        self._fail_queued(lambda waiting: any(label.forward_session for label in waiting.labels), reason)
+        """Report an unknown outcome for all pending transactions.
+
+        Any of them may be in the VM snapshot, and may have been committed between that snapshot and the revert.
+        """
+        reason = "this node may have been rolled back to an earlier state"
+        self.forwarding.abandon(reason)
+        tx_slices = [waiting.tx_slice for queue in self.queued.values() for waiting in queue]
+        for flight in self.in_progress.values():
+            tx_slices += flight.core.take_slices()
+            self.context.out.append(ForgetResults(flight.core.flight.id))
+        self.in_progress, self.queued, self.queued_count, self.queued_bytes = {}, {}, 0, 0
+        if tx_slices:
+            self.context.out.append(ReplyUnknown(tuple(tx_slices), reason))
 
     def _resubmit(self, batches: Sequence[PendingFlight]) -> None:
         for batch in reversed(batches):  # each goes to the front of its queue
@@ -381,28 +403,25 @@ class Coordinator:
             if flight.core.awaits_commit and self.journal.where(flight.core.flight.id) is None
         ]
 
-    def on_applied(self, flight: Flight, seq: int) -> None:
+    def on_applied(self, flight: Flight, seq: int) -> bool:
         """Reply to the waiting clients after a flight (transaction batch) that this node proposed has been applied.
 
         The clients of a 3PC flight keep waiting until every normal member has stored the entry.
+
+        :returns: False if the flight has this node's current incarnation, but this process has not proposed it.
         """
+        if flight.id.origin != self.context.me:
+            return True
         mine = self._find(flight.id)
-        if mine is None:
-            if flight.id.origin == self.context.me:
-                self.context.out.append(ForgetResults(flight.id))
-            return
-        is_voting, items = mine.core.phase is CoordinatorPhase.VOTING, mine.core.flight.items
-        if flight.indices is not None:
-            items = tuple([items[index] for index in flight.indices if index < len(items)])
-        if is_voting or flight.items != items:
+        if mine is None or not _is_same_flight(mine.core, flight):
             self.context.out.append(ForgetResults(flight.id))
-            fail = mine.machine.expired if is_voting else mine.machine.passed_over
-            fail("the log has another flight with this ID, so this node's disk was rolled back")
-        elif mine.core.flight.mode is Mode.THREE_PHASE:
+            return flight.id.incarnation != self.context.incarnation
+        if mine.core.flight.mode is Mode.THREE_PHASE:
             mine.machine.applied_here(seq)
         else:
             mine.machine.applied(seq)
         self._sweep()
+        return True
 
     def on_installed(self) -> None:
         """Report an unknown outcome for the pending transactions that a newly installed snapshot covers.
@@ -470,13 +489,10 @@ class Coordinator:
 
     def _expire_queued(self, now_s: float) -> None:
         reason = f"the transaction was never sent: {self._why_unsent()}"
-        self._fail_queued(lambda waiting: waiting.deadline_s <= now_s, reason)
-
-    def _fail_queued(self, fails: Callable[[QueuedSubmission], bool], reason: str) -> None:
         for key, queue in tuple(self.queued.items()):
-            if failed := list(filter(fails, queue)):
-                self._give_up(failed, reason, no_quorum=not self.master)
-                self.queued[key] = deque(filterfalse(fails, queue))
+            if late := [waiting for waiting in queue if waiting.deadline_s <= now_s]:
+                self._give_up(late, reason, no_quorum=not self.master)
+                self.queued[key] = deque(waiting for waiting in queue if waiting.deadline_s > now_s)
             if not self.queued[key]:
                 del self.queued[key]
 

@@ -11,22 +11,24 @@ from collections.abc import Iterable, Mapping
 
 import attrs
 
-from txvbcast.core import epochs
 from txvbcast.core.addresses import own_addresses
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ResetLinks
 from txvbcast.core.election_quorum import ElectionQuorum, Grantor
-from txvbcast.core.inputs import Identity
-from txvbcast.core.journal import Journal
-from txvbcast.core.membership_table import is_same_disk, renamed
+from txvbcast.core.inputs import Identity, KnownDisk
+from txvbcast.core.journal import INCARNATION_BITS, Journal
+from txvbcast.core.known_disks import KnownDisks, lost_progress
+from txvbcast.core.membership_table import is_same_disk, next_disk_id, renamed
 from txvbcast.wire.messages import (
     LEVEL,
-    NEW_DISK,
     Doubt,
     Grant,
     MemberRow,
 )
+
+#: The evidence of a revert that a node finds in the log by itself.
+UNKNOWN_FLIGHT = "the log has a flight from this process that it does not remember"
 
 _RESTORED_APART = (
     "has a different log than the backup from which this node was restored: keep the data directory of one node, and "
@@ -38,27 +40,12 @@ _MAY_NOT_BOOTSTRAP = (
 )
 
 
-@attrs.frozen
-class KnownDisk:
-    """The progress that a peer's disk has reported, kept to detect whether the disk later loses data.
-
-    :ivar latest: the identity from the peer's last Hello. It may describe writes that were not yet durable, so it is
-        compared only with later reports from the same process.
-    :ivar promised: the highest epoch for which the disk has voted.
-    :ivar log: (log_epoch, seq) of the most advanced log that the disk has reported with a vote.
-    """
-
-    latest: Identity
-    promised: int = 0
-    log: tuple[int, int] = (0, 0)
-
-
 @attrs.define(eq=False)
 class DiskRegistry:
     """This node's record of which disk (data directory) each member uses, and whether that disk may vote.
 
     :ivar identities: each peer's identity on its most recent link.
-    :ivar known: the reported progress of each disk, by disk id.
+    :ivar known: the reported progress of each disk.
     :ivar untrusted: the disks that have lost data, each with the evidence.
     :ivar lost: the members whose disks an operator has declared permanently lost.
     :ivar small_jump: that operator's choice of revision jump, if any.
@@ -67,7 +54,7 @@ class DiskRegistry:
     context: ReplicaContext
     journal: Journal
     identities: dict[int, Identity] = attrs.field(factory=dict)
-    known: dict[str, KnownDisk] = attrs.field(factory=dict)
+    known: KnownDisks = attrs.Factory(lambda self: KnownDisks(self.context, self.journal), takes_self=True)
     untrusted: dict[str, str] = attrs.field(factory=dict)
     lost: set[int] = attrs.field(factory=set)
     small_jump: bool | None = None
@@ -247,48 +234,44 @@ class DiskRegistry:
             "as a new node with 'vbcast reset' and 'vbcast join'"
         )
 
-    def on_link(self, peer: int, identity: Identity) -> None:
-        """Record a peer's identity, and check whether its disk has lost data."""
+    def on_link(self, peer: int, identity: Identity, before: Mapping[str, KnownDisk] | None, fork: str = "") -> None:
+        """Record a peer's identity, and send DOUBT if its disk has lost data.
+
+        :param before: the disks' reports from before the connection was opened, or None for all so far.
+        :param fork: the evidence that the peer has ordered two entries at one seq, if there is any.
+        """
         self.identities[peer] = identity
-        if identity.start:
-            self._compare(peer, identity)
-
-    def _compare(self, peer: int, identity: Identity) -> None:
+        if not identity.start:
+            return
         disk_id = identity.disk_id
-        known = self.known.get(disk_id)
-        forgotten = self.untrusted.get(disk_id) or (self._forgotten(peer, identity, known) if known is not None else "")
-        if forgotten:
+        known = (self.known.by_id if before is None else before).get(disk_id)
+        evidence = self.untrusted.get(disk_id) or (lost_progress(known, identity) if known else "") or fork
+        if evidence:
             self.context.reach(CoverageProbe.DISK_LOST_DATA)
-            self.untrusted[disk_id] = forgotten
-            self.context.send(peer, Doubt(disk_id, forgotten))
+            self.untrusted[disk_id] = evidence
+            self.context.send(peer, Doubt(disk_id, evidence))
         else:
-            self.known[disk_id] = KnownDisk(identity) if known is None else attrs.evolve(known, latest=identity)
+            self.known.on_hello(identity)
 
-    def on_grant(self, grant: Grant) -> None:
-        """Record the epoch and log position in a peer's election vote, to detect later if its disk loses data."""
-        known = self.known.get(grant.disk_id)
-        if known is not None:
-            promised, log = max(known.promised, grant.epoch), max(known.log, (grant.log_epoch, grant.stored))
-            self.known[grant.disk_id] = attrs.evolve(known, promised=promised, log=log)
-
-    def _forgotten(self, peer: int, identity: Identity, known: KnownDisk) -> str:
-        """Return evidence that a disk has lost data that it reported earlier, or an empty string."""
-        latest, promised, log = known.latest, known.promised, known.log
-        if identity.start != latest.start and identity.incarnation <= latest.incarnation:
-            begins = "with it again" if identity.incarnation == latest.incarnation else f"with {identity.incarnation}"
-            return f"the disk had already reached incarnation {latest.incarnation}, but started {begins}"
-        if identity.start == latest.start:
-            promised, log = max(promised, latest.promised), max(log, (latest.log_epoch, latest.stored))
-            if epochs.master_of(self.journal.log_epoch) == peer:
-                # The peer was the master that wrote this epoch's entries, so it must have them all.
-                log = max(log, (self.journal.log_epoch, self.journal.last_of(self.journal.log_epoch)))
-        if identity.promised < promised:
-            return f"the disk has lost its promise of epoch {epochs.text(promised)}"
-        if (identity.log_epoch, identity.stored) < log:
-            return f"the disk's log no longer reaches seq {log[1]} in epoch {epochs.text(log[0])}"
-        return ""
+    def is_doubted(self, peer: int) -> bool:
+        """Return whether a peer has lost data, and has not connected with a new disk ID since."""
+        return peer in self.identities and self.identities[peer].disk_id in self.untrusted
 
     # --- this node's own disk -----------------------------------------------------------------
+
+    def own_lost_progress(self, next_flight: int) -> str:
+        """Return evidence in the applied log that this node has been further than it is now, or an empty string.
+
+        :param next_flight: the lowest flight number that this process has not used.
+        """
+        context = self.context
+        incarnation, number = self.journal.last_flight(context.me)
+        highest = max(incarnation, self.journal.applied_table[context.me].incarnation)
+        if highest >> INCARNATION_BITS != context.incarnation >> INCARNATION_BITS:
+            return ""  # a re-admission has assigned that incarnation
+        if highest > context.incarnation:
+            return f"the log has this node's incarnation {highest}, but the disk has only reached {context.incarnation}"
+        return UNKNOWN_FLIGHT if incarnation == context.incarnation and number >= next_flight else ""
 
     def mark_untrusted(self, evidence: str) -> None:
         """Give this node's disk a new ID, because it may have lost election votes. The log is kept."""
@@ -296,9 +279,12 @@ class DiskRegistry:
         context.reach(CoverageProbe.DISK_UNTRUSTED)
         self._names += 1
         context.was = renamed(context.was, context.disk_id)
-        context.disk_id = f"{NEW_DISK}{context.me}-{context.stored.start:x}-{self._names}"
+        context.disk_id = next_disk_id(
+            context.disk_id, f"{context.me}-{context.stored.start ^ context.random():x}-{self._names}"
+        )
         context.update_muted()
         self.journal.change_disk(context.disk_id, context.was)
+        self.journal.drop_tentative()
         self.journal.when_durable((ResetLinks("this node's disk id has changed"),))
         self.notify_untrusted(evidence)
 

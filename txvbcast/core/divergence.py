@@ -8,6 +8,7 @@ has run beside its original, or after a second bootstrap.  Such logs must never 
 from __future__ import annotations
 
 import attrs
+from msgspec import UNSET
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
@@ -15,7 +16,10 @@ from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.inputs import Identity
 from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
-from txvbcast.wire.messages import ChainPoint, LogSummary
+from txvbcast.wire.messages import REVERTS_LEVEL, ChainPoint, LogSummary
+
+#: A Hello has the hashes at the end of this many earlier epochs, from which a former master learns of its revert.
+EPOCH_ENDS = 4
 
 _ADVICE = "keep this data directory, because it may hold writes that the cluster lacks"
 
@@ -51,6 +55,9 @@ class Divergence:
         journal = self.journal
         is_restored = journal.table.is_restored
         points = {self._point(journal.committed), self._point(journal.tail), journal.chain.origin}
+        if journal.table.level >= REVERTS_LEVEL:
+            ends = (run.first - 1 for run in journal.runs()[1][1:][-EPOCH_ENDS:])
+            points.update(self._point(seq) for seq in ends if journal.chain.at(seq))
         return LogSummary(
             committed=journal.committed,
             points=() if is_restored else tuple(sorted(point for point in points if point is not None)),
@@ -58,6 +65,7 @@ class Divergence:
             given_up=self._given_up,
             has_quorum=has_quorum,
             restored=is_restored,
+            tentative=journal.tentative.start if journal.tentative else UNSET,
         )
 
     def _point(self, seq: int) -> ChainPoint | None:
@@ -107,9 +115,27 @@ class Divergence:
         if identity.log_epoch > journal.promised and identity.stored < journal.committed:
             epoch = epochs.text(identity.log_epoch)
             return f"node {peer} lacks committed entry {journal.committed} in the later epoch {epoch}"
-        committed = min(journal.committed, theirs.committed)
-        differing = (point for point in theirs.points if self._differs(point, point.seq <= committed))
-        return next((f"they differ at or before entry {point.seq}" for point in differing), None)
+        seq = self._first_difference(theirs)
+        return f"they differ at or before entry {seq}" if seq and not self.fork(peer, identity)[0] else None
+
+    def fork(self, peer: int, identity: Identity) -> tuple[int, str]:
+        """Find out whether two logs differ only in entries that a reverted master has ordered, and not committed.
+
+        That is no divergence, because the master drops those entries when its disk becomes untrusted.
+
+        :returns: the ID of that master, which is the peer or this node, and the evidence; or ``(0, "")``.
+        """
+        theirs = identity.log
+        if not theirs or not (seq := self._first_difference(theirs)):
+            return 0, ""
+        evidence = f"it has ordered two different entries at or before seq {seq}"
+        if theirs.tentative and seq >= theirs.tentative:
+            return peer, evidence
+        return (self.context.me, evidence) if seq in self.journal.tentative else (0, "")
+
+    def _first_difference(self, theirs: LogSummary) -> int:
+        committed = min(self.journal.committed, theirs.committed)
+        return min((point.seq for point in theirs.points if self._differs(point, point.seq <= committed)), default=0)
 
     def _differs(self, point: ChainPoint, is_committed: bool) -> bool:
         """Return whether the peer's log entry ``point`` proves that its log has diverged from this node's.

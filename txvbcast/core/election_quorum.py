@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 import attrs
 
 from txvbcast.core.journal import Journal
-from txvbcast.core.membership_table import NO_DISK, RESTORED, is_quorum, is_same_disk, needed
+from txvbcast.core.membership_table import NO_DISK, RESTORED, disk_family, is_quorum, is_same_disk, needed
 from txvbcast.wire.messages import NEW_DISK, DiskRow, Grant
 
 
@@ -84,9 +84,11 @@ class ElectionQuorum:
         """Return whether this disk may take part in a bootstrap as member ``node_id``.
 
         It must be the member's registered disk or a copy of it, unless the log is empty or was restored from a backup.
+        After a second revert to one VM snapshot, the two are both copies of an earlier disk.
         """
-        named = self.disks.get(node_id, "")
-        return self.is_empty or any(is_same_disk(named, each) for each in (grantor.disk_id, *grantor.was.split()))
+        named, own_ids = self.disks.get(node_id, ""), (grantor.disk_id, *grantor.was.split())
+        is_related = disk_family(named) in map(disk_family, own_ids)
+        return self.is_empty or is_related or any(is_same_disk(named, each) for each in own_ids)
 
     def bootstrap_members(self, grantors: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
         """Return ``members`` if all of them are present and may bootstrap together, otherwise an empty set."""

@@ -157,11 +157,11 @@ class Forwarding:
             if batch.forwarded_s <= overdue_s and to != master and (to in absent or master not in absent)
         ]
 
-    def abandon_numbered(self, reason: str) -> None:
-        """Report an unknown outcome for the flights that have transactions of a forward session."""
-        for flight_id, (_, batch) in tuple(self.in_progress.items()):
-            if any(label.forward_session for label in batch.labels):
-                self._give_up(flight_id, reason)
+    def abandon(self, reason: str) -> None:
+        """Report an unknown outcome for all forwarded transactions, and end their session."""
+        self.session.end()
+        for flight_id in tuple(self.in_progress):
+            self._give_up(flight_id, reason)
 
     def _take_retryable(self, flight_id: FlightId) -> PendingFlight:
         """Remove and return the unanswered transactions of a flight that the log deduplicates."""

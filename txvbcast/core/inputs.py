@@ -73,15 +73,48 @@ class Identity(msgspec.Struct, frozen=True):
     software: str = ""
 
 
+class DiskProgress(msgspec.Struct, frozen=True):
+    """How far a peer's disk has got.
+
+    :ivar promised: the highest epoch for which it has voted.
+    :ivar log: (log_epoch, seq) of its most advanced log.
+    :ivar committed: the seq up to which that log is known to be committed.
+    """
+
+    promised: int = 0
+    log: tuple[int, int] = (0, 0)
+    committed: int = 0
+
+    def raised(self, promised: int, log: tuple[int, int], committed: int = 0) -> DiskProgress:
+        """Return the higher of this progress and the given one, field by field."""
+        return DiskProgress(max(self.promised, promised), max(self.log, log), max(self.committed, committed))
+
+
+class KnownDisk(msgspec.Struct, frozen=True):
+    """The reports of a peer's disk, kept to detect whether it later loses data.
+
+    :ivar latest: the identity in its last Hello.
+    :ivar durable: the progress that it has acknowledged.
+    :ivar pending: the progress of the process that sent ``latest``, which a crash may still undo.
+    """
+
+    latest: Identity
+    durable: DiskProgress
+    pending: DiskProgress
+
+
 class PeerUp(msgspec.Struct, frozen=True):
     """A link to a peer was opened, and each side accepted the other's Hello.
 
     :ivar vms: the virtual machines that the peer reports hosting.
+    :ivar known: the reports of the peers' disks that had arrived before the connection was opened, by disk ID. Later
+        ones may have overtaken the Hello. None stands for all reports so far.
     """
 
     peer: int
     identity: Identity
     vms: tuple[str, ...] = ()
+    known: Mapping[str, KnownDisk] | None = None
 
 
 class PeerDown(msgspec.Struct, frozen=True):
@@ -302,7 +335,7 @@ class MemberChangesEnded(msgspec.Struct, frozen=True):
 class PauseSeen(msgspec.Struct, frozen=True):
     """An external detector found that this node had an unannounced pause of about ``pause_s`` seconds.
 
-    :ivar loaded: the VM was restored from a possibly old saved state, so peers must check this node's disk again.
+    :ivar loaded: the VM was restored from a possibly old saved state, so this node's disk is untrusted.
     """
 
     pause_s: float

@@ -156,6 +156,7 @@ class Journal:
         self._token = 0
         self._unwritten_bytes = 0
         self._is_promise_postponed = False
+        self._ordered_after: int | None = None  # set while the log is that of a term of this process
 
     # --- queries --------- ---------------------------------------------------------
 
@@ -216,6 +217,18 @@ class Journal:
         seen = self._seen.get(node_id)
         highest = max(self.table[node_id].incarnation, seen.incarnation if seen else 0, *flights, 0)
         return ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
+
+    def last_flight(self, origin: int) -> tuple[int, int]:
+        """Return the incarnation and the highest number of a node's applied flights."""
+        seen = self._seen.get(origin) or SeenFlights()
+        return seen.incarnation, max(seen.above, default=0)
+
+    @property
+    def tentative(self) -> range:
+        """The seqs at the end of the log that this process has ordered as the master, and has not committed."""
+        if self._ordered_after is None:
+            return range(0)
+        return range(max(self._ordered_after, self.committed) + 1, self.tail + 1)
 
     def epoch_at(self, seq: int) -> int:
         """Return the epoch in which the entry at ``seq`` was ordered, or 0 if it is unknown."""
@@ -374,6 +387,15 @@ class Journal:
         self.stored = self.tail
         self.committed = max(self.committed, min(self._context.stored.committed, self.tail))
 
+    def begin_ordering(self) -> None:
+        """Record that this process orders the further entries, until it adopts another log."""
+        self._ordered_after = self.tail
+
+    def drop_tentative(self) -> None:
+        """Drop the :attr:`tentative` entries, because a reverted master may have ordered others at the same seqs."""
+        if self.tentative:
+            self.replace(self.tentative.start - 1, ())
+
     def append(self, entries: Sequence[Entry]) -> None:
         """Append and persist entries of the current epoch, linking each to the hash of its predecessor."""
         if not entries:
@@ -437,7 +459,7 @@ class Journal:
         first = match + 1
         if first <= self.committed:
             raise LocalProtocolError(f"cannot truncate the log at entry {first}: it is already committed")
-        dropping = first <= self.tail
+        dropping, self._ordered_after = first <= self.tail, None
         if snapshot is not None:
             self._install(snapshot.prefix)
         elif dropping:

@@ -251,6 +251,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
             core.journal.founding,
             candidacy.sticky,
         )
+        core.journal.begin_ordering()
         core.context.send_others(core.term.start_message())
         core.context.signal(TermBegun(candidacy.epoch))
 
@@ -343,7 +344,6 @@ class Mastership:
         if candidacy is None or grant.epoch != candidacy.epoch or candidacy.transfer is not None:
             return
         candidacy.grants[peer] = grant
-        self.core.disks.on_grant(grant)
         if self.core.context.me not in candidacy.grants:
             self.core.context.reach(CoverageProbe.GRANTED_BEFORE_OWN_PROMISE)
             return  # this node's own promise is not durable yet

@@ -35,8 +35,7 @@ NO_DISK = f"{NEW_DISK}none"
 #: disks, provided that all members are present.
 RESTORED = f"{NEW_DISK}restored"
 
-#: Number of former IDs that a disk retains. A disk whose ID changes more often than this before the cluster re-admits
-#: it is treated as a new disk.
+#: Number of former IDs that a disk retains.
 NAMES_KEPT = 16
 
 
@@ -47,6 +46,17 @@ def is_same_disk(named: str, disk_id: str) -> bool:
     prefix then matches.
     """
     return disk_id == named if named else not disk_id.startswith(NEW_DISK)
+
+
+def disk_family(disk_id: str) -> str:
+    """Return the name that a disk shares with all copies of it, whichever IDs they have taken since."""
+    _, separator, family = disk_id.rpartition(".")
+    return family if separator else hashlib.sha256(disk_id.encode()).hexdigest()[:16]
+
+
+def next_disk_id(disk_id: str, unique: str) -> str:
+    """Return the ID that a disk takes when it becomes untrusted, given a string that no other copy of it has."""
+    return f"{NEW_DISK}{unique}.{disk_family(disk_id)}"
 
 
 def renamed(was: str, disk_id: str) -> str:

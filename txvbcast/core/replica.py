@@ -20,7 +20,7 @@ from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import COMMIT_NOTIFY, TICK, TURN, ReplicaContext
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.disk_identity import DiskRegistry
+from txvbcast.core.disk_identity import UNKNOWN_FLIGHT, DiskRegistry
 from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import (
     Apply,
@@ -66,10 +66,11 @@ class Replica:
 
     :param config: the protocol's part of the configuration.
     :param stored: the metadata that the log store returned when it was opened.
+    :param random: returns 63 random bits, for the identities that must stay unique after a VM revert.
     """
 
-    def __init__(self, config: ProtocolConfig, stored: StoredState) -> None:
-        context = self.context = ReplicaContext(config, stored)
+    def __init__(self, config: ProtocolConfig, stored: StoredState, random: Callable[[], int] = int) -> None:
+        context = self.context = ReplicaContext(config, stored, random)
         journal = self.journal = Journal(context, initial(member.id for member in config.members))
         self.liveness = Liveness(config.heartbeat)
         self.peers = Peers(context)
@@ -422,8 +423,11 @@ class Replica:
         is_known = event.peer in self.context.others or event.peer in self.context.links
         if not self.context.started or not is_known or event.peer in self.divergence.conflicts:
             return
+        if self.disks.untrusted and self.disks.is_doubted(event.peer) and type(event.message) is not messages.Doubt:
+            return  # a reverted process repeats its requests and reuses its numbers
         self.liveness.on_heard(event.peer, self.context.now_s)
         self._on_message[type(event.message)](event.peer, event.message)
+        self.disks.known.on_message(event.peer, event.message)
 
     def _on_log_diverged(self, peer: int, evidence: str) -> None:
         """Disconnect from a peer whose log has diverged, and ignore its messages.
@@ -446,7 +450,10 @@ class Replica:
     def _on_peer_up(self, event: inputs.PeerUp) -> None:
         self.divergence.on_link(event.peer, event.identity)
         before, identity = self.disks.identities.get(event.peer, event.identity), event.identity
-        self.disks.on_link(event.peer, identity)
+        reverted, fork = self.divergence.fork(event.peer, identity)
+        if reverted == self.context.me:
+            self._on_disk_untrusted(f"the log of node {event.peer} shows that {fork}")
+        self.disks.on_link(event.peer, identity, event.known, fork if reverted == event.peer else "")
         if (before.incarnation, before.start) != (identity.incarnation, identity.start):
             self.election.on_master_gone(event.peer)  # a term does not survive a restart
         self.context.add_link(event.peer, identity)
@@ -553,6 +560,8 @@ class Replica:
         if event.loaded or event.pause_s >= LONG_STOP_S:  # otherwise the late tick has covered any time that passed
             self.liveness.on_stopped(self.context.now_s, LONG_STOP_S)
             self._on_stopped()
+        if event.loaded and self._can_be_readmitted:
+            self._on_disk_untrusted(event.evidence)
         self._on_woke(event.pause_s, event.evidence, event.loaded)
 
     def _on_woke(self, late_s: float, evidence: str, loaded: bool = False) -> None:
@@ -561,8 +570,8 @@ class Replica:
         A short pause starts no recovery, because the next one may come before that has ended. If the cluster has moved
         on, its messages say so.
 
-        :param loaded: the VM was restored from a saved state, which may predate messages that it has sent. The links
-            are reset so that peers check its disk again.
+        :param loaded: the VM was restored from a saved state, which may predate messages that it has sent. Its links
+            are then stale.
         """
         self._reach_woke()
         reason = f"this node was paused for about {late_s:.1f} s: {evidence}"
@@ -598,6 +607,22 @@ class Replica:
     def _on_untrusted_report(self, peer: int, message: messages.Doubt) -> None:
         if message.disk_id == self.context.disk_id:  # otherwise the disk already has a new id
             self._on_disk_untrusted(f"node {peer} reports: {message.reason}")
+
+    @property
+    def _can_be_readmitted(self) -> bool:
+        """Whether the cluster registers disks. At feature level 1, an untrusted disk would never vote again."""
+        return self.journal.table.level > 1 or not self.journal.tail
+
+    def _check_own_past(self, evidence: str = "") -> None:
+        """Check whether the applied log shows that this node was reverted, unless ``evidence`` says so already."""
+        registered = self.journal.applied_table[self.context.me].disk_id
+        if not self.context.started:
+            return
+        if registered == self.context.disk_id:
+            if evidence := evidence or self.disks.own_lost_progress(self.coordinator.next_number):
+                self._on_disk_untrusted(evidence)
+        elif self.coordinator.in_progress and (registered or evidence):  # it proposed as a disk that was replaced since
+            self.coordinator.on_rolled_back()
 
     def _on_disk_untrusted(self, evidence: str) -> None:
         """Handle evidence that this node's disk has lost data.
@@ -826,6 +851,7 @@ class Replica:
         """Update all components after another node's snapshot has replaced this node's log."""
         self.context.reach(CoverageProbe.SNAPSHOT_INSTALLED)
         self.compaction.on_loaded()
+        self._check_own_past()
         self.coordinator.on_installed()
         self.participant.on_installed()
         self._follow_table()
@@ -866,14 +892,15 @@ class Replica:
             self.context.out.append(Apply(entry, skipped))
             if entry.flight is not None:
                 self.participant.on_applied(entry.flight.id)
-                if not skipped:
-                    self.coordinator.on_applied(entry.flight, entry.seq)
+                if not skipped and not self.coordinator.on_applied(entry.flight, entry.seq):
+                    self._check_own_past(UNKNOWN_FLIGHT)
                 self.compaction.on_applied()
             else:
                 standings_changed = True
                 before, level = level, self.journal.applied_table.level
                 if level > before:
                     self.context.out.append(LevelReached(level, entry.seq))
+                self._check_own_past()
                 self.members.on_applied(entry)
                 if any(map(self.divergence.is_given_up, self.context.links.values())):
                     self._reset_links("the disk of a linked node was given up")

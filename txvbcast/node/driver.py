@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
@@ -17,7 +17,7 @@ from txvbcast import errors
 from txvbcast.config import ProtocolConfig
 from txvbcast.core import effects, inputs
 from txvbcast.core.context import TICK, TURN
-from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
+from txvbcast.core.inputs import Identity, Input, KnownDisk, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.core.view import ReplicaView
 from txvbcast.events import Event
@@ -39,6 +39,7 @@ from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.node.sole_voter import SoleVoterWarning
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
+from txvbcast.runtime.randomness import fresh_random
 from txvbcast.runtime.steps import Steps
 from txvbcast.runtime.work_meter import WorkMeter
 from txvbcast.wire.messages import (
@@ -119,6 +120,7 @@ class Driver:
     :param cpu_s: returns the CPU time of the reactor thread, to tell the node's own work from a pause.
     :param timeouts: the clock for timeouts that judge a peer; by default ``clock``.
     :param queued_s: returns the time for which the reactor thread has waited for a CPU, which is no pause either.
+    :param random: returns 63 random bits that do not recur after a VM revert.
     :ivar view: the replica's state, for the node's other components.
     :ivar submissions: serves clients' transactions and read barriers.
     :ivar admin: serves operators' requests and status reports.
@@ -145,9 +147,10 @@ class Driver:
         cpu_s: Callable[[], float] = float,
         timeouts: Clock | None = None,
         queued_s: Callable[[], float] = float,
+        random: Callable[[], int] = fresh_random,
     ) -> None:
         self.config = config
-        self.replica = Replica(config, stored)
+        self.replica = Replica(config, stored, random)
         self.view = ReplicaView(self.replica)
         self.resource_managers = resource_managers
         self.events = events or EventLog()
@@ -463,10 +466,16 @@ class Driver:
         """Return whether the process with ``identity`` uses the disk that the log registers for member ``peer``."""
         return self.view.is_registered_disk(peer, identity.disk_id)
 
-    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...] = ()) -> None:
+    def known_disks(self) -> Mapping[str, KnownDisk]:
+        """Return what the peers' disks have reported so far, for :meth:`peer_up` on a connection that opens later."""
+        return dict(self.replica.disks.known.by_id)
+
+    def peer_up(
+        self, peer: int, identity: Identity, vms: tuple[str, ...] = (), known: Mapping[str, KnownDisk] | None = None
+    ) -> None:
         """Handle a newly established link."""
         self._link_monitor.on_link(peer, identity.level)
-        self._step(inputs.PeerUp(peer, identity, vms))
+        self._step(inputs.PeerUp(peer, identity, vms, known))
 
     def peer_down(self, peer: int, reason: str) -> None:
         """Handle the loss of a link."""

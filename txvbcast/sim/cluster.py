@@ -43,6 +43,7 @@ class Cluster:
         transactions.
     :ivar witness_managers: creates the resource managers of each witness.
     :ivar refuse: returns the reason why a node votes against a transaction, or an empty string to accept it.
+    :ivar entropy: the nodes' source of randomness, which no revert restores.
     :ivar disk_factor: the current slowdown factor of each node's disk.
     :ivar stalled_disks: the nodes whose disk completes no operation.
     :ivar leases_config: the lease settings of the nodes that start from now on.
@@ -76,6 +77,7 @@ class Cluster:
         self.network = SimNetwork(self.clock, Random(f"network {seed}"), conditions, watchers.of("on_delivery"))
         self.vote_delay = vote_delay
         self._disk_random = Random(f"disk {seed}")
+        self.entropy = Random(f"entropy {seed}")
         self._disk_s = disk_s
         members = tuple(MemberConfig(k, f"node{k}", Address("127.0.0.1", 8400 + k)) for k in range(1, nodes + 1))
         self.config = attrs.evolve(config, members=members) if config else ProtocolConfig(1, members)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, Protocol
 
 import attrs
 
-from txvbcast.core.inputs import Identity
+from txvbcast.core.inputs import Identity, KnownDisk
 from txvbcast.node.link_monitor import LinkSample
 from txvbcast.sim.clock import SimClock
 from txvbcast.wire.codec import FrameDecoder, encode_frame
@@ -90,8 +90,11 @@ class Host(Protocol):
     def on_dismissal(self) -> None:
         """Handle the notice that this host was removed from the cluster."""
 
-    def on_link(self, peer: int, identity: Identity) -> None:
-        """Handle a newly opened link."""
+    def known_disks(self) -> Mapping[str, KnownDisk]:
+        """Return what the peers' disks have reported to this host so far."""
+
+    def on_link(self, peer: int, identity: Identity, known: Mapping[str, KnownDisk]) -> None:
+        """Handle a newly opened link, given the result of :meth:`known_disks` from before the peer sent Hello."""
 
     def on_link_lost(self, peer: int, reason: str) -> None:
         """Handle the loss of a link."""
@@ -232,7 +235,9 @@ class SimNetwork:
         link.up = True
         link.flows = {one.node_id: Flow(other.node_id, one), other.node_id: Flow(one.node_id, other)}
         for host, peer in ((one, other), (other, one)):
-            self._transmit(link, link.flows[host.node_id], 0, host.on_link, peer.node_id, peer.identity())
+            self._transmit(
+                link, link.flows[host.node_id], 0, host.on_link, peer.node_id, peer.identity(), host.known_disks()
+            )
 
     def _is_unwanted(self, one: Host, other: Host) -> bool:
         """Return whether either node rejects the link.

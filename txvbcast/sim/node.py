@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from random import Random
 from typing import Any, Protocol
 
 import msgspec
@@ -12,7 +13,7 @@ from txvbcast import assembly
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.config import CHANGE_KINDS, KvConfig, LeasesConfig, ProtocolConfig
 from txvbcast.core.effects import Effect
-from txvbcast.core.inputs import Identity, Input
+from txvbcast.core.inputs import Identity, Input, KnownDisk
 from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.kv.manager import KeyValueManager
@@ -42,6 +43,7 @@ class NodeWorld(Protocol):
 
     clock: SimClock
     network: SimNetwork
+    entropy: Random
     watchers: Callbacks
     refuse: Callable[[int, Tx], str]
     vote_delay: Callable[[], float] | None
@@ -180,6 +182,7 @@ class SimNode:
             stored=stored,
             data_dir=Path(f"node{node_id}"),
             network=self,
+            random=lambda: self.world.entropy.getrandbits(63),
         )
         self.assembled = assembly.assemble_node(
             config, world.leases_config, environment, resource_managers, self.kv_managers, self.on_halt
@@ -342,8 +345,11 @@ class SimNode:
     def on_dismissal(self) -> None:
         self.world.retire(self.node_id)
 
-    def on_link(self, peer: int, identity: Identity) -> None:
-        self.driver.peer_up(peer, identity)
+    def known_disks(self) -> Mapping[str, KnownDisk]:
+        return self.driver.known_disks()
+
+    def on_link(self, peer: int, identity: Identity, known: Mapping[str, KnownDisk] | None = None) -> None:
+        self.driver.peer_up(peer, identity, known=known)
 
     def on_link_lost(self, peer: int, reason: str) -> None:
         self.driver.peer_down(peer, reason)

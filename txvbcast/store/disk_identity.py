@@ -9,7 +9,7 @@ from pathlib import Path
 
 import attrs
 
-from txvbcast.core.membership_table import renamed
+from txvbcast.core.membership_table import next_disk_id, renamed
 from txvbcast.store.database import FORMAT_WITH_MEMBERS, Meta, read_meta, replace_meta, rewriting
 from txvbcast.store.directory import file_fingerprint, untrusted_reason
 from txvbcast.wire.messages import (
@@ -54,9 +54,9 @@ def _with_fresh_disk_id(meta: Meta, signs: Mapping[str, str]) -> Meta:
     The database format number is also increased, so that old txvbcast versions (feature level 1) refuse to open it.
     They would ignore the new ID and vote as if this were the old disk.
     """
-    was = renamed(meta.was, meta.disk_id)
+    disk_id, was = next_disk_id(meta.disk_id, secrets.token_hex(16)), renamed(meta.was, meta.disk_id)
     raised = max(meta.format, FORMAT_WITH_MEMBERS)
-    return attrs.evolve(meta, format=raised, disk_id=fresh_disk_id(), was=was, signs=json.dumps(signs))
+    return attrs.evolve(meta, format=raised, disk_id=disk_id, was=was, signs=json.dumps(signs))
 
 
 def _distinct_from_backups(meta: Meta) -> Meta:

@@ -127,17 +127,20 @@ Positive = Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)]
 # --- parts -----------------------------------------------------------------------------
 
 
-class FlightId(msgspec.Struct, frozen=True, order=True):
+class FlightId(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     """The globally unique ID of a flight, which is a batch of transactions proposed as one log entry.
 
     :ivar origin: the node that proposed the flight, which is its coordinator.
     :ivar incarnation: the origin's incarnation at that time.
     :ivar number: the flight's number within that incarnation.
+    :ivar nonce: a random number, because a reverted process repeats ``number``. It needs feature level 13, and is
+        omitted if it is 0.
     """
 
     origin: NodeId
     incarnation: Positive
     number: Positive
+    nonce: Count = 0
 
 
 class Label(msgspec.Struct, frozen=True):
@@ -386,10 +389,13 @@ class LogSummary(msgspec.Struct, frozen=True):
 
     :ivar committed: the last seq that the sender knows to be committed.
     :ivar points: the start of the sender's hash chain, its last committed entry and its last entry, where these exist.
+        From feature level 13 on, also the last entries of some earlier epochs.
     :ivar members: the IDs of the members in the sender's log.
     :ivar given_up: the IDs of the disks that the sender's log marks as permanently lost.
     :ivar has_quorum: whether the sender is, or follows, a master with a quorum.
     :ivar restored: whether the log was restored from a backup and is not bootstrapped yet; ``points`` is then empty.
+    :ivar tentative: the first of the uncommitted entries that this process has ordered as the master, and that it drops
+        if its disk becomes untrusted; absent if the log does not end with such entries.
     """
 
     committed: Count
@@ -398,6 +404,7 @@ class LogSummary(msgspec.Struct, frozen=True):
     given_up: tuple[str, ...]
     has_quorum: bool
     restored: bool
+    tentative: Positive | UnsetType = UNSET
 
 
 class Refusal(msgspec.Struct, frozen=True):
