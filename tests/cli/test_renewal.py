@@ -261,7 +261,7 @@ class MemberTests(RenewalCase):
         networks = [node._running.node.network for node in nodes]
         for network in networks:
             network.reset_links("test")
-            network._links.certificates.clear()
+            network._links.settings.certificates.clear()
         await until(lambda: all(None not in network.certificates().values() for network in networks))
 
     async def test_links_form_in_every_state_of_a_rotation_and_a_needed_ca_is_kept(self) -> None:

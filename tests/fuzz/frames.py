@@ -322,7 +322,7 @@ class _LinkHarness:
         """Check that the link sent only Hello, StillThere replies, and at most one rejection followed by a close."""
         sent = list(FrameDecoder().feed(transport.value()))
         if not dialled or link.up_since_s is not None:
-            assert sent.pop(0) == self.links.hello()
+            assert sent.pop(0) == self.links.admission.hello()
         sent = [message for message in sent if message != StillThere(answer=True)]
         assert len(sent) <= 1
         for message in sent:

@@ -22,7 +22,7 @@ from txvbcast.wire.messages import HelloRefused
 
 async def probes_finished(network: Network) -> None:
     """Wait until no connect probe is in progress."""
-    while network._links._prober._in_progress:
+    while network._links.dialling._prober._in_progress:
         await deferLater(reactor, 0)
 
 
@@ -102,7 +102,7 @@ class ScriptedPeerTests(NetCase):
     async def test_stop_cancels_probe(self) -> None:
         network, notes, accepted = await self.lost()
         await network.stop()
-        self.assertEqual(network._links._prober._in_progress, {})
+        self.assertEqual(network._links.dialling._prober._in_progress, {})
         await self.until(lambda: accepted[0].lost)
         self.assertEqual((len(accepted), notes.refused), (1, []))
 

@@ -36,7 +36,7 @@ from txvbcast import __version__
 from txvbcast.config import HEARTBEAT_PRESETS, Address
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import ConfigError, LocalProtocolError
-from txvbcast.net import dialler, link, link_manager, rejections
+from txvbcast.net import dialler, link, link_diagnostics, link_manager, link_sender, rejections
 from txvbcast.net.link import Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import encode_frame
@@ -78,7 +78,7 @@ class RealNetworkTests(NetCase):
             self.assertEqual(sorted(notes.link_events), [("up", m, 10 + m, f"disk{m}") for m in others])
             self.assertEqual(network.links(), dict.fromkeys(others, True))
             await self.until(lambda network=network: len(network._links._open) == 2)  # the self-probe has ended
-        self.assertEqual([len(nodes[n][0]._links._diallers) for n in (1, 2, 3)], [0, 1, 2])
+        self.assertEqual([len(nodes[n][0]._links.dialling._diallers) for n in (1, 2, 3)], [0, 1, 2])
 
     async def test_messages_arrive_in_order_both_ways(self) -> None:
         listed = members(2)
@@ -146,7 +146,7 @@ class RealNetworkTests(NetCase):
         network, _ = await self.network(config(1, members(2)))
         network.send(2, Read(nonce=1))
         self.assertEqual(network.links(), {2: False})
-        self.assertFalse(network._links._will_flush)
+        self.assertFalse(network._links.sender._will_flush)
 
     @extended
     async def test_nodes_link_over_ipv6(self) -> None:
@@ -250,7 +250,7 @@ class RealNetworkTests(NetCase):
         nodes[new][1].rejection_reasons[1] = why = f"the version of node {old} is too old"
         nodes[old] = await self.network(config(old, listed))
         nodes[old][1].own = Identity(1, f"disk{old}", level=1)
-        dialler = nodes[2][0]._links._diallers[1]
+        dialler = nodes[2][0]._links.dialling._diallers[1]
         peer_name = {1: "node 1", 2: f"a peer at {LOOPBACK}"}
         wanted = [
             f"no link with {peer_name[old]}: {why}",
@@ -414,7 +414,7 @@ class ScriptedPeerTests(NetCase):
     async def test_unreachable_peer_is_logged_once_and_redialled(self) -> None:
         listed = members(2)
         network, _ = await self.network(config(2, listed))
-        await self.until(lambda: network._links._diallers[1]._failures >= 3)
+        await self.until(lambda: network._links.dialling._diallers[1]._failures >= 3)
         (line,) = self.logged
         self.assertIn(f"no link with node 1: cannot connect to {listed[0].peer}: ", line)
         accepted = self.accept(listed[0].peer)
@@ -540,8 +540,8 @@ class FakeTransportTests(MemoryCase):
         for turn in range(3):
             messages = reads(turn, 10)
             for message in messages:
-                self.links.send(2, message)
-                self.links.send(3, message)
+                self.links.sender.send(2, message)
+                self.links.sender.send(3, message)
             self.assertEqual([len(transports[peer].writes) for peer in (2, 3)], [turn, turn])
             self.clock.advance(0)
             for peer in (2, 3):
@@ -551,10 +551,10 @@ class FakeTransportTests(MemoryCase):
 
     def test_message_to_several_peers_is_encoded_once(self) -> None:
         transports = [self.up(peer)[1] for peer in (2, 3)]
-        with mock.patch.object(link_manager, "encode_frame", wraps=encode_frame) as encoding:
+        with mock.patch.object(link_sender, "encode_frame", wraps=encode_frame) as encoding:
             for message in reads(0, 2):
                 for peer in (2, 3):
-                    self.links.send(peer, message)
+                    self.links.sender.send(peer, message)
         self.assertEqual(encoding.call_count, 2)
         self.clock.advance(0)
         self.assertEqual(transports[0].writes, transports[1].writes)
@@ -562,17 +562,17 @@ class FakeTransportTests(MemoryCase):
     def test_oversized_message_raises_local_error(self) -> None:
         self.up(2)
         with self.assertRaises(LocalProtocolError):
-            self.links.send(2, propose(0, 33 * 1024 * 1024))
+            self.links.sender.send(2, propose(0, 33 * 1024 * 1024))
 
     def test_full_transport_gets_remaining_frames_after_draining(self) -> None:
         link_, transport = self.up(2)
         frames = [encode_frame(propose(number, 400_000)) for number in range(6)]
         with mock.patch.object(transport, "write", side_effect=self.filling(link_, transport)):
             for number in range(6):
-                self.links.send(2, propose(number, 400_000))
+                self.links.sender.send(2, propose(number, 400_000))
             self.clock.advance(0)
             self.assertEqual([len(data) for data in transport.writes], [len(frames[0] + frames[1])])
-            self.links.send(2, Read(nonce=1))
+            self.links.sender.send(2, Read(nonce=1))
             self.clock.advance(0)
             self.assertEqual(len(transport.writes), 1)
             link_.resumeProducing()
@@ -595,17 +595,17 @@ class FakeTransportTests(MemoryCase):
         link_, transport = self.up(2)
         with mock.patch.object(transport, "write", side_effect=self.filling(link_, transport)):
             for number in range(50):
-                self.links.send(2, propose(number, 900_000))
+                self.links.sender.send(2, propose(number, 900_000))
                 self.clock.advance(0)
                 link_.resumeProducing()
             self.assertEqual(self.notes.downs(2), [])
             for number in range(4):
                 self.assertFalse(transport.disconnecting, number)
-                self.links.send(2, propose(number, 900_000))
+                self.links.sender.send(2, propose(number, 900_000))
                 self.clock.advance(0)
         self.assertTrue(transport.disconnecting)
         self.assertEqual(self.notes.downs(2), [], "the driver must be notified in a later reactor turn")
-        self.links.send(2, Read(nonce=1))
+        self.links.sender.send(2, Read(nonce=1))
         self.lose(link_)
         self.clock.advance(0)
         self.assertEqual(len(self.notes.downs(2)), 1)
@@ -615,7 +615,7 @@ class FakeTransportTests(MemoryCase):
         _, transport = self.up(2)
         for number in range(4):
             self.assertFalse(transport.disconnecting, number)
-            self.links.send(2, propose(number, 900_000))
+            self.links.sender.send(2, propose(number, 900_000))
         self.assertTrue(transport.disconnecting)
 
     def test_input_is_ignored_after_rejection(self) -> None:
@@ -624,7 +624,7 @@ class FakeTransportTests(MemoryCase):
         link_.dataReceived(encode_frame(Read(nonce=2)))
         self.assertEqual(self.notes.got, [])
         self.assertTrue(transport.ended)
-        self.links.send(2, Read(nonce=1))
+        self.links.sender.send(2, Read(nonce=1))
         self.clock.advance(0)
         self.assertEqual(len(transport.writes), 1)
 
@@ -659,7 +659,7 @@ class FakeTransportTests(MemoryCase):
         second = LinkManager(config(2, PAIR), self.clock, lambda *_: None)
         second.start(self.notes)
         self.assertEqual(
-            second.rejection_reason(hello(1, PAIR), None),
+            second.admission.rejection_reason(hello(1, PAIR), None),
             "node 1 dialled node 2, but only the member with the higher id may dial",
         )
 
@@ -679,15 +679,15 @@ class FakeTransportTests(MemoryCase):
         self.assertFalse(transport.disconnecting)
 
     def test_number_of_remembered_problems_is_limited(self) -> None:
-        for number in range(3 * link_manager.PROBLEMS_MAX):
-            self.links._log_problem("node 2", f"reason {number}")
-        self.assertLessEqual(len(self.links._problems), link_manager.PROBLEMS_MAX)
+        for number in range(3 * link_diagnostics.PROBLEMS_MAX):
+            self.links.diagnostics._log_problem("node 2", f"reason {number}")
+        self.assertLessEqual(len(self.links.diagnostics._problems), link_diagnostics.PROBLEMS_MAX)
 
     def test_problem_is_logged_again_after_link_was_up(self) -> None:
-        self.links._log_problem("node 2", "a reason")
-        self.links._log_problem("node 3", "a reason")
+        self.links.diagnostics._log_problem("node 2", "a reason")
+        self.links.diagnostics._log_problem("node 3", "a reason")
         self.up(2)
-        self.assertEqual(list(self.links._problems), [("node 3", "a reason", False)])
+        self.assertEqual(list(self.links.diagnostics._problems), [("node 3", "a reason", False)])
 
     def test_peer_that_rejects_every_link_does_not_flood_log(self) -> None:
         with capturedLogs() as events:
@@ -701,7 +701,7 @@ class FakeTransportTests(MemoryCase):
             ]
             self.assertEqual(self.log_lines(events), log_lines)
             lasting, _ = self.up(2)
-            self.clock.advance(link_manager.SETTLED_S)
+            self.clock.advance(link_diagnostics.SETTLED_S)
             self.lose(lasting)
             log_lines += [log_lines[0], "the link to node 2 is down: the peer closed the connection"]
             self.assertEqual(self.log_lines(events), log_lines)
@@ -733,7 +733,7 @@ class FakeTransportTests(MemoryCase):
 
     def test_stop_writes_queued_frames(self) -> None:
         _, transport = self.up(2)
-        self.links.send(2, Read(nonce=1))
+        self.links.sender.send(2, Read(nonce=1))
         self.links.stop()
         self.assertEqual(transport.writes, [encode_frame(Read(nonce=1))])
         self.clock.advance(0)
@@ -774,7 +774,7 @@ class UnknownMemberTests(MemoryCase):
 
     def test_hello_with_an_invalid_address_is_rejected(self) -> None:
         self.assert_rejected(self.greet(2, peer="no port"))
-        self.assertIn("invalid peer address for node 4", self.links.link_problems()[2])
+        self.assertIn("invalid peer address for node 4", self.links.diagnostics.problems()[2])
 
 
 class DiallingTests(unittest.TestCase):
@@ -866,7 +866,7 @@ class DiallingTests(unittest.TestCase):
         connection = self.connect()
         connection.dataReceived(encode_frame(hello(3, PAIR)))
         self.assertEqual(self.notes.link_events, [])
-        reason = self.links.rejection_reason(hello(3, PAIR), 1)
+        reason = self.links.admission.rejection_reason(hello(3, PAIR), 1)
         self.assertEqual(connection.transport.writes, [encode_frame(HelloRefused(str(reason), node_id=2))])
         self.assertIn("node 2 dialled the peer address of node 1 but reached node 3", str(reason))
 

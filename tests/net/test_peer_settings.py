@@ -21,7 +21,7 @@ def message(settings: dict[str, str]) -> PeerSettings:
 
 class LinkTests(MemoryCase):
     def test_settings_are_sent_only_to_peers_that_know_the_message(self) -> None:
-        self.links.share_settings({"snapshot_every": "1MiB"})
+        self.links.settings.share_settings({"snapshot_every": "1MiB"})
         for level in (SAFEGUARDS_LEVEL - 1, SAFEGUARDS_LEVEL):
             link, transport = self.connect()
             link.dataReceived(encode_frame(replace(hello(2, PAIR), level=level)))
@@ -33,9 +33,9 @@ class LinkTests(MemoryCase):
     def test_settings_of_a_peer_are_forgotten_with_its_link(self) -> None:
         link, _ = self.connect()
         link.dataReceived(encode_frame(hello(2, PAIR)) + encode_frame(message({"snapshot_every": "1MiB"})))
-        self.assertEqual(self.links.settings.to_json()["compared"], [2])
+        self.assertEqual(self.links.settings.comparison.to_json()["compared"], [2])
         self.lose(link)
-        self.assertEqual(self.links.settings.to_json()["compared"], [])
+        self.assertEqual(self.links.settings.comparison.to_json()["compared"], [])
 
 
 class DoctorTests(unittest.SynchronousTestCase):

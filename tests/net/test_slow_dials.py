@@ -129,10 +129,10 @@ class SlowNetworkTests(DialCase):
         connection = self.connect()
         self.reactor.advance(2.0)
         connection.dataReceived(encode_frame(hello(1, PAIR))[:1])
-        self.links.redial(1)
+        self.links.dialling.redial(1)
         self.assertFalse(connection.transport.disconnecting)
         self.reactor.advance(2.0)
-        self.links.redial(1)
+        self.links.dialling.redial(1)
         self.assertTrue(connection.transport.disconnecting)
 
 

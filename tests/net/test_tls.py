@@ -17,7 +17,7 @@ from tests.security.samples import DAY
 from tests.security.test_contexts import NOW, OTHER, shown
 from txvbcast.config import Config
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.net import link, link_manager, tls
+from txvbcast.net import link, link_diagnostics, link_manager, tls
 from txvbcast.net.network import Network
 from txvbcast.net.tls import STARTING_BYTES_MAX
 from txvbcast.security.credentials import Credentials
@@ -245,7 +245,7 @@ class CertificateTests(ModesCase):
             return [nodes[n][0].link_problems().get(3 - n) for n in (other, wrong)] == [refusing, refused]
 
         await self.until(both_reported)
-        dialler = nodes[2][0]._links._diallers[1]
+        dialler = nodes[2][0]._links.dialling._diallers[1]
         failures = dialler._failures
         await self.until(lambda: dialler._failures > failures + 2)
         self.assertTrue(both_reported())
@@ -319,7 +319,7 @@ class UnauthenticatedPeerTests(ModesCase):
         probe = await self.linked(listed[0].peer)
         await self.end(probe)
         for patience_s in (60.0, 60.0, 0.0):
-            self.patch(link_manager, "WITHOUT_TLS_S", patience_s)
+            self.patch(link_diagnostics, "WITHOUT_TLS_S", patience_s)
             peer = await self.linked(listed[0].peer)
             self.assertEqual(peer.got, [HelloRefused(DEMAND.format(1), node_id=1, tls=True)])
             self.assertEqual(self.logged, [])

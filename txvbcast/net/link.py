@@ -34,6 +34,7 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.address_book import usable
+from txvbcast.net.peer_settings import SettingsExchange
 from txvbcast.net.tcp_info import tcp_info
 from txvbcast.net.tls import Encryption, Securable
 from txvbcast.node.link_monitor import LinkSample
@@ -131,6 +132,28 @@ class Receiver(Protocol):
         """Stop this process, because this node was removed from the cluster. This is called at most once."""
 
 
+class HelloPolicy(Protocol):
+    """The decisions of the Hello exchange: what to send, which peers to accept, and how to react to a rejection."""
+
+    def hello(self) -> Hello:
+        """Return this node's Hello for a new link."""
+
+    def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
+        """Check the peer's Hello message ``theirs``. Return the rejection to send, or None to accept the link."""
+
+    def duplicate_reported(self, reason: str, linked_s: float) -> None:
+        """Handle a report that another process with this node's ID has been linked for ``linked_s`` seconds."""
+
+    def removal_reported(self, reason: str) -> None:
+        """Handle a member's report that this node was removed from the cluster."""
+
+    def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
+        """Handle a link that either side has rejected because the logs have diverged.
+
+        The peer's Hello, ``theirs``, has not been validated yet.
+        """
+
+
 class LinkOwner(Protocol):
     """The manager of a link, which provides its settings and receives its lifecycle events.
 
@@ -147,27 +170,17 @@ class LinkOwner(Protocol):
     node_id: int
     encryption: Encryption
     receiver: Receiver
+    settings: SettingsExchange
     traffic: PeerTraffic
     hello_timeout_s: float
     link_bytes_max: int
 
-    def hello(self) -> Hello:
-        """Return this node's Hello for a new link."""
-
-    def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
-        """Check the peer's Hello message ``theirs``. Return the rejection to send, or None to accept the link."""
-
-    def duplicate_reported(self, reason: str, linked_s: float) -> None:
-        """Handle a report that another process with this node's ID has been linked for ``linked_s`` seconds."""
-
-    def removal_reported(self, reason: str) -> None:
-        """Handle a member's report that this node was removed from the cluster."""
+    @property
+    def admission(self) -> HelloPolicy:
+        """The policy for the Hello exchange."""
 
     def addresses_reported(self, members: Iterable[MemberLine]) -> None:
         """Handle a member's report of addresses at which other members may be reached."""
-
-    def settings_reported(self, peer: int, message: PeerSettings) -> None:
-        """Handle a member's report of its cluster-wide settings."""
 
     def opened(self, link: Link) -> None:
         """Handle a new connection, before the peer's Hello has arrived."""
@@ -177,12 +190,6 @@ class LinkOwner(Protocol):
 
     def refused(self, link: Link, reason: str) -> None:
         """Handle a link that either side has rejected. Its connection is being closed."""
-
-    def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
-        """Handle a link that either side has rejected because the logs have diverged.
-
-        The peer's Hello, ``theirs``, has not been validated yet.
-        """
 
     def gone(self, link: Link, reason: str) -> None:
         """Handle a closed connection. This is the last call for ``link``."""
@@ -268,7 +275,7 @@ class Link(Securable):
             self._socket = cast(socket.socket, self.transport.getHandle())  # TLS replaces the transport
         self._deadline = self._owner.timeouts.callLater(self._owner.hello_timeout_s, self._on_hello_timeout)
         if self.dialled is None:
-            self.transport.write(encode_frame(self._encryption.opening(self._owner.hello())))
+            self.transport.write(encode_frame(self._encryption.opening(self._owner.admission.hello())))
         self._owner.opened(self)
 
     def handshakeCompleted(self) -> None:
@@ -385,7 +392,7 @@ class Link(Securable):
         elif isinstance(message, PeerAddresses):
             self._owner.addresses_reported(message.members)
         elif isinstance(message, PeerSettings):
-            self._owner.settings_reported(self.peer, message)
+            self._owner.settings.reported(self.peer, message)
         elif isinstance(message, Hello | StartTls):
             self.refuse(HelloRefused(f"received a second {type(message).__name__} on one link"))
         else:
@@ -405,11 +412,11 @@ class Link(Securable):
 
     def _on_hello(self, hello: Hello) -> None:
         self.claimed_id = hello.node_id
-        refusal = self._owner.refusal(self, hello)
+        refusal = self._owner.admission.refusal(self, hello)
         if refusal is not None:
             self.refuse(refusal)
             if refusal.diverged:
-                self._owner.diverged(self, hello, refusal.reason)
+                self._owner.admission.diverged(self, hello, refusal.reason)
             return
         self._drop_deadline()
         if self.dialled is not None:
@@ -433,11 +440,11 @@ class Link(Securable):
         self.close(reason, b"" if self.shown else self._encryption.no_certificate_frame(message))
         self._owner.refused(self, reason)
         if message.diverged:
-            self._owner.diverged(self, message.diverged, why)
+            self._owner.admission.diverged(self, message.diverged, why)
         if self.peer and message.removed:
-            self._owner.removal_reported(why)
+            self._owner.admission.removal_reported(why)
         elif self.peer and isinstance(message.rival_ms, int):
-            self._owner.duplicate_reported(why, message.rival_ms / 1000)
+            self._owner.admission.duplicate_reported(why, message.rival_ms / 1000)
 
     def _on_still_there(self, message: StillThere) -> None:
         if not message.answer:
@@ -450,7 +457,7 @@ class Link(Securable):
     # --- sending -----------------------------------------------------------------------
 
     def _send_hello(self) -> None:
-        self.transport.write(encode_frame(self._owner.hello()))
+        self.transport.write(encode_frame(self._owner.admission.hello()))
 
     def _send_now(self, message: Message) -> None:
         self.send(encode_frame(message))

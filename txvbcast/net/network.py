@@ -13,7 +13,8 @@ from txvbcast.config import Config
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net.datagrams import Datagrams
 from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Receiver
-from txvbcast.net.link_manager import LinkManager, configured
+from txvbcast.net.link_admission import configured
+from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.net.resolver import is_ipv6
 from txvbcast.net.self_probe import SelfProbe
@@ -79,11 +80,12 @@ class Network:
             encryption=encryption,
             timeouts=timeouts,
         )
+        self._sender = self._links.sender
         self._links.on_new_members = self.set_members
         self._links.on_peer_up = lambda: self.on_members_changed()
-        self._links.is_absent = is_absent
+        self._links.diagnostics.is_absent = is_absent
         self.traffic = self._links.traffic = self._datagrams.traffic = PeerTraffic(reactor.seconds, is_absent)
-        self._links.page_key = page_key
+        self._links.admission.page_key = page_key
         self.on_members_changed = on_members_changed
         self._configured = self.members = configured(config)
         self._may_bootstrap_alone = len(config.members) == 1 and config.bootstrap_permit is None
@@ -177,7 +179,7 @@ class Network:
 
         :raises LocalProtocolError: the message is too large for a frame.
         """
-        self._links.send(to, message)
+        self._sender.send(to, message)
 
     def send_datagram(self, to: int, message: Message) -> None:
         """Send ``message`` to node ``to`` as a datagram, which may be lost.
@@ -191,11 +193,11 @@ class Network:
     def use(self, credentials: Credentials) -> None:
         """Use ``credentials`` for new links. Established links are not affected."""
         self._links.encryption.use(credentials)
-        self._links.share_certificate(encode_certificates(credentials.chain))
+        self._links.settings.share_certificate(encode_certificates(credentials.chain))
 
     def certificates(self) -> dict[int, str | None]:
         """Return each other member's latest PEM certificate chain: empty without TLS, and None before any link."""
-        return {peer: self._links.certificates.get(peer) for peer in sorted(self._links.links())}
+        return {peer: self._links.settings.certificates.get(peer) for peer in sorted(self._links.links())}
 
     def reject_keys(self, is_revoked: Callable[[bytes], bool]) -> None:
         """Cut off the peers whose public key has a SHA-256 for which ``is_revoked`` is true, and reject new ones."""
@@ -227,7 +229,7 @@ class Network:
     def test_link(self, peer: int, passed: Callable[[], None]) -> None:
         """Send a STILL_THERE that fills a packet, and call ``passed`` if its response arrives over the same link."""
         if link := self._links.link_to(peer):
-            self._links.test(link, passed)
+            self._links.diagnostics.test(link, passed)
 
     def reopen_link(self, peer: int, reason: str) -> None:
         """Abort the link to ``peer``. The dialling side then reconnects."""
@@ -236,7 +238,7 @@ class Network:
 
     def redial(self, peer: int) -> None:
         """Replace a pending attempt to connect to ``peer`` with a new one, if this node is the one that dials."""
-        self._links.redial(peer)
+        self._links.dialling.redial(peer)
 
     def links(self) -> dict[int, bool]:
         """Return, for the ID of each other member, whether its link is up."""
@@ -252,19 +254,19 @@ class Network:
 
     def stopped(self) -> list[int]:
         """Return the IDs of the members that shut down cleanly and have not returned. This is only known with TLS."""
-        return self._links.stopped()
+        return self._links.diagnostics.stopped()
 
     def link_problems(self) -> dict[int, str]:
         """Return a description of each member's rejected link or mismatched settings, by member ID."""
-        return self._links.link_problems()
+        return self._links.diagnostics.problems()
 
     def share_settings(self, settings: Mapping[str, str]) -> None:
         """Report this node's cluster-wide settings to the other members, now and on each new link."""
-        self._links.share_settings(settings)
+        self._links.settings.share_settings(settings)
 
     def compared_settings(self) -> SettingsStatus:
         """Describe how the cluster-wide settings of this node and of the linked members differ."""
-        return self._links.settings.to_json()
+        return self._links.settings.comparison.to_json()
 
     def page_keys(self) -> dict[int, str]:
         """Return each peer's viewer token key, from its last Hello."""

@@ -1,9 +1,11 @@
-"""Compare the cluster-wide settings that linked members report."""
+"""Exchange cluster-wide settings and certificates with linked members, and compare the settings."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+
 from txvbcast.config.shared import NAMED_SECTIONS
-from txvbcast.wire.messages import PeerSettings
+from txvbcast.wire.messages import SAFEGUARDS_LEVEL, PeerSettings, Setting
 from txvbcast.wire.status import SettingDifference, SettingsStatus, SettingValue
 
 
@@ -42,3 +44,59 @@ class SettingsComparison:
         if len(set(values.values())) == 1:
             return []
         return [{"node_id": node_id, "value": value} for node_id, value in values.items()]
+
+
+class SettingsExchange:
+    """Reports this node's settings and certificate to the linked members, and keeps theirs.
+
+    :ivar comparison: the cluster-wide settings of this node and of the linked members.
+    :ivar certificates: the PEM chain that each member has last presented or reported; empty for a plaintext link.
+    :param send: sends a message over the link to a peer.
+    """
+
+    def __init__(self, own_id: int, send: Callable[[int, PeerSettings], None]) -> None:
+        self.comparison = SettingsComparison()
+        self.certificates: dict[int, str] = {}
+        self._own_id = own_id
+        self._send = send
+        self._own = PeerSettings(())
+        self._levels: dict[int, int] = {}  # the feature level of each linked member
+
+    def share_settings(self, settings: Mapping[str, str]) -> None:
+        """Report this node's cluster-wide settings to the linked members, and on each new link."""
+        self._share(PeerSettings(tuple(Setting(*each) for each in settings.items()), self._own.certificate))
+
+    def share_certificate(self, chain: str) -> None:
+        """Report this node's new PEM certificate chain, which established links have not seen in a handshake."""
+        self._share(PeerSettings(self._own.settings, chain))
+
+    def _share(self, own: PeerSettings) -> None:
+        self._own = own
+        self.comparison.reported(self._own_id, own)
+        for peer in tuple(self._levels):
+            self._send_settings(peer)
+
+    def _send_settings(self, peer: int) -> None:
+        if self._own != PeerSettings(()) and self._levels[peer] >= SAFEGUARDS_LEVEL:
+            self._send(peer, self._own)
+
+    def reported(self, peer: int, message: PeerSettings) -> None:
+        """Keep a member's settings for as long as its link is up."""
+        self.comparison.reported(peer, message)
+        if message.certificate:
+            self.certificates[peer] = message.certificate
+
+    def linked(self, peer: int, level: int, chain: str) -> None:
+        """Record a newly linked member's feature level and PEM chain, and send it this node's settings."""
+        self._levels[peer] = level
+        self.certificates[peer] = chain
+        self._send_settings(peer)
+
+    def unlinked(self, peer: int) -> None:
+        """Discard the settings of a member whose link is down."""
+        self._levels.pop(peer, None)
+        self.comparison.forget(peer)
+
+    def forget(self, peer: int) -> None:
+        """Discard a removed member's certificate."""
+        self.certificates.pop(peer, None)

@@ -136,7 +136,7 @@ class SelfProbe:
                 f"another process is running as node {self._node_id}: it listens at this node's peer address "
                 f"{self._links.own_address}, and is linked with other members; {ADVICE}"
             )
-            self._links.duplicate_reported(reason, linked_s)
+            self._links.admission.duplicate_reported(reason, linked_s)
 
     async def _probe_own_address(self) -> float | None:
         """Dial this node's own address repeatedly to detect another process with the same node ID.
@@ -166,9 +166,9 @@ class SelfProbe:
         """Send Hello to a member, and stop this process if the member reports it as removed or as a duplicate."""
         result = await self._dial(address, peer, if_unlisted)
         if isinstance(result, HelloRefused) and result.removed:
-            self._links.removal_reported(printable(result.reason))
+            self._links.admission.removal_reported(printable(result.reason))
         elif isinstance(result, HelloRefused) and result.rival_ms == ALWAYS_MS:
-            self._links.duplicate_reported(printable(result.reason), math.inf)
+            self._links.admission.duplicate_reported(printable(result.reason), math.inf)
 
     async def _dial(self, address: Address, node_id: int, if_unlisted: bool = False) -> Hello | HelloRefused | None:
         """Dial ``address`` and exchange Hello messages.
@@ -196,7 +196,7 @@ class SelfProbe:
     async def _exchange_hellos(
         self, protocol: _ProbeProtocol, node_id: int, if_unlisted: bool
     ) -> Hello | HelloRefused | None:
-        ours, theirs = self._links.hello(), await protocol.messages.get()
+        ours, theirs = self._links.admission.hello(), await protocol.messages.get()
         if not isinstance(theirs, Hello) or (theirs.cluster_id, theirs.node_id) != (ours.cluster_id, node_id):
             return None
         if self._links.encryption.rejection_reason(theirs, protocol) is not None:
