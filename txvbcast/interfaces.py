@@ -477,13 +477,14 @@ class IChangeSink(Interface):
         Repeated reports are logged only once.
         """
 
-    def paused(pause_s: float, evidence: str, loaded: bool = False) -> None:
+    def paused(pause_s: float, evidence: str, loaded: bool = False) -> Deferred[None] | None:
         """Report that this node was paused without an announcement.
 
         :param pause_s: the approximate duration of the pause.
         :param evidence: how the pause was detected.
         :param loaded: whether this machine was restored from a saved, possibly old, VM state and is otherwise the same
-            machine. The node then checks with the other members before it continues.
+            machine. The node then counts towards no quorum until the cluster re-admits it. A migration is no restore.
+        :returns: if ``loaded``, a Deferred that fires once the node's disk has recorded the restore.
         """
 
     def doubted(evidence: str) -> None:

@@ -204,7 +204,10 @@ class RecordingReceiver:
         assert self.up == [peer]
         self.got.append(message)
 
-    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
+    def known_disks(self) -> dict:
+        return {}
+
+    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...], known: object) -> None:
         assert not self.up
         self.up.append(peer)
 

@@ -70,6 +70,9 @@ def sealed(peer: int = 3, message: Message = TYPICAL["HeartbeatReply"]) -> bytes
 class _RejectingReceiver(frames.RecordingReceiver):
     """A link receiver that fails if any peer is reported as connected."""
 
+    def known_disks(self) -> dict:
+        return {}
+
     def peer_up(self, *args: object) -> None:
         raise AssertionError(f"a link without a certificate: {args}")
 

@@ -140,7 +140,10 @@ class RecordingReceiver:
         self.got.append((peer, message))
         self._changed()
 
-    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
+    def known_disks(self) -> dict:
+        return {}
+
+    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...], known: object) -> None:
         self.link_events.append(("up", peer, identity.incarnation, identity.disk_id))
         self.identities[peer] = identity
         self._changed()

@@ -145,6 +145,7 @@ class PauseAdapter:
         self._machine: dict[str, str] = {}
         self._evidence: list[str] = []
         self._loaded = False
+        self._restore_recorded: Deferred[None] | None = None
         self._page: VmclockPage | None = None
         self._disruption: int | None = None
         self._uevents: Uevents | None = None
@@ -212,7 +213,8 @@ class PauseAdapter:
                 f"this machine was suspended: CLOCK_BOOTTIME advanced {slept_s:.1f} s further than CLOCK_MONOTONIC"
             )
         if signs:
-            self._sink.paused(late_s + slept_s, "; ".join([*signs, *self._circumstances(late_s)]), loaded)
+            recorded = self._sink.paused(late_s + slept_s, "; ".join([*signs, *self._circumstances(late_s)]), loaded)
+            self._restore_recorded = recorded or self._restore_recorded
         elif was_starved:
             log.info("this node was short of CPU: waiting for one delayed a timer by {late_s:.1f} s", late_s=late_s)
         elif was_busy:
@@ -253,7 +255,8 @@ class PauseAdapter:
             self._compare(path, generation)
         self._report()
         self._check_machine_id(signs)
-        if not self._record.saved:  # last, so that a crash causes a duplicate report rather than a missed one
+        # The node records a restore first, so that a crash causes a duplicate report rather than a missed one.
+        if not self._record.saved and (self._restore_recorded is None or self._restore_recorded.called):
             record = attrs.evolve(self._record)  # a tick may note a newer generation during the write
             try:
                 await run(record.save)
@@ -342,7 +345,7 @@ class PauseAdapter:
         try:
             self._record.load()
         except CorruptRecord as error:
-            self._add_restore_evidence(f"{error}, so the previous VM generation is unknown")
+            self._evidence.append(f"{error}, so the previous VM generation is unknown")
             self._record.note(MachineIdentity())
 
     def _report_legacy_change(self) -> None:

@@ -36,7 +36,7 @@ class SinkHost(Protocol):
     def absences(self) -> AbsenceControl:
         """The component that announces VM changes."""
 
-    def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
+    def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> Deferred[None] | None:
         """Report an unannounced pause. ``loaded`` is true if the VM was restored from a VM snapshot."""
 
     def mark_disk_untrusted(self, evidence: str) -> None:
@@ -253,11 +253,12 @@ class ChangeSink:
         else:
             self._node.emit_event({"kind": "adapter_lost", "reason": reason, "adapter": self.source})
 
-    def paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
+    def paused(self, pause_s: float, evidence: str, loaded: bool = False) -> Deferred[None] | None:
         """See :meth:`txvbcast.interfaces.IChangeSink.paused`."""
-        if not self._closed:
-            self.counters["paused"] += 1
-            self._node.was_paused(pause_s, evidence, loaded)
+        if self._closed:
+            return Deferred() if loaded else None  # the restore is never recorded
+        self.counters["paused"] += 1
+        return self._node.was_paused(pause_s, evidence, loaded)
 
     def doubted(self, evidence: str) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.doubted`."""

@@ -347,6 +347,13 @@ class AbsenceProtocol:
 
     # --- learning this node's standing from the master ----------------------------------
 
+    def on_new_incarnation(self) -> None:
+        """Take this node's standing from its re-admission, and repeat an announcement of the earlier incarnation."""
+        self.own.core.announced_number = 0
+        if self.changes and self.own.core.announced:
+            self._announce()
+        self.on_own_entry(self.journal.applied_table[self.context.me].entry)
+
     def on_own_entry(self, entry: StandingEntry) -> None:
         """Update this node's state from a log entry that sets its standing (normal, inactive, catching up or failed).
 
@@ -359,7 +366,11 @@ class AbsenceProtocol:
         if is_news and self.on_proxy_announcement(entry):
             return
         self._skip_to(key)
-        if standing is Standing.NORMAL:
+        if self.changes and self.own.core.announced and standing in (Standing.NORMAL, Standing.CATCHING_UP):
+            # The absence had ended, but a VM revert has brought it back. The others would wait for this node's votes.
+            self.changes.skip_to(self.changes.last_number + 1)
+            self._announce()
+        elif standing is Standing.NORMAL:
             self.own.machine.marked_normal()
         elif standing is Standing.CATCHING_UP:
             self.own.machine.marked_catching_up()

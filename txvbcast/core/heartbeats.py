@@ -206,6 +206,7 @@ class Heartbeats:
             state_sum=self.checksums.to_send,
             check_sum=self.checksums.checks.own or UNSET,
             stands_in=message.stands_in,
+            chain=self.journal.chain.at(self.journal.stored) or UNSET,
         )
 
     def _compare_tables(self, peer: int, message: Heartbeat) -> None:
@@ -224,7 +225,9 @@ class Heartbeats:
         self.applied[peer] = message.applied
         self.checksums.on_reply(peer, message.state_sum)
         self.checksums.checks.on_reply(peer, message.check_sum)
-        if message.log_epoch == term.epoch and self.disks.accepts(peer, message.disk_id):
+        # A datagram also reaches a reverted master, which may have ordered other entries at the same seqs.
+        is_same_log = not message.chain or self.journal.chain.at(message.stored) in (None, message.chain)
+        if message.log_epoch == term.epoch and is_same_log and self.disks.accepts(peer, message.disk_id):
             self.count_stored(term, peer, message.stored)
         if message.standing is Standing.NORMAL and self.peers[peer].core.deadline_s is not None:
             self.peers[peer].machine.returned()

@@ -21,7 +21,7 @@ from txvbcast.core.membership_table import NO_DISK, Member
 from txvbcast.core.participant import Participant
 from txvbcast.core.proxy_announcements import REVISION, ProxyAnnouncements
 from txvbcast.core.standing import OwnStanding, PeerCore, Peers
-from txvbcast.core.vm_changes import VmChanges, silence_timeout_s
+from txvbcast.core.vm_changes import silence_timeout_s
 from txvbcast.events import Event, MemberAdded, NodeCatchingUp, NodeFailed, NodeInactive, NodeNormal, StandingChange
 from txvbcast.wire.messages import (
     SELF,
@@ -51,7 +51,6 @@ class MemberEvents:
     peers: Peers
     own: OwnStanding
     disks: DiskRegistry
-    changes: VmChanges
     participant: Participant
     coordinator: Coordinator
     mastership: Mastership
@@ -111,8 +110,7 @@ class MemberEvents:
         This node's state is then updated to match its standing in the log.
         """
         if self.disks.on_incarnation_kept(signal.incarnation):
-            self.own.core.announced_number = self.changes.last_number if self.own.core.announced else 0
-            self.absence.on_own_entry(self.journal.applied_table[self.context.me].entry)
+            self.absence.on_new_incarnation()
 
     def _on_standing_applied(self, seq: int, standing: StandingEntry) -> None:
         if not self.context.is_member(standing.node_id):

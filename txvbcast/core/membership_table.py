@@ -50,13 +50,13 @@ def is_same_disk(named: str, disk_id: str) -> bool:
 
 def disk_family(disk_id: str) -> str:
     """Return the name that a disk shares with all copies of it, whichever IDs they have taken since."""
-    _, separator, family = disk_id.rpartition(".")
+    _, separator, family = disk_id.rpartition("-of-")
     return family if separator else hashlib.sha256(disk_id.encode()).hexdigest()[:16]
 
 
 def next_disk_id(disk_id: str, unique: str) -> str:
     """Return the ID that a disk takes when it becomes untrusted, given a string that no other copy of it has."""
-    return f"{NEW_DISK}{unique}.{disk_family(disk_id)}"
+    return f"{NEW_DISK}{unique}-of-{disk_family(disk_id)}"
 
 
 def renamed(was: str, disk_id: str) -> str:

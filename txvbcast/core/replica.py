@@ -164,7 +164,6 @@ class Replica:
             self.peers,
             self.own,
             self.disks,
-            self.changes,
             self.participant,
             self.coordinator,
             self.mastership,

@@ -296,6 +296,11 @@ class ReplicaView:
         """Return the message that tells a removed member's process to exit, or None if ``peer`` was not removed."""
         return self._replica.disks.removal_notice(peer)
 
+    @property
+    def disk_id(self) -> str:
+        """The ID of this node's disk, which changes when the disk becomes untrusted."""
+        return self._replica.context.disk_id
+
     def is_registered_disk(self, member: int, disk_id: str) -> bool:
         """Return whether ``disk_id`` is the member's trusted, registered disk."""
         return self._replica.disks.counts(member, disk_id)

@@ -81,6 +81,7 @@ class MasterState:
     """What the lessor keeps while its node is the master.
 
     :ivar master_term: the replica's state for the same epoch.
+    :ivar disk_id: the node's disk ID. If it changes, the node may have been reverted, and have forgotten renewals.
     :ivar absent: the kind of absence of each member that holds leases.
     :ivar reported: the absent members for which the leases that were already held have been reported.
     :ivar newly_due: the leases that have become due during an absence since the last report.
@@ -91,6 +92,7 @@ class MasterState:
 
     master_term: Any
     term: LeaseTerm
+    disk_id: str
     absent: dict[int, str] = attrs.field(factory=dict)
     reported: set[int] = attrs.field(factory=set)
     newly_due: set[int] = attrs.field(factory=set)
@@ -259,7 +261,7 @@ class Lessor:
         if view.promised == former.term.epoch or not (former.master_term.paused or view.master):
             return
         self._former = None
-        if self._kv.store.has_kv_limits:
+        if self._kv.store.has_kv_limits and former.disk_id == view.disk_id:
             for message in islice(former.term.messages(), CARRIED_MESSAGES_MAX):
                 self._deliver(master_of(view.promised), message)
 
@@ -313,7 +315,7 @@ class Lessor:
 
     def _begin(self, master_term: Any) -> MasterState:
         term = LeaseTerm(self._kv.store, master_term.epoch, self._clock.seconds(), self._hold_max_s)
-        state = self._state = MasterState(master_term, term)
+        state = self._state = MasterState(master_term, term, self._node.view.disk_id)
         self._follow_absences(state)
         self._take_carried(state)
         term.load_some()

@@ -19,7 +19,7 @@ import enum
 import re
 import socket
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, Protocol, cast
 
 import msgspec
@@ -31,7 +31,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.config.addresses import parse_address
-from txvbcast.core.inputs import Identity
+from txvbcast.core.inputs import Identity, KnownDisk
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.address_book import usable
 from txvbcast.net.peer_settings import SettingsExchange
@@ -98,8 +98,14 @@ class Receiver(Protocol):
     def received(self, peer: int, message: Message) -> None:
         """Handle a message from a peer. Messages on one link arrive in the order in which they were sent."""
 
-    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
-        """Handle a new link to a peer, after both Hello messages were accepted."""
+    def known_disks(self) -> Mapping[str, KnownDisk]:
+        """Return what the peers' disks have reported so far."""
+
+    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...], known: Mapping[str, KnownDisk]) -> None:
+        """Handle a new link to a peer, after both Hello messages were accepted.
+
+        :param known: the result of :meth:`known_disks` from before the connection was opened.
+        """
 
     def peer_down(self, peer: int, reason: str) -> None:
         """Handle the loss of a link. This is called exactly once after each ``peer_up``."""
@@ -210,6 +216,7 @@ class Link(Securable):
     :ivar dialled: the ID of the node that was dialled; None for an accepted connection.
     :ivar peer: the ID of the node at the other end; 0 until its Hello is accepted.
     :ivar claimed_id: the node ID that the other end claims, whether accepted or not; 0 if it has sent none.
+    :ivar known_disks: the reports of the peers' disks that had arrived before the connection was opened.
     :ivar greeted_s: the reactor time at which the handshake began, or last made progress.
     :ivar up_since_s: the reactor time at which the link came up; None before then.
     :ivar was_lost: whether the connection ended without this side closing it.
@@ -222,6 +229,7 @@ class Link(Securable):
         self.dialled = dialled
         self.peer = 0
         self.claimed_id = 0
+        self.known_disks: Mapping[str, KnownDisk] = {}
         self.greeted_s: float = owner.reactor.seconds()
         self.up_since_s: float | None = None
         self.was_lost = False

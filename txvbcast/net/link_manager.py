@@ -8,7 +8,7 @@ lets a joining node, which usually has the highest ID, reach all the others by i
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -19,7 +19,7 @@ from twisted.logger import Logger
 
 from txvbcast.config import Address, Config
 from txvbcast.config.addresses import parse_address
-from txvbcast.core.inputs import Identity
+from txvbcast.core.inputs import Identity, KnownDisk
 from txvbcast.net.address_book import AddressBook
 from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Link, Receiver, identity_of
 from txvbcast.net.link_admission import (
@@ -70,9 +70,19 @@ class _LinkFactory(Factory):
     def __init__(self, links: LinkManager, dialled: int | None) -> None:
         self._links = links
         self._dialled = dialled
+        self._known: Mapping[str, KnownDisk] = {}
+
+    def startFactory(self) -> None:
+        # This precedes each dial. The member may send its Hello before this process learns of the connection.
+        if self._dialled is not None:
+            self._known = self._links.receiver.known_disks()
 
     def buildProtocol(self, addr: IAddress | None) -> Link | None:
-        return Link(self._links, self._dialled) if self._links.is_running else None
+        if not self._links.is_running:
+            return None
+        link = Link(self._links, self._dialled)
+        link.known_disks = self._links.receiver.known_disks() if self._dialled is None else self._known
+        return link
 
 
 class LinkManager:
@@ -327,7 +337,7 @@ class LinkManager:
         chain = encode_certificates(peer_chain_of(link.transport) if link.shown else ())
         self._linked(link.peer, link.host)
         self.settings.linked(link.peer, identity.level, chain)
-        self.receiver.peer_up(link.peer, identity, hello.vms)
+        self.receiver.peer_up(link.peer, identity, hello.vms, link.known_disks)
         self._report_addresses(link.peer)
         self.on_peer_up()
 

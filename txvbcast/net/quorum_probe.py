@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 
 from txvbcast.config import Config
-from txvbcast.core.inputs import Identity
+from txvbcast.core.inputs import Identity, KnownDisk
 from txvbcast.errors import NodeFenced, NodeRemoved
 from txvbcast.net.network import Network
 from txvbcast.security.credentials import Credentials
@@ -110,7 +110,11 @@ class QuorumProbe:
         if isinstance(message, ReadAt) and message.nonce == self._nonce:
             self._finish(peer)
 
-    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
+    def known_disks(self) -> dict[str, KnownDisk]:
+        """Return nothing, because the probe judges no disk."""
+        return {}
+
+    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...], known: object) -> None:
         """Send the read request to a newly linked peer."""
         self._network.send(peer, Read(self._nonce))
 

@@ -647,12 +647,19 @@ class Driver:
 
     # --- absence -------------------------------------------------------------------------
 
-    def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
+    def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> Deferred[None] | None:
         """Handle an unannounced pause of about ``pause_s``. After a long one, the node checks with its peers.
 
         :param loaded: whether the VM was resumed from a saved image, which may be outdated.
+        :returns: if ``loaded``, a Deferred that fires once the disk has recorded that it is untrusted.
         """
         self._step(inputs.PauseSeen(pause_s, evidence, loaded))
+        if not loaded:
+            return None
+        recorded: Deferred[None] = Deferred()
+        if not self.halted:
+            self._store.persist(effects.Persist(0), lambda _: recorded.callback(None))  # writes complete in order
+        return recorded
 
     def mark_disk_untrusted(self, evidence: str) -> None:
         """Mark this node's disk as untrusted, because it may have been copied or rolled back.

@@ -10,6 +10,8 @@ from itertools import dropwhile
 
 import attrs
 
+from txvbcast.core.effects import ChangeOpened, Effect
+from txvbcast.core.inputs import ChangeBegan, Input
 from txvbcast.errors import Committed
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.histories import NoFalseAlarm
@@ -58,6 +60,20 @@ class Generations(Watcher):
         node.sink.paused(0.0, "the VM generation has changed", loaded=True)
 
 
+class ForgottenAbsences(Watcher):
+    """Ends an absence that a reverted node has adopted from the log. It has no holder, and would outlast the run."""
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if type(effect) is ChangeOpened and type(event) is not ChangeBegan:
+                node.clock.callLater(0.1, self._end, node, effect.change_id)
+
+    @staticmethod
+    def _end(node: SimNode, change_id: int) -> None:
+        if change_id in node.driver.replica.changes.in_progress:
+            node.driver.absences.end(change_id, "done")
+
+
 class Reverts(LastingFaults):
     """Takes VM snapshots of one, several or all machines, reverts to them once or twice, and judges the cluster.
 
@@ -72,7 +88,8 @@ class Reverts(LastingFaults):
         self._snapshots: dict[int, VmSnapshot] = {}
         self._evidence, self._generations = RevertEvidence(), Generations()
         self._has_lost_all_copies = False
-        for watcher in (self._evidence, self._generations, Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks()):
+        checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence)
+        for watcher in (*checks, self._generations, ForgottenAbsences()):
             self._world.watchers.add(watcher)
             watcher.on_world(self._world)
 

@@ -1272,6 +1272,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     :ivar check_sum: the checksum of all the sender's data at the latest corruption check, with ``since`` 0; absent if
         it has none.
     :ivar stands_in: the ``stands_in`` of the Heartbeat, if the sender obeys it.
+    :ivar chain: the hash of the entry at ``stored``; absent if it has none.
     """
 
     epoch: Positive
@@ -1285,6 +1286,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     state_sum: SnapshotChecksum | UnsetType = UNSET
     check_sum: SnapshotChecksum | UnsetType = UNSET
     stands_in: bool | UnsetType = UNSET
+    chain: Count | UnsetType = UNSET
 
 
 class QuorumCheck(msgspec.Struct, frozen=True):
