@@ -34,7 +34,7 @@ class SnapshotChecksumTests(unittest.TestCase):
             self.kept(world, seq, seq, seq, seq)
             world.run(0.5)
         self.assertEqual(self.undecided(world), {0})
-        self.assertLess(max(len(node.driver.replica.checksums.reported) for node in world.nodes.values()), 10)
+        self.assertLess(len(world.nodes[1].driver.replica.term.reports.snapshot_sums), 10)
 
     def test_outvoted_node_stops_even_if_it_is_the_master(self) -> None:
         for wrong in (1, 2, 3):

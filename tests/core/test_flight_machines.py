@@ -12,6 +12,7 @@ from tests.properties import given
 from txvbcast.config import LimitsConfig
 from txvbcast.core.context import TURN
 from txvbcast.core.coordinator import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Coordinator
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import (
     ForgetResults,
     Prepare,
@@ -25,6 +26,7 @@ from txvbcast.core.effects import (
 )
 from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore, HeldFlight
 from txvbcast.core.inputs import Submitted
+from txvbcast.core.mastership import Mastership
 from txvbcast.core.participant import Participant
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.codec import encode_frame
@@ -513,7 +515,8 @@ class WithdrawTests(unittest.SynchronousTestCase):
     def test_withdraw_beyond_the_applied_log_does_not_release(self) -> None:
         """Found by simulation: a lagging participant released a flight that it had to apply a moment later."""
         shared = context(2)
-        connection = Participant(shared, journal(shared))
+        log = journal(shared)
+        connection = Participant(shared, log, Mastership.make(shared, log, DiskRegistry(shared, log)))
         proposed = flight(1, mode=Mode.TWO_PHASE)
         connection.on_propose(proposed, voting=True)
         connection.on_prepared(proposed.id, ())

@@ -21,8 +21,7 @@ class PaceTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.term: Any = SimpleNamespace(journal=SimpleNamespace(tail=100), stored={3: 0})
         self.set_standing(Standing.CATCHING_UP)
-        self.pace = Pace(context())
-        self.pace.reset(100)
+        self.pace = Pace(context(), 100, 100)
         self.wait(TICK_S)
 
     def set_standing(self, to: Standing) -> None:
@@ -76,9 +75,4 @@ class PaceTests(unittest.SynchronousTestCase):
         self.set_standing(Standing.INACTIVE)
         self.assertEqual(self.rounds(1, 1), [False, True])
         self.set_standing(Standing.FAILED)
-        self.assertFalse(self.wait(TICK_S))
-
-    def test_reset_discards_the_rounds(self) -> None:
-        self.rounds(1, 1)
-        self.pace.reset(self.term.journal.tail)
         self.assertFalse(self.wait(TICK_S))

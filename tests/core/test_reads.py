@@ -81,7 +81,7 @@ class RestartTests(unittest.SynchronousTestCase):
         self.assert_no_stale_read()
 
     def test_node_ignores_the_response_to_its_previous_process(self) -> None:
-        self.patch(QuorumChecks, "forget", lambda self, peer: None)
+        self.patch(QuorumChecks, "forget", lambda self, term, peer: None)
         self.assert_no_stale_read()
 
     def test_nonces_differ_although_a_rolled_back_disk_repeats_the_incarnation(self) -> None:

@@ -1329,7 +1329,7 @@ def handover_to_silent_member() -> Iterator[None]:
 
     with (
         replaced(Liveness, "is_reachable", lambda self, peer, now_s: peer in self.working),
-        replaced(RollCall, "begin", staticmethod(all_present)),
+        replaced(reads.QuorumChecks, "begin_roll_call", all_present),
     ):
         yield
 

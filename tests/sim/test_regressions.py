@@ -77,9 +77,9 @@ class RegressionTests(unittest.SynchronousTestCase):
 
     def test_read_is_served_after_master_pauses_during_quorum_check(self) -> None:
         world = settled(9, 5)  # with three voters, a follower's read needs no check
-        checks = world.nodes[1].driver.replica.checks
+        reads = world.nodes[1].driver.replica.term.reads
         read = world.read(2, b"k")
-        world.run_until(lambda: checks.round is not None, 1.0, "the quorum check", every_s=0.0001)
+        world.run_until(lambda: reads.round is not None, 1.0, "the quorum check", every_s=0.0001)
         world.freeze(1)
         world.run(0.5)
         world.thaw(1)

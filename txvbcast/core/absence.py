@@ -23,11 +23,12 @@ from txvbcast.core.follower import Follower
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
-from txvbcast.core.member_monitor import Departure, MemberMonitor
+from txvbcast.core.member_monitor import MemberMonitor
 from txvbcast.core.participant import Participant
 from txvbcast.core.signals import OwnStandingChanged
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
+from txvbcast.core.term_state import Departure
 from txvbcast.core.vm_changes import VmChanges, is_from
 from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.messages import (
@@ -190,9 +191,10 @@ class AbsenceProtocol:
             if self.own.core.announced:
                 self._announce()
             return
-        if self.monitor.departing is not None:
+        term = self._term
+        if term is not None and term.absences.departing is not None:
             self.context.reach(CoverageProbe.DEPARTURE_CALLED_OFF)
-            self.monitor.departing = None
+            term.absences.departing = None
             if self.election.plan is not None and self.election.plan.why is HandoverWhy.ABSENCE:
                 self.context.reach(CoverageProbe.HANDOVER_CALLED_OFF)
                 self.election.cancel_plan("the VM change has ended")
@@ -259,37 +261,37 @@ class AbsenceProtocol:
         An inactive node can still be the master, if no member could take over or a HANDOFF has crossed its
         announcement. It may be paused at any moment, so it keeps trying to hand over.
         """
-        if self.own.state is OwnState.INACTIVE and self._term is not None and not self._is_handing_over():
+        if self.own.state is OwnState.INACTIVE and self._term is not None and not self._is_handing_over(self._term):
             self._answer_unsafe()
         if self.own.state is not OwnState.LEAVING:
             return
         late = self.context.now_s >= self._leave_by_s
         if self.changes.holdable and not self.coordinator.idle and not late:
             return
-        if self._term is not None and self._is_handing_over():
+        if self._term is not None and self._is_handing_over(self._term):
             return
         if not self.coordinator.idle:
             self.context.reach(CoverageProbe.LEAVES_WITH_FLIGHTS_UNDECIDED)
         self.own.machine.cleared()
 
-    def _is_handing_over(self) -> bool:
+    def _is_handing_over(self, term: MasterTerm) -> bool:
         """Advance an absent master's handover, and return whether the node must keep waiting for it."""
         successor = self.election.successor()
         if successor and self.election.plan is None:
-            self._depart(successor)
+            self._depart(term, successor)
         give_up_s = self._leave_by_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         if not successor or self.context.now_s >= give_up_s:
             self.context.reach(CoverageProbe.LEAVES_AS_MASTER if successor else CoverageProbe.LEAVES_WITHOUT_SUCCESSOR)
             return False
         return True
 
-    def _depart(self, successor: int) -> None:
+    def _depart(self, term: MasterTerm, successor: int) -> None:
         """Record this master's absence in the log, and then plan the handover."""
-        if self.monitor.departing is None:
+        if term.absences.departing is None:
             self._mark_announced()
-            self.monitor.departing = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
+            term.absences.departing = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
             self.reconcile()
-        if self.monitor.has_departed:
+        if self.monitor.has_departed(term):
             self.election.plan_handover(successor, HandoverWhy.ABSENCE)
 
     def _answer_unsafe(self) -> None:

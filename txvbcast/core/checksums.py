@@ -16,6 +16,7 @@ from msgspec import UNSET, UnsetType
 from txvbcast.core.check_report import CheckReport, Verdict, majority
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.journal import Journal
+from txvbcast.core.term_state import MemberReports
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import MEMBERS_LEVEL, ChecksumGroup, Role, SnapshotChecksum, Standing
 
@@ -41,7 +42,6 @@ class CheckResults:
 
     :ivar own: this node's latest checksum.
     :ivar sent: the checksum in this node's latest heartbeat reply.
-    :ivar collected: checksums that this master has not published yet, by member.
     :ivar published: the checksums of the latest check, by member.
     :ivar last: the latest check that finished or found a difference.
     :ivar announced: the seq and verdict of the last ``state_differs`` event.
@@ -51,7 +51,6 @@ class CheckResults:
     journal: Journal
     own: SnapshotChecksum | None = None
     sent: SnapshotChecksum | None = None
-    collected: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     published: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     last: CheckReport | None = None
     announced: tuple[int, Verdict] | None = None
@@ -60,20 +59,20 @@ class CheckResults:
         """Record this node's checksum."""
         self.own = state_sum
 
-    def on_reply(self, peer: int, state_sum: SnapshotChecksum | UnsetType) -> None:
+    def on_reply(self, reports: MemberReports, peer: int, state_sum: SnapshotChecksum | UnsetType) -> None:
         """Record the checksum that a member sent to this master."""
         if state_sum:
-            self.collected[peer] = state_sum
+            reports.check_sums[peer] = state_sum
 
-    def publish(self) -> tuple[ChecksumGroup, ...] | UnsetType:
+    def publish(self, reports: MemberReports) -> tuple[ChecksumGroup, ...] | UnsetType:
         """Return the checksums for the master's next heartbeat.
 
         :raises StateDiffers: the previous heartbeat showed that this node's checksum differs from the majority's. The
             master stops only after sending that heartbeat, so that the other nodes know why.
         """
         _stop_if_outvoted(self.own, self._agreed())
-        self.on_reply(self.context.me, self.own or UNSET)
-        collected, self.collected = self.collected, {}
+        self.on_reply(reports, self.context.me, self.own or UNSET)
+        collected, reports.check_sums = reports.check_sums, {}
         self._merge(collected)
         sums = self.published
         if len(counts := Counter(sums.values())) > GROUPS_MAX:
@@ -150,7 +149,6 @@ class SnapshotChecksums:
     """The members' snapshot checksums, keyed by the range of the log that each one covers.
 
     :ivar own: this node's checksums.
-    :ivar reported: the checksums that other members have sent to this master.
     :ivar undecided_seq: the latest seq for which a mismatch without a majority was reported.
     :ivar checks: the checksums from corruption checks.
     """
@@ -158,7 +156,6 @@ class SnapshotChecksums:
     context: ReplicaContext
     journal: Journal
     own: dict[tuple[int, int, int], SnapshotChecksum] = attrs.field(factory=dict)
-    reported: dict[tuple[int, int, int], dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
     undecided_seq: int = 0
     checks: CheckResults = attrs.field(init=False)
 
@@ -173,12 +170,12 @@ class SnapshotChecksums:
             if len(self.own) > REMEMBERED:
                 del self.own[min(self.own)]
 
-    def on_reply(self, peer: int, state_sum: SnapshotChecksum | UnsetType) -> None:
+    def on_reply(self, reports: MemberReports, peer: int, state_sum: SnapshotChecksum | UnsetType) -> None:
         """Record the latest snapshot checksum that a member sent to this master."""
         if state_sum:
-            self.reported.setdefault(state_sum.place, {})[peer] = state_sum
-            if len(self.reported) > REMEMBERED:
-                del self.reported[min(self.reported)]
+            reports.snapshot_sums.setdefault(state_sum.place, {})[peer] = state_sum
+            if len(reports.snapshot_sums) > REMEMBERED:
+                del reports.snapshot_sums[min(reports.snapshot_sums)]
 
     @property
     def to_send(self) -> SnapshotChecksum | UnsetType:
@@ -189,7 +186,7 @@ class SnapshotChecksums:
     def _may_send(self) -> bool:
         return self.journal.table.level >= MEMBERS_LEVEL
 
-    def agreed(self) -> SnapshotChecksum | UnsetType:
+    def agreed(self, reports: MemberReports) -> SnapshotChecksum | UnsetType:
         """Return the majority's snapshot checksum, for the master to send in its heartbeat.
 
         Only normal members that hold data are counted. The latest snapshot on which a member disagrees with the
@@ -201,7 +198,7 @@ class SnapshotChecksums:
         present = sum(row.standing is Standing.NORMAL and row.role is not Role.WITNESS for row in rows)
         latest: SnapshotChecksum | UnsetType = UNSET
         for place in sorted(self.own, reverse=True):
-            checksums = [self.own[place], *self.reported.get(place, {}).values()]
+            checksums = [self.own[place], *reports.snapshot_sums.get(place, {}).values()]
             if most := majority(checksums, present):
                 latest = latest or most
                 if checksums.count(most) < len(checksums):

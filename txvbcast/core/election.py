@@ -21,15 +21,15 @@ from txvbcast.core.failed_successors import FailedSuccessors
 from txvbcast.core.follower import Follower
 from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
+from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.mastership import Candidacy, Mastership
 from txvbcast.core.membership_table import claim_rank, is_quorum
-from txvbcast.core.pace import StoreDelay
 from txvbcast.core.pause_backoff import PauseBackoff
 from txvbcast.core.reads import QuorumChecks
-from txvbcast.core.roll_call import RollCall
 from txvbcast.core.signals import TermContinues
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import MastershipRole, OwnState
+from txvbcast.core.term_state import Handback, HandoverPlan
 from txvbcast.wire.messages import (
     SAFEGUARDS_LEVEL,
     Claim,
@@ -49,19 +49,6 @@ from txvbcast.wire.messages import (
 ALONE_S = 1.5
 #: Upper limit of the backoff between attempts to return mastership to a lower-ID member that fails to take over.
 HANDBACK_PAUSE_S_MAX = 600.0
-
-
-@attrs.define(eq=False)
-class HandoverPlan:
-    """A planned leadership transfer to node ``to``, which waits until that node has stored the whole log.
-
-    :ivar roll_call: the check that the successor is running, before a master that must leave stops waiting for that.
-    """
-
-    to: int
-    why: HandoverWhy
-    until_s: float
-    roll_call: RollCall | None = None
 
 
 @attrs.define(eq=False)
@@ -90,14 +77,11 @@ class Election:
     master_heard_s: float = -inf
     refused_s: float = -inf
     claim_heard_s: float = -inf
-    plan: HandoverPlan | None = None
-    all_back_since_s: float | None = None
     blocked_reasons: dict[int, str] = attrs.field(factory=dict)
     pauses_s: dict[int, float] = attrs.field(factory=dict)
     backoffs: dict[int, PauseBackoff] = attrs.field(factory=dict)
     failed_successors: FailedSuccessors = attrs.field(factory=FailedSuccessors)
     stand_in_epoch: int = 0
-    _handback_target: StoreDelay = attrs.field(factory=StoreDelay)
     _asked: dict[int, int] = attrs.field(factory=dict)
 
     # --- is there a master? --------------------------------------------------------
@@ -476,6 +460,12 @@ class Election:
 
     # --- planned handovers ---------------------------------------------------------
 
+    @property
+    def plan(self) -> HandoverPlan | None:
+        """The handover that this node has planned as the master, or None."""
+        term = self.mastership.term
+        return None if term is None else term.plan
+
     def successor(self, why: HandoverWhy = HandoverWhy.ABSENCE) -> int:
         """Return the voter with the lowest ID that can take over, preferring normal ones, or 0 if there is none."""
         may_stand_in = why is HandoverWhy.ABSENCE and self.allows_stand_in
@@ -509,22 +499,24 @@ class Election:
         """Plan a leadership transfer: stop appending entries, and hand over once node ``to`` has the whole log."""
         term = self.mastership.term
         assert term is not None
-        self.plan = HandoverPlan(to, why, self.context.now_s + self.context.config.heartbeat.timeout_s)
+        term.plan = HandoverPlan(to, why, self.context.now_s + self.context.config.heartbeat.timeout_s)
         term.paused = f"handing over to node {to}"
         self.advance()
 
     def cancel_plan(self, reason: str) -> None:
         """Cancel the planned handover and resume appending entries, unless this node has voted for the successor."""
         term = self.mastership.term
-        if self.plan is not None and term is not None and self.mastership.role is not MastershipRole.HANDING_OVER:
+        if term is None:
+            return
+        if term.plan is not None and self.mastership.role is not MastershipRole.HANDING_OVER:
             self.context.notify(
-                {"kind": "mastership", "reason": f"cancelled the handover to node {self.plan.to}: {reason}"}
+                {"kind": "mastership", "reason": f"cancelled the handover to node {term.plan.to}: {reason}"}
             )
             term.paused = ""
             self.context.signal(TermContinues())
         elif self.mastership.role is MastershipRole.HANDING_OVER:
             self.context.reach(CoverageProbe.HANDOVER_CANCELLED_TOO_LATE)
-        self.plan = None
+        term.plan = None
 
     def advance(self) -> None:
         """Complete a planned handover once the successor has the whole log, or handle the handover's timeout."""
@@ -541,7 +533,7 @@ class Election:
         if self.context.now_s < plan.until_s and is_fit:
             return
         if plan.why is HandoverWhy.ABSENCE and self.liveness.is_reachable(plan.to, self.context.now_s):
-            plan.roll_call = plan.roll_call or RollCall.begin(self.checks, term)
+            plan.roll_call = plan.roll_call or self.checks.begin_roll_call(term)
             if plan.to in plan.roll_call.present:
                 self.context.reach(CoverageProbe.HANDED_OVER_WITHOUT_WHOLE_LOG)
                 self.mastership.machine.hand_over(plan.to, plan.why)  # the successor will try to fetch the rest
@@ -576,7 +568,7 @@ class Election:
                 self.mastership.machine.stand_down(f"the disk of node {peer} changed during the bootstrap")
                 return
         self.advance()
-        self._maybe_hand_back()
+        self._maybe_hand_back(term)
 
     def _why_no_quorum(self) -> str:
         cut_off = [f"node {k}" for k in self.context.others if self.liveness.has_link_fault(k, self.context.now_s)]
@@ -605,23 +597,22 @@ class Election:
         backoff.on_returned(self.context.now_s)  # a deposed master may never have been marked failed
         return backoff.delays_handback(self.context.now_s)
 
-    def _maybe_hand_back(self) -> None:
-        term = self.mastership.term
+    def _maybe_hand_back(self, term: MasterTerm) -> None:
         lower = self._returned_lower()
-        if term is None or not term.opened or term.paused or self.plan is not None or not lower:
-            if self.all_back_since_s is not None:
+        if not term.opened or term.paused or term.plan is not None or not lower:
+            if term.handback is not None:
                 self.context.reach(CoverageProbe.HANDBACK_CALLED_OFF)
-            self.all_back_since_s = None
+            term.handback = None
             return
-        if self.all_back_since_s is None:
-            self.all_back_since_s, self._handback_target = self.context.now_s, StoreDelay()
-        self._handback_target.on_tick(term, lower)
+        if term.handback is None:
+            term.handback = Handback(self.context.now_s)
+        term.handback.target.on_tick(term, lower)
         pause_s = self.pauses_s.get(lower, 0.0)
-        if self.context.now_s - self.all_back_since_s >= self.context.config.master.handback_delay_s + pause_s:
-            is_slow = self.context.now_s < self._handback_target.slow_until_s
+        if self.context.now_s - term.handback.all_back_since_s >= self.context.config.master.handback_delay_s + pause_s:
+            is_slow = self.context.now_s < term.handback.target.slow_until_s
             if self._keeps_pausing(lower) or (is_slow and not self.context.config.master.has_handback_delay):
                 return
-            self.all_back_since_s = None
+            term.handback = None
             self.pauses_s[lower] = min(2 * pause_s + self.liveness.timeout_s, HANDBACK_PAUSE_S_MAX)
             self.plan_handover(lower, HandoverWhy.HANDBACK)
 

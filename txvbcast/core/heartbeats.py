@@ -45,10 +45,8 @@ class Heartbeats:
 
     :ivar count_stored: records that a member has stored this term's log up to a seq.
     :ivar resume_ordering: orders the flights and standing changes that arrived while the term was paused.
-    :ivar applied: the applied seq that each member has reported to this master.
     :ivar lags: the members' lags from the latest heartbeat that had them.
     :ivar master_stored: the last seq that the master had on disk, according to its latest heartbeat.
-    :ivar plain_beat: the number of the last heartbeat that this node sent without ``stands_in``.
     """
 
     context: ReplicaContext
@@ -67,10 +65,8 @@ class Heartbeats:
     count_stored: Callable[[MasterTerm, int, int], None]
     resume_ordering: Callable[[], None]
     beat: int = 0
-    applied: dict[int, int] = attrs.field(factory=dict)
     lags: tuple[Lag, ...] | None = None
     master_stored: int = 0
-    plain_beat: int = 0
 
     def send(self) -> None:
         """Send heartbeats if this node is the master. Otherwise, resend any unanswered absence announcement."""
@@ -80,9 +76,9 @@ class Heartbeats:
                 self.absence.resend_announcement(self.watch.master)
             return
         self.beat += 1
-        agreed = self.checksums.agreed()
+        agreed = self.checksums.agreed(term.reports)
         self.checksums.compare(agreed)
-        check_sums = self.checksums.checks.publish()
+        check_sums = self.checksums.checks.publish(term.reports)
         lags = self._highest_lags()
         for peer in self.context.others:
             heartbeat = msgspec.structs.replace(self._make(term, peer), state_sum=agreed, check_sums=check_sums)
@@ -128,7 +124,7 @@ class Heartbeats:
     def _make(self, term: MasterTerm, peer: int) -> Heartbeat:
         member, stands_in = self.journal.table[peer], self.election.passes_over_all
         if not stands_in:
-            self.plain_beat = self.beat
+            term.plain_beat = self.beat
         return Heartbeat(
             epoch=term.epoch,
             beat=self.beat,
@@ -219,11 +215,11 @@ class Heartbeats:
         term = self.mastership.core.term
         if term is None or message.epoch != term.epoch:
             return
-        if message.beat > self.plain_beat and not message.stands_in:
+        if message.beat > term.plain_beat and not message.stands_in:
             self.election.failed_successors.backoffs.clear()  # this older member would be left without a master
-        self.applied[peer] = message.applied
-        self.checksums.on_reply(peer, message.state_sum)
-        self.checksums.checks.on_reply(peer, message.check_sum)
+        term.reports.applied[peer] = message.applied
+        self.checksums.on_reply(term.reports, peer, message.state_sum)
+        self.checksums.checks.on_reply(term.reports, peer, message.check_sum)
         if message.log_epoch == term.epoch and self.disks.accepts(peer, message.disk_id):
             self.count_stored(term, peer, message.stored)
         if message.standing is Standing.NORMAL and self.peers[peer].core.deadline_s is not None:
@@ -251,7 +247,7 @@ class Heartbeats:
         self._resume_if_proved(term)
 
     def _resume_if_proved(self, term: MasterTerm) -> None:
-        if self.checks.proving or not term.paused or self.election.plan is not None:
+        if term.reads.proving or not term.paused or self.election.plan is not None:
             return
         if not self.mastership.is_leading:
             return

@@ -17,9 +17,13 @@ from txvbcast.core.context import COMMIT_NOTIFY, ReplicaContext
 from txvbcast.core.effects import SetTimer
 from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import is_quorum, is_same_disk, majority_watermark
+from txvbcast.core.pace import Pace
+from txvbcast.core.responsiveness import Responsiveness
+from txvbcast.core.roll_call import RollCall
 from txvbcast.core.signals import Advanced
+from txvbcast.core.term_state import Handback, HandoverPlan, MemberReports, PendingAbsences, PendingReads
 from txvbcast.wire import messages
-from txvbcast.wire.messages import Entry, Flight, MembersEntry, Mode, Order, StandingEntry, Start
+from txvbcast.wire.messages import Entry, Flight, FlightId, MembersEntry, Mode, Order, StandingEntry, Start
 
 #: A pseudo node id that stands for all members.
 ALL_MEMBERS = 0
@@ -37,7 +41,7 @@ STUCK_TIMEOUTS = 3
 
 @attrs.define(eq=False)
 class MasterTerm:
-    """The master's replication state for one epoch: each member's progress, and pending commit notifications.
+    """The master's state for one epoch: each member's progress, pending notifications, and its components' records.
 
     :ivar start_last: the last seq of the log with which the epoch started.
     :ivar bootstrap_members: during a bootstrap, the members that must all store the log before anything is ordered.
@@ -52,6 +56,8 @@ class MasterTerm:
     :ivar notify_timer_seq: the commit watermark when the notification timer was armed, or None if it is not armed.
     :ivar is_busy: whether an entry was ordered while that timer was last armed, so that more entries probably follow.
     :ivar filled_s: when an entry last made the journal full, or None if none has.
+    :ivar plain_beat: the number of the last heartbeat that was sent without ``stands_in``.
+    :ivar decisions: the accepted offsets of each flight whose coordinator has sent DECIDE.
     """
 
     context: ReplicaContext
@@ -73,6 +79,21 @@ class MasterTerm:
     notify_timer_seq: int | None = None
     is_busy: bool = False
     filled_s: float | None = None
+    plain_beat: int = 0
+    decisions: dict[FlightId, tuple[int, ...] | None] = attrs.field(factory=dict)
+    plan: HandoverPlan | None = None
+    handback: Handback | None = None
+    reads: PendingReads = attrs.field(factory=PendingReads)
+    absences: PendingAbsences = attrs.field(factory=PendingAbsences)
+    reports: MemberReports = attrs.field(factory=MemberReports)
+    responsiveness: Responsiveness = attrs.field(factory=Responsiveness)
+    pace: Pace = attrs.Factory(lambda self: Pace(self.context, self.start_last, self.start_last), takes_self=True)
+
+    @property
+    def roll_calls(self) -> list[RollCall]:
+        """All roll calls that accept responses."""
+        of_handover = [] if self.plan is None or self.plan.roll_call is None else [self.plan.roll_call]
+        return [roll_call for _, roll_call in self.absences.roll_calls.values()] + of_handover
 
     def start_message(self) -> Start:
         """Return the START message, with which a new master describes the log that the other members must adopt."""

@@ -158,7 +158,9 @@ class MastershipCore:
         )
 
     def end_term(self, reason: str) -> None:
-        """End this node's term as master."""
+        """End this node's term as master, which discards all state of that term."""
+        if self.term is not None and (self.term.reads.asked or self.term.reads.round is not None):
+            self.context.reach(CoverageProbe.READS_LOST_WITH_TERM)
         self.term = None
         self.context.signal(TermEnded(reason))
 

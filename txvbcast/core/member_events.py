@@ -171,7 +171,7 @@ class MemberEvents:
                 self.context.send(master, message)
             return
         if message.member in self.context.others:
-            self.monitor.on_resumed(message)
+            self.monitor.on_resumed(term, message)
             self.reconcile()
             self.heartbeats.send_to(term, message.member)
 

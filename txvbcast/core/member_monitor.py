@@ -21,12 +21,11 @@ from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.member_entries import next_members_entry
 from txvbcast.core.membership_table import LeaveStep, Member, are_votes_kept, is_quorum, leave_step, unsafe_now
-from txvbcast.core.pace import Pace
 from txvbcast.core.reads import QuorumChecks
-from txvbcast.core.responsiveness import Responsiveness
 from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
+from txvbcast.core.term_state import Departure
 from txvbcast.core.vm_changes import VmChanges
 from txvbcast.wire.messages import (
     PROGRESS_LEVEL,
@@ -40,27 +39,9 @@ from txvbcast.wire.messages import (
 )
 
 
-@attrs.frozen
-class Departure:
-    """An announced absence that the master has yet to record in the log."""
-
-    kind: str
-    expected_ms: int
-    source: str
-
-
 @attrs.define(eq=False)
 class MemberMonitor:
-    """The master's failure detector, which turns timeouts and absence messages into log entries about members.
-
-    Its observations are reset at the start of each term.
-
-    :ivar resumed: the latest RESUMED of each member, until it has led to an entry.
-    :ivar departing: the master's own absence, once it is about to leave.
-    :ivar has_stood_in: whether the log has that absence only from standing in, which leaves the voter flags alone.
-    :ivar roll_calls: by member, an absence and the check that the other members have responded since it was announced.
-    :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have responded, by member.
-    """
+    """The master's failure detector, which turns timeouts and absence messages into log entries about members."""
 
     context: ReplicaContext
     journal: Journal
@@ -70,27 +51,12 @@ class MemberMonitor:
     disks: DiskRegistry
     checks: QuorumChecks
     changes: VmChanges
-    responsiveness: Responsiveness
-    resumed: dict[int, Resumed] = attrs.field(factory=dict)
-    departing: Departure | None = None
-    has_stood_in: bool = False
-    roll_calls: dict[int, tuple[tuple[int, int], RollCall]] = attrs.field(factory=dict)
-    unconfirmed: dict[int, tuple[int, int]] = attrs.field(factory=dict)
-    pace: Pace = attrs.Factory(lambda self: Pace(self.context), takes_self=True)
 
-    def reset(self) -> None:
-        """Discard the failure detector's observations when this node becomes or stops being the master."""
-        self.resumed.clear()
-        self.roll_calls.clear()
-        self.unconfirmed.clear()
-        self.departing, self.has_stood_in = None, False
-        self.pace.reset(self.journal.tail)
-
-    def on_resumed(self, message: Resumed) -> None:
+    def on_resumed(self, term: MasterTerm, message: Resumed) -> None:
         """Record a member's report that it is back (RESUMED), unless it has already reported a later return."""
-        known = self.resumed.get(message.member)
+        known = term.absences.resumed.get(message.member)
         if known is None or (known.incarnation, known.change_id) <= (message.incarnation, message.change_id):
-            self.resumed[message.member] = message
+            term.absences.resumed[message.member] = message
         else:
             self.context.reach(CoverageProbe.RESUMED_OF_EARLIER_ABSENCE)
 
@@ -115,10 +81,10 @@ class MemberMonitor:
             if about:
                 self.context.reach(CoverageProbe.MORE_STANDINGS_OF_ONE_MEMBER)
             if wanted.node_id == self.context.me:
-                self.has_stood_in = wanted.standing is Standing.INACTIVE and self.departing is None
+                term.absences.has_stood_in = wanted.standing is Standing.INACTIVE and term.absences.departing is None
             term.order_standing(wanted)
             if wanted.standing is not Standing.INACTIVE:
-                self.resumed.pop(wanted.node_id, None)
+                term.absences.resumed.pop(wanted.node_id, None)
 
     # --- what the table should say -------------------------------------------------
 
@@ -128,9 +94,9 @@ class MemberMonitor:
         absent = self._wanted_absent(member, term)
         if absent is not None:
             return absent
-        if self._is_back(member):
-            return self._entry(member, Standing.CATCHING_UP, "resumed and is catching up", self._back_key(member))
-        caught_up = self.pace.has_caught_up(term, member.node_id)
+        if self._is_back(member, term):
+            return self._entry(member, Standing.CATCHING_UP, "resumed and is catching up", self._back_key(member, term))
+        caught_up = term.pace.has_caught_up(term, member.node_id)
         if member.standing is Standing.CATCHING_UP and caught_up and self._may_return(member):
             if not member.voter and member.role is not Role.LEARNER:
                 self.context.reach(CoverageProbe.VOTE_RESTORED)
@@ -139,8 +105,8 @@ class MemberMonitor:
 
     def _wanted_self(self, member: Member, term: MasterTerm) -> StandingEntry | None:
         key = (self.context.incarnation, self.own.core.announced_number)
-        if self.departing is not None and not self.has_departed:
-            return self._leave(member, key, self.departing, term)
+        if term.absences.departing is not None and not self.has_departed(term):
+            return self._leave(member, key, term.absences.departing, term)
         settled = member.standing is Standing.NORMAL and member.absence >= key
         if self.own.is_returning and not settled:
             # An elected master has the most up-to-date log, so it does not need to catch up.
@@ -150,7 +116,7 @@ class MemberMonitor:
             return None
         traits = self._traits(member, term)
         # While the log lists a stand-in as normal, 3PC transactions wait for its disk.
-        is_behind = self.journal.stored < min(self.pace.tail_before, self.journal.committed)
+        is_behind = self.journal.stored < min(term.pace.tail_before, self.journal.committed)
         delays_3pc = is_behind and member.standing is Standing.NORMAL and self.journal.table.level >= PROGRESS_LEVEL
         if traits == member.traits and (not traits or member.absence >= key) and not delays_3pc:
             return None
@@ -158,12 +124,11 @@ class MemberMonitor:
         departure = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
         return self._absence_entry(member, max(key, member.absence), departure, traits, member.voter)
 
-    @property
-    def has_departed(self) -> bool:
-        """Whether this node's own absence is in the log."""
+    def has_departed(self, term: MasterTerm) -> bool:
+        """Return whether this node's own absence is in the log."""
         member = self.journal.table[self.context.me]
         key = (self.context.incarnation, self.own.core.announced_number)
-        return member.standing is Standing.INACTIVE and member.absence >= key and not self.has_stood_in
+        return member.standing is Standing.INACTIVE and member.absence >= key and not term.absences.has_stood_in
 
     def _is_unrecorded(self, node_id: int) -> bool:
         """Return whether another member has announced an absence for which the log still lists it as normal."""
@@ -181,16 +146,17 @@ class MemberMonitor:
         traits = self.peers[node_id].core.traits
         was_running = member.standing is Standing.NORMAL or member.is_copying
         is_current = was_running or (
-            term.stored.get(node_id, -1) >= member.since and self.pace.has_caught_up(term, node_id)
+            term.stored.get(node_id, -1) >= member.since and term.pace.has_caught_up(term, node_id)
         )
-        responds = self.responsiveness.stalled_s(node_id, self.context.now_s) <= self.liveness.timeout_of(node_id)
+        stalled_s = term.responsiveness.stalled_s(self.liveness, node_id, self.context.now_s)
+        responds = stalled_s <= self.liveness.timeout_of(node_id)
         return (traits if is_current and responds else AbsenceTraits(traits.keeps_votes)) or UNSET
 
     def _wanted_absent(self, member: Member, term: MasterTerm) -> StandingEntry | None:
         peer = self.peers[member.node_id].core
         if peer.standing is not Standing.INACTIVE or peer.deadline_s is None or self.context.now_s >= peer.deadline_s:
             return None
-        back = self.resumed.get(member.node_id)
+        back = term.absences.resumed.get(member.node_id)
         if back is not None and (back.incarnation, back.change_id) >= peer.absence:
             self.context.reach(CoverageProbe.BACK_WHILE_STILL_ANNOUNCED)
             return None
@@ -260,15 +226,15 @@ class MemberMonitor:
 
     def _roll_call(self, term: MasterTerm, node_id: int, key: tuple[int, int]) -> RollCall:
         """Return the roll call for a member's absence, which begins now if there is none."""
-        if node_id not in self.roll_calls or self.roll_calls[node_id][0] < key:
-            self.roll_calls[node_id] = (key, RollCall.begin(self.checks, term))
-        return self.roll_calls[node_id][1]
+        if node_id not in term.absences.roll_calls or term.absences.roll_calls[node_id][0] < key:
+            term.absences.roll_calls[node_id] = (key, self.checks.begin_roll_call(term))
+        return term.absences.roll_calls[node_id][1]
 
     def _may_return(self, member: Member) -> bool:
         return member.node_id in self.liveness.working and not self._is_silent(member)
 
-    def _is_back(self, member: Member) -> bool:
-        back = self.resumed.get(member.node_id)
+    def _is_back(self, member: Member, term: MasterTerm) -> bool:
+        back = term.absences.resumed.get(member.node_id)
         # The RESUMED may have been forwarded. A member that this node cannot hear would be marked failed again at once.
         if back is None or not self._may_return(member):
             return False
@@ -279,8 +245,8 @@ class MemberMonitor:
             return key >= member.absence
         return key > member.absence
 
-    def _back_key(self, member: Member) -> tuple[int, int]:
-        back = self.resumed[member.node_id]
+    def _back_key(self, member: Member, term: MasterTerm) -> tuple[int, int]:
+        back = term.absences.resumed[member.node_id]
         return max((back.incarnation, back.change_id), member.absence)
 
     def _wanted_failed(self, member: Member) -> StandingEntry | None:
@@ -333,7 +299,7 @@ class MemberMonitor:
 
     def answer_unconfirmed(self, term: MasterTerm) -> None:
         """Answer the announcements that were waiting for the remaining voters, if possible."""
-        for node_id, key in tuple(self.unconfirmed.items()):
+        for node_id, key in tuple(term.absences.unconfirmed.items()):
             self.answer(term, node_id, key)
 
     def _can_commit_without(self, term: MasterTerm, absent: Member) -> bool:
@@ -354,18 +320,20 @@ class MemberMonitor:
 
         A master that is absent itself leaves the confirmation to its successor.
         """
-        self.unconfirmed.pop(node_id, None)
+        term.absences.unconfirmed.pop(node_id, None)
         table = self.journal.committed_table
         member = table.get(node_id)
         if member is None or member.standing is not Standing.INACTIVE or member.absence < key:
             return
         unsafe = unsafe_now(table)
         if not unsafe and (self.own.state is OwnState.INACTIVE or node_id == self.context.me):
-            if self.departing is not None or node_id == self.context.me:
+            if term.absences.departing is not None or node_id == self.context.me:
                 return
             unsafe = f"the master, node {self.context.me}, is absent too, and no member can take over"
         if not unsafe and not self._can_commit_without(term, member):
-            self.unconfirmed[node_id] = key  # a voter that stays unreachable is marked failed, which decides it too
+            term.absences.unconfirmed[node_id] = (
+                key  # a voter that stays unreachable is marked failed, which decides it too
+            )
             return
         if not unsafe:
             self.context.send(node_id, Confirmed(*member.absence))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.journal import Journal
 from txvbcast.wire.messages import Standing
 
 #: Two rounds are equally long if they differ by at most this fraction, or by at most this many heartbeat timeouts.
@@ -21,6 +23,14 @@ SLOW_TIMEOUTS = 0.25
 REMEMBERED_TIMEOUTS = 3
 
 
+class TermProgress(Protocol):
+    """A master's log, and the seq up to which each member has stored it."""
+
+    context: ReplicaContext
+    journal: Journal
+    stored: dict[int, int]
+
+
 @attrs.define(eq=False)
 class StoreDelay:
     """A check of whether a member stores entries too slowly for a quick election. It times one entry at a time."""
@@ -29,7 +39,7 @@ class StoreDelay:
     sampled_s: float = 0.0
     slow_until_s: float = 0.0
 
-    def on_tick(self, term: MasterTerm, node_id: int) -> None:
+    def on_tick(self, term: TermProgress, node_id: int) -> None:
         """Check the sampled entry, and sample the end of the log once the member has stored that."""
         now_s, timeout_s = term.context.now_s, term.context.config.heartbeat.timeout_s
         if term.stored.get(node_id, 0) >= self.seq:
@@ -67,12 +77,7 @@ class Pace:
     tail_now: int = 0
     rounds: dict[int, CatchUpRound] = attrs.field(factory=dict)
 
-    def reset(self, tail: int) -> None:
-        """Discard all observations."""
-        self.tail_before = self.tail_now = tail
-        self.rounds.clear()
-
-    def on_tick(self, term: MasterTerm) -> None:
+    def on_tick(self, term: TermProgress) -> None:
         """Begin a new round for each lagging member that has completed one."""
         self.tail_before, self.tail_now = self.tail_now, term.journal.tail
         self.rounds = {
@@ -96,7 +101,7 @@ class Pace:
         current.is_steady &= not is_losing
         return current
 
-    def has_caught_up(self, term: MasterTerm, node_id: int) -> bool:
+    def has_caught_up(self, term: TermProgress, node_id: int) -> bool:
         """Return whether a member has stored the log as of the previous tick, or keeps pace with it."""
         current = self.rounds.get(node_id)
         return term.stored.get(node_id, -1) >= self.tail_before or (current is not None and current.is_steady)

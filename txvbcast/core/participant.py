@@ -9,7 +9,8 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.flight_machines import HeldFlight
 from txvbcast.core.journal import Journal
-from txvbcast.core.master_term import fits
+from txvbcast.core.master_term import MasterTerm, fits
+from txvbcast.core.mastership import Mastership
 from txvbcast.core.states import ParticipantPhase
 from txvbcast.wire.messages import AskFlight, Decide, Flight, FlightId, Refusal, Withdraw
 
@@ -22,15 +23,14 @@ class Participant:
     """Stores proposed flights (transaction batches) until they are applied or aborted, and votes on them.
 
     :ivar held_bytes: the total payload size of the held proposals.
-    :ivar decisions: on the master, the accepted offsets of each flight whose coordinator has sent DECIDE.
     :ivar withdrawn: the flights that each proposer has withdrawn, so that a late duplicate is not prepared.
     """
 
     context: ReplicaContext
     journal: Journal
+    mastership: Mastership
     held: dict[FlightId, HeldFlight] = attrs.field(factory=dict)
     held_bytes: int = 0
-    decisions: dict[FlightId, tuple[int, ...] | None] = attrs.field(factory=dict)
     withdrawn: dict[int, set[FlightId]] = attrs.field(factory=dict)
 
     def on_propose(self, flight: Flight, voting: bool) -> bool:
@@ -107,7 +107,9 @@ class Participant:
         held = self.held.pop(fid, None)
         if held is not None:
             self.held_bytes -= held.payload_bytes
-        self.decisions.pop(fid, None)
+        term = self.mastership.core.term
+        if term is not None:
+            term.decisions.pop(fid, None)
 
     def resume_voting(self) -> None:
         """Vote on the proposals that were postponed while this node was absent or lagging."""
@@ -121,11 +123,11 @@ class Participant:
         if held is not None and held.machine is not None and held.core.phase is ParticipantPhase.PREPARING:
             held.machine.prepared(refused)
 
-    def on_decide(self, decide: Decide) -> None:
+    def on_decide(self, term: MasterTerm, decide: Decide) -> None:
         """Record which transactions of a flight passed the vote, so that the master can append them to the log."""
         held = self.held.get(decide.flight)
         if held is not None and fits(held.core.flight, decide.accepted) and not self._is_past(held.core.flight):
-            self.decisions[decide.flight] = decide.accepted
+            term.decisions[decide.flight] = decide.accepted
         else:
             self.context.reach(CoverageProbe.DECISION_IGNORED)
 
@@ -176,13 +178,13 @@ class Participant:
                 held.machine.released(reason)
             self._drop(fid)
 
-    def ready(self, fid: FlightId) -> tuple[Flight, tuple[int, ...] | None] | None:
+    def ready(self, term: MasterTerm, fid: FlightId) -> tuple[Flight, tuple[int, ...] | None] | None:
         """Return a flight (transaction batch) and its accepted offsets, or None if it cannot be appended yet."""
         held = self.held.get(fid)
-        if held is None or (held.core.flight.mode.voted and fid not in self.decisions):
+        if held is None or (held.core.flight.mode.voted and fid not in term.decisions):
             return None
         flight = held.core.flight
-        return (flight, self.decisions.get(fid)) if self.may_be_ordered(flight) else None
+        return (flight, term.decisions.get(fid)) if self.may_be_ordered(flight) else None
 
     def may_be_ordered(self, flight: Flight) -> bool:
         """Return whether the master may append this flight: it is not stale (fenced) and not already in the log."""

@@ -16,17 +16,9 @@ from txvbcast.core.inputs import ReadRequested
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import is_quorum
+from txvbcast.core.roll_call import RollCall
+from txvbcast.core.term_state import Round
 from txvbcast.wire.messages import OPERATIONS_LEVEL, QuorumCheck, QuorumCheckReply, Read, ReadAt
-
-
-@attrs.define(eq=False)
-class Round:
-    """A round in which the master confirms its leadership. Its reads may be served once ``seq`` is applied."""
-
-    nonce: int
-    seq: int
-    reads: list[tuple[int, int]]
-    agreed: set[int]
 
 
 @attrs.define(eq=False)
@@ -36,31 +28,20 @@ class QuorumChecks:
     context: ReplicaContext
     journal: Journal
     nonce: int = 0
-    asked: list[tuple[int, int]] = attrs.field(factory=list)
-    round: Round | None = None
-    proving: bool = False
 
-    def reset(self) -> None:
-        """Discard all pending reads when a term starts or ends. The other nodes resend them to the next master."""
-        if self.asked or self.round is not None:
-            self.context.reach(CoverageProbe.READS_LOST_WITH_TERM)
-        self.asked.clear()
-        self.round = None
-        self.proving = False
-
-    def forget(self, peer: int) -> None:
+    def forget(self, term: MasterTerm, peer: int) -> None:
         """Discard the reads that ``peer`` sent over a lost link. Its next link may belong to another process."""
-        self.asked = [read for read in self.asked if read[0] != peer]
-        if self.round is not None:
-            self.round.reads = [read for read in self.round.reads if read[0] != peer]
+        term.reads.asked = [read for read in term.reads.asked if read[0] != peer]
+        if term.reads.round is not None:
+            term.reads.round.reads = [read for read in term.reads.round.reads if read[0] != peer]
 
     def on_read(self, term: MasterTerm, peer: int, nonce: int) -> None:
         """Queue a node's linearizable read for the next round of leadership confirmation."""
-        if self.round is not None:
+        if term.reads.round is not None:
             self.context.reach(CoverageProbe.READ_JOINS_NEXT_ROUND)
         if not term.opened:
             self.context.reach(CoverageProbe.READ_WAITS_FOR_OPENING)
-        self.asked.append((peer, nonce))
+        term.reads.asked.append((peer, nonce))
         self.begin(term)
 
     def on_confirming_read(self, term: MasterTerm, peer: int, nonce: int) -> None:
@@ -69,7 +50,7 @@ class QuorumChecks:
         The sender sent the request after its clients' reads began. No later epoch can therefore have committed anything
         before they began, which is all that a round would prove.
         """
-        if term.opened and not self.proving and is_quorum(self.journal.table.voters, (self.context.me, peer)):
+        if term.opened and not term.reads.proving and is_quorum(self.journal.table.voters, (self.context.me, peer)):
             self._respond(term, peer, nonce, self.journal.committed)
         else:
             self.on_read(term, peer, nonce)
@@ -80,49 +61,57 @@ class QuorumChecks:
 
     def prove(self, term: MasterTerm) -> None:
         """Start a new round to confirm mastership after this node was paused."""
-        if self.round is not None:
+        if term.reads.round is not None:
             self.context.reach(CoverageProbe.PROOF_REPLACES_ROUND)
-            self.asked = self.round.reads + self.asked
-        self.proving = True
-        self.round = None
+            term.reads.asked = term.reads.round.reads + term.reads.asked
+        term.reads.proving = True
+        term.reads.round = None
         self.begin(term)
 
     def begin(self, term: MasterTerm) -> None:
         """Ask all members to confirm this node's leadership, if that is needed and no round is in progress."""
-        if self.round is not None or not (self.proving or (self.asked and term.opened)):
+        if term.reads.round is not None or not (term.reads.proving or (term.reads.asked and term.opened)):
             return
         self.nonce += 1
-        reads = self.asked if term.opened else []
+        reads = term.reads.asked if term.opened else []
         if term.opened:
-            self.asked = []
-        self.round = Round(self.nonce, self.journal.committed, reads, {self.context.me})
+            term.reads.asked = []
+        term.reads.round = Round(self.nonce, self.journal.committed, reads, {self.context.me})
         self.context.send_others(QuorumCheck(term.epoch, self.nonce))
         self._finish(term)
 
+    def begin_roll_call(self, term: MasterTerm) -> RollCall:
+        """Ask all members to respond, with a nonce that no other check of this term has."""
+        context = self.context
+        self.nonce += 1
+        request = QuorumCheck(term.epoch, self.nonce)
+        context.send_others(request)
+        return RollCall(request, context.now_s + context.config.heartbeat.timeout_s, {context.me})
+
     def on_reply(self, term: MasterTerm, peer: int, reply: QuorumCheckReply) -> None:
         """Count a member's confirmation towards the current round."""
-        if self.round is None or reply.nonce != self.round.nonce or reply.epoch != term.epoch:
-            if self.round is not None:
+        if term.reads.round is None or reply.nonce != term.reads.round.nonce or reply.epoch != term.epoch:
+            if term.reads.round is not None:
                 self.context.reach(CoverageProbe.QUORUM_REPLY_OF_EARLIER_ROUND)
             return
-        self.round.agreed.add(peer)
+        term.reads.round.agreed.add(peer)
         self._finish(term)
 
     def _finish(self, term: MasterTerm) -> None:
-        done = self.round
+        done = term.reads.round
         if done is None or not is_quorum(self.journal.table.voters, done.agreed):
             return
-        self.round = None
-        self.proving = False
+        term.reads.round = None
+        term.reads.proving = False
         for peer, nonce in done.reads:
             self._respond(term, peer, nonce, done.seq)
         self.begin(term)
 
     def on_tick(self, term: MasterTerm) -> None:
         """Resend the leadership check in case it was lost, and recount its replies in case voters were removed."""
-        if self.round is not None:
+        if term.reads.round is not None:
             self.context.reach(CoverageProbe.QUORUM_ASKED_AGAIN)
-            self.context.send_others(QuorumCheck(term.epoch, self.round.nonce))
+            self.context.send_others(QuorumCheck(term.epoch, term.reads.round.nonce))
             self._finish(term)
 
 

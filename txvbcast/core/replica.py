@@ -50,8 +50,6 @@ from txvbcast.core.participant import Participant
 from txvbcast.core.proxy_announcements import ProxyAnnouncements
 from txvbcast.core.reads import QuorumChecks, Reads
 from txvbcast.core.reconfiguration import Reconfiguration
-from txvbcast.core.responsiveness import Responsiveness
-from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peers
 from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.core.vm_changes import VmChanges
@@ -77,22 +75,13 @@ class Replica:
         self.disks = DiskRegistry(context, journal)
         self.divergence = Divergence(context, journal, self.disks)
         self.changes = VmChanges(context)
-        self.participant = Participant(context, journal)
+        self.mastership = Mastership.make(context, journal, self.disks)
+        self.participant = Participant(context, journal, self.mastership)
         self.coordinator = Coordinator(context, journal)
         self.follower = Follower(context, journal, self.participant)
-        self.mastership = Mastership.make(context, journal, self.disks)
         self.checks = QuorumChecks(context, journal)
-        self.responsiveness = Responsiveness(self.liveness)
         self.monitor = MemberMonitor(
-            context,
-            journal,
-            self.liveness,
-            self.peers,
-            self.own,
-            self.disks,
-            self.checks,
-            self.changes,
-            self.responsiveness,
+            context, journal, self.liveness, self.peers, self.own, self.disks, self.checks, self.changes
         )
         self.election = Election(
             context,
@@ -275,7 +264,7 @@ class Replica:
             signals.TermBegun: self._on_term_begun,
             signals.TermOpened: self._on_term_opened,
             signals.TermContinues: lambda signal: self._resume_ordering(),
-            signals.TermEnded: self._on_term_ended,
+            signals.TermEnded: lambda signal: self.absence.continue_leaving(),
             signals.HandedOver: self._on_handed_over,
             signals.Advanced: lambda signal: self._apply(),
             signals.SnapshotInstalled: lambda signal: self._on_installed(),
@@ -466,7 +455,7 @@ class Replica:
             self.context.send(event.peer, messages.Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
         if self.term is not None:
             self.context.send(event.peer, self.term.start_message())
-            for roll_call in self._roll_calls():
+            for roll_call in self.term.roll_calls:
                 roll_call.on_link(self.context, event.peer)
 
     def _on_link_health(self, event: inputs.LinkStalled | inputs.LinkRecovered) -> None:
@@ -481,7 +470,8 @@ class Replica:
         self.context.update_muted()
         self.liveness.on_link_changed(event.peer, False, self.context.now_s)
         self.server.end_stream(event.peer)
-        self.checks.forget(event.peer)
+        if self.term is not None:
+            self.checks.forget(self.term, event.peer)
         self.coordinator.on_link_lost(event.peer)
         self.election.blocked_reasons.pop(event.peer, None)
 
@@ -520,9 +510,9 @@ class Replica:
         self.proxy.on_tick()
         for node_id, peer in self.peers.items():
             peer.on_tick(self.journal.table[node_id].standing)
-        self.responsiveness.on_tick(self.term, self.peers)
         if self.term is not None:
-            self.monitor.pace.on_tick(self.term)
+            self.term.responsiveness.on_tick(self.term, self.liveness, self.peers)
+            self.term.pace.on_tick(self.term)
         self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
         self.election.on_tick()
         self.participant.on_tick()
@@ -643,10 +633,6 @@ class Replica:
         self.liveness.begin(self.context.now_s, self.context.others)
         if deposed in self.context.others:
             self.liveness.on_heard(deposed, deposed_heard_s)
-        self.monitor.reset()
-        self.checks.reset()
-        self.heartbeats.applied.clear()
-        self.checksums.reported.clear()
         self._count_stored(term, self.context.me, self.journal.stored)
         self._order_waiting()
         self.heartbeats.send()
@@ -661,25 +647,13 @@ class Replica:
         self._reconcile()
         self.checks.begin(term)  # serve reads that arrived before the term opened
 
-    def _roll_calls(self) -> list[RollCall]:
-        plan = self.election.plan
-        of_handover = [] if plan is None or plan.roll_call is None else [plan.roll_call]
-        return [roll_call for _, roll_call in self.monitor.roll_calls.values()] + of_handover
-
     def _on_quorum_check_reply(self, peer: int, message: messages.QuorumCheckReply) -> None:
         self.heartbeats.on_quorum_check_reply(peer, message)
-        if self.term is not None and any(roll_call.on_reply(peer, message) for roll_call in self._roll_calls()):
+        if self.term is not None and any(roll_call.on_reply(peer, message) for roll_call in self.term.roll_calls):
             self.monitor.answer_unconfirmed(self.term)
             self._reconcile()
             self.absence.continue_leaving()
             self.election.advance()
-
-    def _on_term_ended(self, signal: signals.TermEnded) -> None:
-        self.election.plan = None
-        self.monitor.reset()
-        self.checks.reset()
-        self.participant.decisions.clear()
-        self.absence.continue_leaving()
 
     def _on_handed_over(self, signal: signals.HandedOver) -> None:
         if self.mastership.role is MastershipRole.HANDING_OVER:
@@ -737,7 +711,7 @@ class Replica:
 
     def _on_decide(self, peer: int, message: messages.Decide) -> None:
         if self.term is not None and message.flight.origin == peer:
-            self.participant.on_decide(message)
+            self.participant.on_decide(self.term, message)
             self._order(message.flight)
 
     def _order(self, fid: FlightId) -> None:
@@ -746,7 +720,7 @@ class Replica:
             if term is not None:
                 self.context.reach(CoverageProbe.FLIGHT_WAITS_FOR_PAUSED_MASTER)
             return
-        ready = self.participant.ready(fid)
+        ready = self.participant.ready(term, fid)
         if ready is not None:
             term.order_flight(*ready)
 
@@ -847,9 +821,9 @@ class Replica:
         term.on_stored(node_id, seq)
         if not term.opened and self.mastership.role is MastershipRole.STARTING and term.has_majority():
             self.mastership.machine.opened()
-        if self.election.plan is not None:
+        if term.plan is not None:
             self.election.advance()
-        if self.monitor.unconfirmed:
+        if term.absences.unconfirmed:
             self.monitor.answer_unconfirmed(term)
         if term.opened and self.journal.table[node_id].standing is Standing.CATCHING_UP:
             self._reconcile()

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import attrs
 
 from txvbcast.core.liveness import Liveness
-from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.pace import TermProgress
 from txvbcast.core.standing import Peer
 
 
@@ -23,23 +23,20 @@ class Responsiveness:
     :ivar stored: the seq that each member had stored at the previous tick.
     """
 
-    liveness: Liveness
     responded_s: dict[int, float] = attrs.field(factory=dict)
     stored: dict[int, int] = attrs.field(factory=dict)
 
-    def on_tick(self, term: MasterTerm | None, peers: Mapping[int, Peer]) -> None:
+    def on_tick(self, term: TermProgress, liveness: Liveness, peers: Mapping[int, Peer]) -> None:
         """Record which members have responded. A disk works if it has stored the whole log, or more than before."""
         responded_s, stored = self.responded_s, self.stored
         self.responded_s, self.stored = {}, {}
-        if term is None:
-            return
         for node_id in (each for each, peer in peers.items() if peer.core.is_copying):
             seq = self.stored[node_id] = term.stored.get(node_id, -1)
-            is_linked = node_id == term.context.me or node_id in self.liveness.working
+            is_linked = node_id == term.context.me or node_id in liveness.working
             works = is_linked and (seq >= term.journal.tail or seq > stored.get(node_id, seq))
-            heard_s = self.liveness.heard_s.get(node_id, term.context.now_s)
+            heard_s = liveness.heard_s.get(node_id, term.context.now_s)
             self.responded_s[node_id] = heard_s if works else responded_s.get(node_id, heard_s)
 
-    def stalled_s(self, node_id: int, now_s: float) -> float:
+    def stalled_s(self, liveness: Liveness, node_id: int, now_s: float) -> float:
         """Return the time since a member that has announced a copy last responded with a working link and disk."""
-        return now_s - self.responded_s.get(node_id, self.liveness.heard_s.get(node_id, now_s))
+        return now_s - self.responded_s.get(node_id, liveness.heard_s.get(node_id, now_s))

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.master_term import MasterTerm
-from txvbcast.core.reads import QuorumChecks
 from txvbcast.wire.messages import QuorumCheck, QuorumCheckReply
 
 
@@ -24,15 +22,6 @@ class RollCall:
     request: QuorumCheck
     until_s: float
     present: set[int]
-
-    @classmethod
-    def begin(cls, checks: QuorumChecks, term: MasterTerm) -> RollCall:
-        """Ask all members, with a nonce that no other check of this term has."""
-        context = checks.context
-        checks.nonce += 1
-        request = QuorumCheck(term.epoch, checks.nonce)
-        context.send_others(request)
-        return cls(request, context.now_s + context.config.heartbeat.timeout_s, {context.me})
 
     def on_reply(self, peer: int, reply: QuorumCheckReply) -> bool:
         """Count a response, and return whether it belongs to this roll call."""

@@ -111,7 +111,7 @@ def _queue(replica: Replica, node_id: int) -> QueueStatus:
     stored = term.stored[node_id]
     return {
         "stored": stored,
-        "applied": replica.heartbeats.applied.get(node_id),
+        "applied": term.reports.applied.get(node_id),
         "queue_entries": journal.tail - stored,
         "queue_bytes": journal.bytes_above(stored),
     }

@@ -12,6 +12,7 @@ from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.other_disks import OtherDisks, other_disks
 from txvbcast.core.replica import Replica
+from txvbcast.core.responsiveness import Responsiveness
 from txvbcast.core.states import OwnState
 from txvbcast.core.status import absence_of
 from txvbcast.wire.messages import AbsenceTraits, Addresses, FlightId, MemberLine, Standing
@@ -259,7 +260,9 @@ class ReplicaView:
 
     def stalled_s(self, member: int) -> float:
         """Return, on the master, how long a member that is being copied has lacked a working link or disk."""
-        return self._replica.responsiveness.stalled_s(member, self._replica.context.now_s)
+        replica = self._replica
+        observed = Responsiveness() if replica.term is None else replica.term.responsiveness
+        return observed.stalled_s(replica.liveness, member, replica.context.now_s)
 
     def unsafe_without(self, member: int, keep_vote: bool) -> str:
         """Return why the normal voters would be no quorum during a member's absence, or an empty string."""
