@@ -21,7 +21,7 @@ from txvbcast.core.membership_table import (
     needed,
     with_standing,
 )
-from txvbcast.wire.messages import Standing
+from txvbcast.wire.messages import Role, Standing
 
 NORMAL, INACTIVE = Standing.NORMAL, Standing.INACTIVE
 CATCHING_UP, FAILED = Standing.CATCHING_UP, Standing.FAILED
@@ -150,6 +150,15 @@ class LeaveStepTests(unittest.TestCase):
     def test_only_voter_is_unsafe(self) -> None:
         reason = "without node 1 only 0 of 1 voters would be normal: there is no other voter"
         self.assert_steps(table(NORMAL, (NORMAL, False)), 1, LeaveStep(1, True, reason))
+
+    def test_reason_names_the_kept_votes_if_they_leave_no_majority(self) -> None:
+        step = leave_step(table(NORMAL, (INACTIVE, False), NORMAL), 3, 1, keeps_votes=True)
+        because = "a quorum needs 2, and an absence asks that no member loses its vote"
+        self.assertEqual(step.unsafe, f"without node 3 only 1 of 2 voters would be normal: {because}")
+
+    def test_reason_names_a_witness_if_only_that_remains(self) -> None:
+        step = leave_step(MembershipTable((Member(1), Member(2, role=Role.WITNESS))), 1, 1)
+        self.assertEqual(step.unsafe, "without node 1 only 1 of 2 voters would be normal: a witness cannot be master")
 
     def test_one_of_three_keeps_its_vote(self) -> None:
         after = self.assert_steps(table(NORMAL, NORMAL, NORMAL), 3, LeaveStep(3, True), floor=3)

@@ -417,5 +417,12 @@ def _short_of(table: MembershipTable, node_id: int, staying: set[int]) -> str:
         for m in table.members
         if m.voter and m.node_id != node_id and m.standing is not Standing.NORMAL
     ]
-    because = ", ".join(missing) or ("a witness cannot be master" if staying else "there is no other voter")
+    if missing:
+        because = ", ".join(missing)
+    elif not staying:
+        because = "there is no other voter"
+    elif not table.can_lead(staying):
+        because = "a witness cannot be master"
+    else:
+        because = f"a quorum needs {needed(table.voters)}, and an absence asks that no member loses its vote"
     return f"without node {node_id} only {len(staying)} of {len(table.voters)} voters would be normal: {because}"
