@@ -25,6 +25,7 @@ from txvbcast.core import (
     member_monitor,
     reads,
     replica,
+    vote_return,
 )
 from txvbcast.core import membership_table as table
 from txvbcast.core.absence import AbsenceProtocol
@@ -81,6 +82,7 @@ from txvbcast.wire.messages import (
     Entry,
     Fetch,
     Grant,
+    MemberRow,
     MembersEntry,
     Mode,
     QuorumCheck,
@@ -970,6 +972,26 @@ def vote_restored_before_catch_up() -> Iterator[None]:
         return msgspec.structs.replace(made, voter=True) if standing is Standing.CATCHING_UP else made
 
     with replaced(MemberMonitor, "_entry", hasty):
+        yield
+
+
+@mutant(17, profile="disks", seed=2)
+def vote_returned_to_readmitted_disk() -> Iterator[None]:
+    """A re-admitted disk gets its vote early, as if an absence had taken it."""
+    after = Member.after
+
+    def marked(self: Member, row: MemberRow, seq: int) -> Member:
+        member = after(self, row, seq)
+        return member if row.voter else attrs.evolve(member, vote_taken=True)
+
+    with replaced(Member, "after", marked):
+        yield
+
+
+@mutant(17, profile="absences")
+def vote_returned_while_needed() -> Iterator[None]:
+    """A vote returns although the normal voters do not form the larger majority."""
+    with replaced(vote_return, "is_quorum", lambda voters, nodes: True):
         yield
 
 

@@ -181,6 +181,8 @@ class CoverageProbe(Enum):
     VOTE_TAKEN = "A leaving member loses its vote."
     VOTE_TAKEN_FROM_LONGER_ABSENT = "A member that has been absent for longer loses its vote so that another can leave."
     VOTE_TAKEN_FOR_LAST_MAN = "A silent member loses its vote because of quorum.last_man_standing."
+    VOTE_RETURNED_AT_ONCE = "A vote that an absence took returns early, and the majority does not grow."
+    VOTE_RETURNED_AFTER_ROLL_CALL = "A vote that an absence took returns early, once a larger majority has responded."
     VOTE_RESTORED = "A member that has caught up regains its vote."
     UNSAFE_FOR_QUORUM = "An absence costs the quorum."
     UNSAFE_AT_PLANNED_FLOOR = "An absence costs the quorum because quorum.planned_floor prevents removing more votes."

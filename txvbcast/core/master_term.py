@@ -92,8 +92,9 @@ class MasterTerm:
     @property
     def roll_calls(self) -> list[RollCall]:
         """All roll calls that accept responses."""
-        of_handover = [] if self.plan is None or self.plan.roll_call is None else [self.plan.roll_call]
-        return [roll_call for _, roll_call in self.absences.roll_calls.values()] + of_handover
+        of_absences = [roll_call for _, roll_call in self.absences.roll_calls.values()]
+        of_handover = None if self.plan is None else self.plan.roll_call
+        return [each for each in (*of_absences, of_handover, self.absences.vote_roll_call) if each is not None]
 
     def start_message(self) -> Start:
         """Return the START message, with which a new master describes the log that the other members must adopt."""

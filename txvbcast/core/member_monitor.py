@@ -27,6 +27,7 @@ from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
 from txvbcast.core.term_state import Departure
 from txvbcast.core.vm_changes import VmChanges
+from txvbcast.core.vote_return import next_vote_entry
 from txvbcast.wire.messages import (
     PROGRESS_LEVEL,
     AbsenceTraits,
@@ -85,6 +86,29 @@ class MemberMonitor:
             term.order_standing(wanted)
             if wanted.standing is not Standing.INACTIVE:
                 term.absences.resumed.pop(wanted.node_id, None)
+        self._return_vote(term)
+
+    def _return_vote(self, term: MasterTerm) -> None:
+        if not self.journal.table.has_taken_votes or self.journal.open_standings or self._is_taking_vote(term):
+            term.absences.vote_roll_call = None
+            return
+        me, others = self.context.me, self.context.others
+        reachable = {me} | {k for k in others if self.liveness.is_reachable(k, self.context.now_s)}
+        announced = {k for k in others if self.peers[k].core.standing is Standing.INACTIVE}
+        if self.own.is_away:
+            announced.add(me)
+        entry = next_vote_entry(term, self.disks, self.checks, reachable, announced)
+        if entry is not None:
+            term.order_members(entry)
+
+    def _is_taking_vote(self, term: MasterTerm) -> bool:
+        """Return whether an announcement that the log does not record yet needs a voter flag cleared."""
+        table = self.journal.table
+        excused = [k for k in self.context.others if self._is_excused(table[k])]
+        leaving = [k for k in excused if self.peers[k].core.absence > table[k].absence]
+        if term.absences.departing is not None and not self.has_departed(term):
+            leaving.append(self.context.me)
+        return any(step.voter != table[step.node_id].voter for step in map(self.leave_step, leaving))
 
     # --- what the table should say -------------------------------------------------
 

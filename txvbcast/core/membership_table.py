@@ -20,6 +20,7 @@ from txvbcast.config import ProtocolConfig
 from txvbcast.wire.messages import (
     NEW_DISK,
     PROGRESS_LEVEL,
+    REVERTS_LEVEL,
     AbsenceTraits,
     Addresses,
     MemberRow,
@@ -66,6 +67,7 @@ class Member:
     :ivar advertised: the addresses in the member's configuration. Until the log records them, snapshots omit the field.
     :ivar traits: the traits of the member's absence, if it has any.
     :ivar traits_since: the seq from which the absence has had these traits, which orders the members' turns.
+    :ivar vote_taken: set while the member lacks its vote only because an absence took it.
     """
 
     node_id: int
@@ -85,6 +87,7 @@ class Member:
     advertised: Addresses | UnsetType = UNSET
     traits: AbsenceTraits | UnsetType = UNSET
     traits_since: int | UnsetType = UNSET
+    vote_taken: bool | UnsetType = UNSET
 
     @property
     def keeps_votes(self) -> bool:
@@ -134,6 +137,7 @@ class Member:
     def after(self, row: MemberRow, seq: int) -> Member:
         """Return this member as updated by ``row`` in the entry at ``seq``."""
         begins = (row.standing, row.incarnation, row.change_id) != (self.standing, *self.absence)
+        is_same = (row.disk_id, row.role or self.role) == (self.disk_id, self.role)
         return attrs.evolve(
             self,
             disk_id=row.disk_id,
@@ -149,6 +153,7 @@ class Member:
             advertised=row.advertised or self.advertised,
             traits=UNSET if begins else self.traits,
             traits_since=UNSET if begins else self.traits_since,
+            vote_taken=self.vote_taken if is_same and not row.voter else UNSET,
         )
 
     @property
@@ -231,6 +236,11 @@ class MembershipTable:
         return min(member.level for member in self.members)
 
     @cached_property
+    def has_taken_votes(self) -> bool:
+        """Whether any member lacks its vote only because an absence took it."""
+        return any(member.vote_taken for member in self.members)
+
+    @cached_property
     def is_pair(self) -> bool:
         """Whether at most two members are not learners, so that no majority remains without one of them."""
         return sum(member.role is not Role.LEARNER for member in self.members) <= 2
@@ -258,6 +268,7 @@ def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> Mem
     before = table.origin(entry.node_id)
     if before is None:
         return table
+    is_absent_voter = before.voter and entry.standing is Standing.INACTIVE and table.level >= REVERTS_LEVEL
     after = attrs.evolve(
         before,
         standing=entry.standing,
@@ -270,6 +281,7 @@ def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> Mem
         since=seq,
         traits=entry.traits,
         traits_since=before.traits_since if entry.traits == before.traits else seq if entry.traits else UNSET,
+        vote_taken=UNSET if entry.voter else is_absent_voter or before.vote_taken,
     )
     if table.get(entry.node_id) is None:
         return attrs.evolve(table, strangers=_with(table.strangers, after))

@@ -75,6 +75,7 @@ class PendingAbsences:
     :ivar has_stood_in: whether the log has that absence only from standing in, which leaves the voter flags alone.
     :ivar roll_calls: by member, an absence and the check that the other members have responded since it was announced.
     :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have responded, by member.
+    :ivar vote_roll_call: the check that the normal voters respond, before a returned vote enlarges the majority.
     """
 
     resumed: dict[int, Resumed] = attrs.field(factory=dict)
@@ -82,6 +83,7 @@ class PendingAbsences:
     has_stood_in: bool = False
     roll_calls: dict[int, tuple[tuple[int, int], RollCall]] = attrs.field(factory=dict)
     unconfirmed: dict[int, tuple[int, int]] = attrs.field(factory=dict)
+    vote_roll_call: RollCall | None = None
 
 
 @attrs.define(eq=False)

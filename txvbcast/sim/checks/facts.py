@@ -25,12 +25,14 @@ class MembersView:
     """The cluster membership according to one log: each member's status, voter flag and registered disk ID.
 
     :ivar are_named: whether the log, rather than the configuration, lists the members.
+    :ivar taken_votes: the members that lost their vote while inactive, and still have the same disk.
     """
 
     standings: Mapping[int, Standing]
     voters: frozenset[int]
     disks: Mapping[int, str]
     are_named: bool = False
+    taken_votes: frozenset[int] = frozenset()
 
     @classmethod
     def first(cls, node_ids: Collection[int]) -> MembersView:
@@ -48,11 +50,14 @@ class MembersView:
         if lists_members and not self.are_named:
             gone |= self.standings.keys() - rows_by_id.keys()
         voters = (self.voters - rows_by_id.keys()) | {node_id for node_id, row in rows_by_id.items() if row.voter}
+        taken = {node_id for node_id in self.voters - voters if standings[node_id] is Standing.INACTIVE}
+        replaced = {node_id for node_id, disk_id in named.items() if disk_id != self.disks.get(node_id)}
         return MembersView(
             {node_id: standing for node_id, standing in standings.items() if node_id not in gone},
             voters - gone,
             {node_id: disk_id for node_id, disk_id in {**self.disks, **named}.items() if node_id not in gone},
             self.are_named or bool(lists_members),
+            (self.taken_votes | taken) - voters - replaced - gone,
         )
 
     def normal(self, node_id: int) -> bool:

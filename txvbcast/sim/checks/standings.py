@@ -31,6 +31,8 @@ class StandingCheck(Check):
                 self._check_new_disk_vote(node, entry)
                 if entry.standing is not None:
                     self._check_vote(node, entry, entry.standing)
+                elif entry.members and not entry.members.founding:
+                    self._check_early_votes(node, entry)
                 if entry.flight is None:
                     self._check_ordered(node, entry)
 
@@ -84,7 +86,7 @@ class StandingCheck(Check):
             )
 
     def _check_vote(self, node: SimNode, entry: Entry, standing: StandingEntry) -> None:
-        """Check that a member becomes a voter again only if it is normal and has stored the master's initial log."""
+        """Check that a standing entry gives a vote only to a normal member that has the master's initial log."""
         view, node_id = self.facts.views[node.node_id], standing.node_id
         if not standing.voter or node_id in view.members.voters:
             return
@@ -98,6 +100,23 @@ class StandingCheck(Check):
                 f"invariant 17: {entry} made node {node_id} a voter before it had caught up and become normal: its "
                 f"disk holds (entries, epoch) {held}, and epoch {epochs.text(view.log_epoch)} began with {began} "
                 "entries"
+            )
+
+    def _check_early_votes(self, node: SimNode, entry: Entry) -> None:
+        """Check that a membership entry returns at most one vote, which an absence took and no absence needs."""
+        before = self.facts.views[node.node_id].members
+        voters = before.after(entry).voters
+        added = voters - before.voters
+        if len(added) > 1 or not added <= before.taken_votes:
+            raise Violation(
+                f"invariant 17: {entry} made nodes {sorted(added)} voters, but only one vote that an absence took from "
+                f"the same disk may return (taken from {sorted(before.taken_votes)})"
+            )
+        normal = sorted(filter(before.normal, voters))
+        if len(voters) // 2 > len(before.voters) // 2 and 2 * len(normal) <= len(voters):
+            raise Violation(
+                f"invariant 17: {entry} enlarged the majority, although only {normal} of the voters {sorted(voters)} "
+                "are normal"
             )
 
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
