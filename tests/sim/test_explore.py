@@ -19,6 +19,8 @@ from twisted.trial.unittest import TestCase
 from tests.core.samples import config, stored
 from tests.sim.mutants import MUTANTS, Mutant, candidate_keeps_own_log
 from tests.tiers import THOROUGH, cpu_bound, extended, thorough
+from txvbcast.core.context import ReplicaContext
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.replica import Replica
 from txvbcast.sim.explore.__main__ import main
 from txvbcast.sim.explore.replay import Replay, replay
@@ -31,7 +33,7 @@ from txvbcast.sim.explore.trace import SETTLED, read, shown, text_of, written
 STATES_TO_FIND = 400_000
 #: Scopes that can be exhausted within STATES_MAX states. The extended tier exhausts the small one, and the thorough
 #: tier all of them.
-SMALL, LARGE, STATES_MAX = ("handover",), ("voted", "frozen"), 3_000_000
+SMALL, LARGE, STATES_MAX = ("handover",), ("voted", "frozen", "votes", "votes-four"), 3_000_000
 #: Number of states that the thorough tier searches in each other scope.
 FAR = {
     "two": 200_000, "three": 200_000, "crash": 300_000, "windows": 200_000, "disks": 200_000, "clones": 100_000,
@@ -165,6 +167,15 @@ class ScopeTests(TestCase):
     def test_no_violation_in_a_million_states(self) -> Generator[Deferred[Any], Any, None]:
         states = yield self._search_all({**dict.fromkeys((*LARGE, *SMALL), STATES_MAX), **FAR})
         self.assertGreaterEqual(states, 1_000_000)
+
+    @thorough
+    def test_scopes_reach_both_rules_for_the_return_of_votes(self) -> None:
+        reached: set[CoverageProbe] = set()
+        self.patch(ReplicaContext, "reach", lambda context, probe: reached.add(probe))
+        search("votes", 5 * NEAR)
+        self.assertIn(CoverageProbe.VOTE_RETURNED_AT_ONCE, reached)
+        search("votes-four", 5 * NEAR)
+        self.assertIn(CoverageProbe.VOTE_RETURNED_AFTER_ROLL_CALL, reached)
 
     @inlineCallbacks
     def _search_all(self, scopes: dict[str, int]) -> Generator[Deferred[Any], Any, int]:

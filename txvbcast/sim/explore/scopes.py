@@ -107,6 +107,7 @@ class Scope:
     :ivar silent: the nodes that may time out their peers without a matching timeout on any other node.
     :ivar crashing: the nodes that may crash.
     :ivar leaving: the nodes that may announce an absence.
+    :ivar absent: the nodes that announce an absence, in this order, between the settling and the search.
     :ivar copied: if not empty, all absences are a platform's, and those of these nodes are copies.
     :ivar frozen: the nodes that may be paused.
     :ivar moves_to: the nodes to which an operator may move mastership.
@@ -132,6 +133,7 @@ class Scope:
     silent: tuple[int, ...] = ()
     crashing: tuple[int, ...] = ()
     leaving: tuple[int, ...] = ()
+    absent: tuple[int, ...] = ()
     copied: tuple[int, ...] = ()
     frozen: tuple[int, ...] = ()
     moves_to: tuple[int, ...] = ()
@@ -388,6 +390,27 @@ SCOPES: Mapping[str, Scope] = _named(
         leaving=(1, 2, 3),
         copied=(2, 3),
         prompt=PROMPT_ABSENCES | {messages.Start, messages.Stored},
+        lost=LOST | {messages.Committed},
+    ),
+    Scope(
+        "votes",
+        "three nodes, two are absent without votes, one returns and so does the other's vote, a flight, an election",
+        nodes=3,
+        submissions=(_A,),
+        budgets={"submits": 1, "ends": 1, "claims": 1},
+        claiming=(2, 3),
+        absent=(2, 3),
+        prompt=PROMPT_ABSENCES,
+        lost=LOST | {messages.Committed},
+    ),
+    Scope(
+        "votes-four",
+        "four nodes, two are absent, one returns, the other's returned vote enlarges the majority, an election",
+        nodes=4,
+        budgets={"ends": 1, "claims": 1},
+        claiming=(2, 4),
+        absent=(4, 3),
+        prompt=PROMPT_ABSENCES | {messages.Start, messages.Stored, messages.QuorumCheck},
         lost=LOST | {messages.Committed},
     ),
     Scope(

@@ -214,6 +214,8 @@ class Search:
     def settle(self) -> State:
         """Return the search's initial state: start every node, and deliver messages in order until all are normal.
 
+        The scope's initial absences then begin.
+
         :raises Violation: if an invariant is violated or the cluster does not settle.
         """
         self.locals.begin(settled=False)
@@ -223,16 +225,23 @@ class Search:
         for node_id in self.scope.first_ids:
             state = self.apply(state, ("restart", node_id))
         delivered: set[int] = set()
+        state = self._repeat(state, lambda now: self._settling_action(now, delivered))
+        for node_id in self.scope.absent:
+            state = self.apply(state, ("leave", node_id, 0))
+            state = self._repeat(state, lambda now: self._pending_action(now, delivered))
+        self.locals.begin(settled=True)
+        self.locals.settled_disks = {local.node_id: local.durable for local in self.nodes(state)}
+        return (*state[: self._count], NO_PACKETS, state[-2], state[-1])
+
+    def _repeat(self, state: State, next_action: Callable[[State], Action | None]) -> State:
         for _ in range(_SETTLE_MAX):
-            action = self._settling_action(state, delivered)
+            action = next_action(state)
             if action is None:
-                self.locals.begin(settled=True)
-                self.locals.settled_disks = {local.node_id: local.durable for local in self.nodes(state)}
-                return (*state[: self._count], NO_PACKETS, state[-2], state[-1])
+                return state
             state = self.apply(state, action)
         raise Violation("the cluster did not settle before the search began")
 
-    def _settling_action(self, state: State, delivered: set[int]) -> Action | None:
+    def _pending_action(self, state: State, delivered: set[int]) -> Action | None:
         for number in state[: self._count]:
             local = self.locals.states[number]
             if local.pending:
@@ -241,6 +250,11 @@ class Search:
             if packet not in delivered:
                 delivered.add(packet)
                 return ("deliver", packet)
+        return None
+
+    def _settling_action(self, state: State, delivered: set[int]) -> Action | None:
+        if action := self._pending_action(state, delivered):
+            return action
         facts = [self.locals.states[state[node_id - 1]].facts for node_id in self.scope.first_ids]
         tails = {(len(each.log), each.applied, each.committed) for each in facts if each is not None}
         if all(each is not None and each.state is OwnState.NORMAL for each in facts) and len(tails) == 1:
