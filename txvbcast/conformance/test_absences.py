@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from txvbcast.conformance.adapter import Go
 from txvbcast.conformance.case import ConformanceCase, checks
 from txvbcast.conformance.client import REQUEST_TIMEOUT_MS
-from txvbcast.conformance.follower import WINDOW_ENTRIES
+from txvbcast.conformance.follower import WINDOW_ENTRIES, Follower
 from txvbcast.conformance.inbox import QUIET_S, AtLeast
 from txvbcast.conformance.steps import (
     SHORT_TIMEOUT,
@@ -48,6 +48,8 @@ from txvbcast.wire.messages import (
     Order,
     Probe,
     Propose,
+    QuorumCheck,
+    QuorumCheckReply,
     Resumed,
     Standing,
     Unsafe,
@@ -553,3 +555,46 @@ class RemainingVoterTests(ConformanceCase):
 
         second.expect(Unsafe)
         second.expect_none(Order, standing__voter=False)
+
+
+class VoteReturnTests(ConformanceCase):
+    def _end_overlap(self, longer: Follower, shorter: Follower) -> None:
+        """Let two absences overlap, which takes the vote of ``longer``, and begin the return of ``shorter``."""
+        for member in (longer, shorter):
+            member.announce(_LONG_MS)
+            member.expect(Confirmed)
+        expect_standing(shorter, longer.id, Standing.INACTIVE, voter=False)
+        shorter.resume()
+
+    def _replies(self, member: Follower) -> list[QuorumCheckReply]:
+        return [QuorumCheckReply(check.epoch, check.nonce, member.disk_id) for check in member.received(QuorumCheck)]
+
+    @checks("ABS-27")
+    def test_vote_of_an_inactive_member_returns_when_the_overlap_ends(self) -> None:
+        cluster = self.start_master()
+        longer, shorter = cluster.followers
+        self._end_overlap(longer, shorter)
+        expect_standing(shorter, shorter.id, Standing.NORMAL, voter=True)
+
+        cluster.wait_until("the vote to return", lambda: longer.id in shorter.log.table.voters)
+
+        self.assertEqual(shorter.log.table.rows[longer.id].standing, Standing.INACTIVE)
+        shorter.silence()
+        cluster.client().put("key", b"value", Mode.BROADCAST)
+
+    @checks("ABS-27", "ABS-28")
+    def test_vote_that_enlarges_the_majority_returns_only_once_that_has_responded(self) -> None:
+        cluster = self.start_master(size=4)
+        remaining, longer, shorter = cluster.followers
+        self._end_overlap(longer, shorter)
+        remaining.auto.stored = remaining.auto.reads = False
+        stale = self._replies(remaining)
+
+        expect_commit(shorter, expect_standing(shorter, shorter.id, Standing.NORMAL).seq)
+        remaining.send(*stale)
+        cluster.run_for(QUIET_S)
+        self.assertTrue(longer.id not in shorter.log.table.voters, "the vote returned before the majority responded")
+
+        remaining.auto.stored = remaining.auto.reads = True
+        remaining.send(*self._replies(remaining))
+        cluster.wait_until("the vote to return", lambda: longer.id in shorter.log.table.voters)

@@ -48,4 +48,18 @@ WRONG = (
         old="return self.journal.table.level >= SAFEGUARDS_LEVEL",
         new="return False",
     ),
+    WrongNode(
+        name="keeps_the_vote_that_an_absence_took",
+        case="test_vote_of_an_inactive_member_returns_when_the_overlap_ends",
+        module="txvbcast.core.vote_return",
+        old="if not waiting:",
+        new="if True:",
+    ),
+    WrongNode(
+        name="enlarges_the_majority_without_its_response",
+        case="test_vote_that_enlarges_the_majority_returns_only_once_that_has_responded",
+        module="txvbcast.core.vote_return",
+        old="staying & _responding(term, checks)",
+        new="staying",
+    ),
 )
