@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from random import Random
 from typing import Any, Protocol
 
 import msgspec
@@ -12,7 +13,7 @@ from txvbcast import assembly
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.config import CHANGE_KINDS, KvConfig, LeasesConfig, ProtocolConfig
 from txvbcast.core.effects import Effect
-from txvbcast.core.inputs import Identity, Input
+from txvbcast.core.inputs import Identity, Input, KnownDisk
 from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.kv.manager import KeyValueManager
@@ -42,6 +43,7 @@ class NodeWorld(Protocol):
 
     clock: SimClock
     network: SimNetwork
+    entropy: Random
     watchers: Callbacks
     refuse: Callable[[int, Tx], str]
     vote_delay: Callable[[], float] | None
@@ -151,15 +153,17 @@ class SimNode:
         self.sends_left: int | None = None
         self._inbox: list[tuple[bool, Callable[..., object], tuple[Any, ...]]] = []
         self.clock = NodeClock(world.clock)
-        delay = world.disk_delay(node_id)
+        self._disk_delay = world.disk_delay(node_id)
         turn = EndOfTurnQueue(self.clock)
-        self.disk_clock = DiskClock(self.clock, lambda: node_id in world.stalled_disks)
-        self.store, stored = MemoryStore.open(disk, self.disk_clock, delay, self._disk_failed, turn)
+        self.disk_clock = DiskClock(self.clock, lambda: node_id in self.world.stalled_disks)
+        self.store, stored = MemoryStore.open(
+            disk, self.disk_clock, lambda: self._disk_delay(), self._disk_failed, turn
+        )
         self.incarnation = stored.incarnation
         self.start_number = world.next_incarnation()
         stored = msgspec.structs.replace(stored, start=self.start_number)
         self.recorder = world.make_recorder()
-        self.recorder.refuse = lambda tx: world.refuse(node_id, tx)
+        self.recorder.refuse = lambda tx: self.world.refuse(node_id, tx)
         self.recorder.wrong = self._wrong
         if world.vote_delay is not None:
             self.recorder.later = self._vote_later
@@ -173,11 +177,12 @@ class SimNode:
         environment = assembly.NodeEnvironment(
             clock=self.clock,
             turn=turn,
-            wall_s=world.clock.seconds,
+            wall_s=lambda: self.world.clock.seconds(),
             store=self.store,
             stored=stored,
             data_dir=Path(f"node{node_id}"),
             network=self,
+            random=lambda: self.world.entropy.getrandbits(63),
         )
         self.assembled = assembly.assemble_node(
             config, world.leases_config, environment, resource_managers, self.kv_managers, self.on_halt
@@ -340,8 +345,11 @@ class SimNode:
     def on_dismissal(self) -> None:
         self.world.retire(self.node_id)
 
-    def on_link(self, peer: int, identity: Identity) -> None:
-        self.driver.peer_up(peer, identity)
+    def known_disks(self) -> Mapping[str, KnownDisk]:
+        return self.driver.known_disks()
+
+    def on_link(self, peer: int, identity: Identity, known: Mapping[str, KnownDisk] | None = None) -> None:
+        self.driver.peer_up(peer, identity, known=known)
 
     def on_link_lost(self, peer: int, reason: str) -> None:
         self.driver.peer_down(peer, reason)
@@ -363,6 +371,13 @@ class SimNode:
         self.world.notify_watchers("on_thaw", self)
         self.clock.thaw(clock_stood)
         self._read()
+
+    def move_to(self, world: NodeWorld) -> None:
+        """Pause this process, and take it to an identical cluster whose time has advanced. Queued input is lost."""
+        self.world, self._disk_delay, self.disk.record = world, world.disk_delay(self.node_id), world.applied
+        self._step_hooks, self._apply_hooks = world.watchers.of("on_step"), world.watchers.of("on_apply")
+        self.frozen, self.loses_packets, self._inbox = True, True, []
+        self.clock.move_to(world.clock)
 
     def deafen(self) -> None:
         """Hold back network input, as in a process that is too busy with timers to read its sockets."""
