@@ -496,7 +496,18 @@ class GenerationTests(PauseCase):
         self.advance(0.2)  # the next tick is due within 0.1 s, and fires at the following clock step
         self.assert_loaded(f"the generation counter of {machine.path} changed from 0 to 1")
 
-    def test_corrupt_record_counts_as_restore_and_is_rewritten(self) -> None:
+    def test_generation_is_saved_only_after_the_node_has_recorded_the_restore(self) -> None:
+        machine, recorded = self.machine(), Deferred()
+        self.begin()
+        self.patch(self.sink, "paused", lambda *report: recorded)
+        machine.update(generation=1)
+        self.advance(5)
+        self.assertEqual(self.seen()["generations"], {str(machine.path): "0"})
+        recorded.callback(None)
+        self.advance(5)
+        self.assertEqual(self.seen()["generations"], {str(machine.path): "1"})
+
+    def test_corrupt_record_is_no_restore_and_is_rewritten(self) -> None:
         machine = self.machine()
         for content in (
             b"",
@@ -509,8 +520,8 @@ class GenerationTests(PauseCase):
         ):
             self.record.write_bytes(content)
             self.restart().stop()
-            self.assertEqual(self.sink.names(), ["loaded", "connected"])
-            ((_, evidence),) = self.sink.of("loaded")
+            self.assertEqual(self.sink.names(), ["paused", "connected"])
+            ((_, evidence),) = self.sink.of("paused")
             self.assertIn(f"{self.record} is corrupt: ", evidence)
             self.assertIn(", so the previous VM generation is unknown", evidence)
             self.assertEqual(self.seen()["generations"], {str(machine.path): "0"})
@@ -520,23 +531,23 @@ class GenerationTests(PauseCase):
     def test_corrupt_record_is_rewritten_even_without_generations(self) -> None:
         self.record.write_bytes(b"{")
         self.begin().stop()
-        self.assertEqual(self.sink.names(), ["loaded", "connected"])
+        self.assertEqual(self.sink.names(), ["paused", "connected"])
         self.assertEqual(self.seen(), {"generations": {}, "changed": ""})
 
     def test_directory_in_place_of_record_is_reported_until_removed(self) -> None:
         self.record.mkdir()
         self.begin()
-        self.assertEqual(self.sink.names(), ["loaded", "lost"])
-        self.assertTrue(self.sink.of("loaded")[0][1].startswith(f"{self.record} is not a file, so the previous VM"))
+        self.assertEqual(self.sink.names(), ["paused", "lost"])
+        self.assertTrue(self.sink.of("paused")[0][1].startswith(f"{self.record} is not a file, so the previous VM"))
         self.assertEqual(self.sink.of("lost"), [(f"{self.record} cannot be written: Is a directory",)])
         self.record.rmdir()
         self.advance(5)
-        self.assertEqual((len(self.sink.of("loaded")), self.sink.names()[-1]), (1, "connected"))
+        self.assertEqual((len(self.sink.of("paused")), self.sink.names()[-1]), (1, "connected"))
 
-    def test_record_that_cannot_be_opened_counts_as_restore(self) -> None:
+    def test_record_that_cannot_be_opened_is_no_restore(self) -> None:
         self.record.symlink_to(self.record)
         self.begin()
-        self.assertIn(f"{self.record} cannot be opened: Too many levels", self.sink.of("loaded")[0][1])
+        self.assertIn(f"{self.record} cannot be opened: Too many levels", self.sink.of("paused")[0][1])
         self.assertEqual(self.seen()["generations"], {})
 
     def test_change_recorded_by_earlier_version_marks_disk_untrusted_once(self) -> None:
@@ -681,7 +692,7 @@ class StoppedTests(PauseCase):
     def test_stop_during_start_leaves_no_timer(self) -> None:
         self.record.write_bytes(b"{")
         self.begin_stopping()
-        self.assert_stopped_by("loaded")
+        self.assert_stopped_by("paused")
 
     def test_stop_during_tick_leaves_no_timer(self) -> None:
         self.begin_stopping()

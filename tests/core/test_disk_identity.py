@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -31,13 +32,17 @@ from txvbcast.wire.messages import (
     Doubt,
     Entry,
     Flight,
+    FlightId,
     Grant,
+    HeartbeatReply,
     MemberRow,
     MembersEntry,
+    Order,
     Role,
     SnapshotChunk,
     Standing,
     StandingEntry,
+    Stored,
 )
 
 CATCHING_UP, FAILED, INACTIVE, NORMAL = Standing.CATCHING_UP, Standing.FAILED, Standing.INACTIVE, Standing.NORMAL
@@ -113,7 +118,7 @@ class DataLossTests(DisksCase):
         """The same process is held to its Hellos and grants; a later process only to the grants."""
         before: dict[str, Any] = {"incarnation": 5, "log_epoch": E2_2, "stored": 7}
         later = {"start": 9, "incarnation": 6}
-        granted = [grant(E3_3, E2_2, 6), grant(E1_1, E1_1, 9)]
+        granted = [msgspec.structs.replace(grant(E3_3, E2_2, 6), committed=6), grant(E1_1, E1_1, 9)]
         cases: list[tuple[list[Grant], dict[str, int], str]] = [
             ([], {}, ""),
             ([], {"promised": E1_1}, "the disk has lost its promise of epoch 2.2"),
@@ -134,7 +139,7 @@ class DataLossTests(DisksCase):
             self.setUp()
             self.link(2, **before, promised=E2_2)
             for each in grants:
-                self.disks.on_grant(each)
+                self.disks.known.on_message(2, each)
                 self.link(2, **before, promised=E3_3)
             self.link(2, **{**before, "promised": E2_2, **changes})
             self.assertEqual(self.doubts(), [Doubt("new-2", reason)] if reason else [], (grants, changes))
@@ -143,9 +148,39 @@ class DataLossTests(DisksCase):
         for later, reason in (({}, "the disk's log no longer reaches seq 3 in epoch 2.2"), ({"start": 9}, "")):
             self.setUp()
             self.link(2, promised=E2_2, log_epoch=E2_2, stored=1)
-            self.journal.adopt(0, tuple(entry(seq, epoch=E2_2) for seq in (1, 2, 3)), E2_2)
+            self.disks.known.on_message(2, Order(E2_2, 3, 0, 0, flight=FlightId(2, 1, 1)))
             self.link(2, incarnation=2, promised=E2_2, log_epoch=E2_2, stored=2, **later)
             self.assertEqual(self.doubts(), [Doubt("new-2", reason)] if reason else [])
+
+    def test_restarted_master_is_not_held_to_entries_that_its_crash_has_lost(self) -> None:
+        log = {"promised": E2_2, "log_epoch": E2_2, "stored": 1}
+        self.link(2, **log)
+        self.journal.adopt(0, tuple(entry(seq, epoch=E2_2) for seq in (1, 2, 3)), E2_2)
+        self.disks.known.on_message(2, Order(E2_2, 3, 0, 0, flight=FlightId(2, 1, 1)))
+        for _ in range(2):
+            self.link(2, incarnation=2, start=9, **log)
+        self.assertEqual(self.doubts(), [])
+
+    def test_acknowledged_entries_must_remain_unless_an_adoption_may_drop_them(self) -> None:
+        reply = HeartbeatReply(E1_1, 1, E1_1, 3, 0, Standing.NORMAL, 1, "new-2")
+        cases = [(E1_1, 3, False), (E1_1, 2, True), (E2_2, 2, False), (E2_2, 1, True)]
+        for message, (promised, last, is_doubted) in product((Stored(E1_1, 3, "new-2"), reply), cases):
+            self.setUp()
+            self.link(2)
+            self.journal.adopt(0, tuple(entry(seq) for seq in (1, 2, 3)), E1_1)
+            self.journal.commit(2)
+            self.disks.known.on_message(2, message)
+            self.link(2, incarnation=2, start=9, promised=promised, log_epoch=E1_1, stored=last)
+            self.assertEqual(bool(self.doubts()), is_doubted, (message, promised, last))
+
+    def test_acknowledgement_that_overtakes_a_hello_counts_only_for_the_next_one(self) -> None:
+        self.link(2)
+        before, identity = dict(self.disks.known.by_id), hello(2, promised=E1_1, log_epoch=E1_1, stored=2)
+        self.disks.known.on_message(2, Stored(E1_1, 3, "new-2"))
+        self.disks.on_link(2, identity, before)
+        self.assertEqual(self.doubts(), [])
+        self.disks.on_link(2, identity, dict(self.disks.known.by_id))
+        self.assertEqual(len(self.doubts()), 1)
 
     def test_untrusted_disk_stays_untrusted_until_it_has_a_new_id(self) -> None:
         self.bootstrap()

@@ -14,6 +14,7 @@ import attrs
 import msgspec
 
 from txvbcast.core import (
+    coordinator,
     disk_identity,
     election_quorum,
     epochs,
@@ -25,6 +26,7 @@ from txvbcast.core import (
     member_monitor,
     reads,
     replica,
+    vote_return,
 )
 from txvbcast.core import membership_table as table
 from txvbcast.core.absence import AbsenceProtocol
@@ -46,6 +48,7 @@ from txvbcast.core.hash_chain import Chain
 from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import ReadRequested
 from txvbcast.core.journal import Journal
+from txvbcast.core.known_disks import KnownDisks
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.master_watch import MasterWatch
@@ -81,6 +84,7 @@ from txvbcast.wire.messages import (
     Entry,
     Fetch,
     Grant,
+    MemberRow,
     MembersEntry,
     Mode,
     QuorumCheck,
@@ -176,6 +180,7 @@ PROFILES: Mapping[str, Options] = {
     "hung disks and announcements": attrs.evolve(MACHINES, lasting_kinds=("disk_hangs", "announced")),
     "broken links": attrs.evolve(MACHINES, lasting_kinds=("links",)),
     "slow links and announcements": attrs.evolve(MACHINES, lasting_kinds=("delay_s", "announced")),
+    "reverts": attrs.evolve(MACHINES.with_reverts(), seconds=5.0, lasting_kinds=("process",)),
     "platforms": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(),
     "platforms and a rollback": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(rolls_back=True),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
@@ -973,6 +978,26 @@ def vote_restored_before_catch_up() -> Iterator[None]:
         yield
 
 
+@mutant(17, profile="disks", seed=2)
+def vote_returned_to_readmitted_disk() -> Iterator[None]:
+    """A re-admitted disk gets its vote early, as if an absence had taken it."""
+    after = Member.after
+
+    def marked(self: Member, row: MemberRow, seq: int) -> Member:
+        member = after(self, row, seq)
+        return member if row.voter else attrs.evolve(member, vote_taken=True)
+
+    with replaced(Member, "after", marked):
+        yield
+
+
+@mutant(17, profile="absences")
+def vote_returned_while_needed() -> Iterator[None]:
+    """A vote returns although the normal voters do not form the larger majority."""
+    with replaced(vote_return, "is_quorum", lambda voters, nodes: True):
+        yield
+
+
 @mutant(12, profile="absences (5 nodes)", seed=13)
 def handback_while_others_are_away() -> Iterator[None]:
     """Mastership is handed back while other members are inactive or catching up."""
@@ -1329,7 +1354,7 @@ def handover_to_silent_member() -> Iterator[None]:
 
     with (
         replaced(Liveness, "is_reachable", lambda self, peer, now_s: peer in self.working),
-        replaced(RollCall, "begin", staticmethod(all_present)),
+        replaced(reads.QuorumChecks, "begin_roll_call", all_present),
     ):
         yield
 
@@ -1422,4 +1447,40 @@ def running_node_is_always_ready() -> Iterator[None]:
 def absent_master_serves_nobody() -> Iterator[None]:
     """A master that has announced an absence coordinates nothing, even if no member can take over."""
     with replaced(AbsenceProtocol, "stands_in", False):
+        yield
+
+
+# --- reverts ---------------------------------------------------------------------------------------
+
+
+@mutant(34, profile="reverts")
+def acknowledgements_not_remembered() -> Iterator[None]:
+    """A Hello is compared only with earlier Hellos."""
+    with replaced(KnownDisks, "on_message", lambda self, peer, message: None):
+        yield
+
+
+@mutant(33, profile="reverts")
+def hello_must_exceed_acknowledgements() -> Iterator[None]:
+    """A disk must have one entry more than it has acknowledged."""
+    record = KnownDisks._on_durable
+
+    def one_more(self, disk_id, promised, log_epoch, seq, committed=0):
+        record(self, disk_id, promised, log_epoch, seq + 1, committed)
+
+    with replaced(KnownDisks, "_on_durable", one_more):
+        yield
+
+
+@mutant(35, profile="reverts")
+def reverted_node_repeats_flight_ids() -> Iterator[None]:
+    """Flight IDs have no random part, and a reverted node keeps waiting for its flights."""
+    with replaced(coordinator, "NONCE_MAX", 1), replaced(Coordinator, "on_rolled_back", lambda self: None):
+        yield
+
+
+@mutant(1, 23, profile="reverts")
+def restored_node_votes() -> Iterator[None]:
+    """A node keeps its disk ID after a new VM generation."""
+    with replaced(Replica, "_can_be_readmitted", False):
         yield

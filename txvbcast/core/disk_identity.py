@@ -234,7 +234,9 @@ class DiskRegistry:
             "as a new node with 'vbcast reset' and 'vbcast join'"
         )
 
-    def on_link(self, peer: int, identity: Identity, before: Mapping[str, KnownDisk] | None, fork: str = "") -> None:
+    def on_link(
+        self, peer: int, identity: Identity, before: Mapping[str, KnownDisk] | None = None, fork: str = ""
+    ) -> None:
         """Record a peer's identity, and send DOUBT if its disk has lost data.
 
         :param before: the disks' reports from before the connection was opened, or None for all so far.

@@ -53,7 +53,7 @@ class KnownDisks:
         elif type(message) is Heartbeat:
             self._on_heartbeat(peer, message)
         elif type(message) is Grant:
-            self._on_durable(message.disk_id, message.epoch, message.log_epoch, message.stored)
+            self._on_durable(message.disk_id, message.epoch, message.log_epoch, message.stored, message.committed)
         elif type(message) is Handoff:
             self.on_message(peer, message.grant)
         elif type(message) is Claim:
@@ -67,9 +67,10 @@ class KnownDisks:
             stored = heartbeat.ordered if heartbeat.stored is UNSET else heartbeat.stored
             self._on_durable(table[peer].disk_id, epoch, epoch, stored)
 
-    def _on_durable(self, disk_id: str, promised: int, log_epoch: int, seq: int) -> None:
+    def _on_durable(self, disk_id: str, promised: int, log_epoch: int, seq: int, committed: int = 0) -> None:
         if known := self.by_id.get(disk_id):
-            committed = min(seq, self.journal.committed) if log_epoch == self.journal.log_epoch else 0
+            if log_epoch == self.journal.log_epoch:
+                committed = max(committed, min(seq, self.journal.committed))
             durable = known.durable.raised(promised, (log_epoch, seq), committed)
             self.by_id[disk_id] = msgspec.structs.replace(known, durable=durable)
 

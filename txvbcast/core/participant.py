@@ -9,7 +9,8 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.flight_machines import HeldFlight
 from txvbcast.core.journal import Journal
-from txvbcast.core.master_term import fits
+from txvbcast.core.master_term import MasterTerm, fits
+from txvbcast.core.mastership import Mastership
 from txvbcast.core.states import ParticipantPhase
 from txvbcast.wire.messages import AskFlight, Decide, Flight, FlightId, Refusal, Withdraw
 
@@ -17,20 +18,26 @@ from txvbcast.wire.messages import AskFlight, Decide, Flight, FlightId, Refusal,
 LAGGING_BYTES_MAX = 32 << 20
 
 
+def _without_nonce(fid: FlightId) -> tuple[int, int, int]:
+    return fid.origin, fid.incarnation, fid.number
+
+
 @attrs.define(eq=False)
 class Participant:
     """Stores proposed flights (transaction batches) until they are applied or aborted, and votes on them.
 
     :ivar held_bytes: the total payload size of the held proposals.
-    :ivar decisions: on the master, the accepted offsets of each flight whose coordinator has sent DECIDE.
+    :ivar voted_ids: the IDs of the held 2PC and 3PC flights, by the part that resource managers see. A reverted
+        proposer repeats that part, so they are never given two such flights at once.
     :ivar withdrawn: the flights that each proposer has withdrawn, so that a late duplicate is not prepared.
     """
 
     context: ReplicaContext
     journal: Journal
+    mastership: Mastership
     held: dict[FlightId, HeldFlight] = attrs.field(factory=dict)
     held_bytes: int = 0
-    decisions: dict[FlightId, tuple[int, ...] | None] = attrs.field(factory=dict)
+    voted_ids: dict[tuple[int, int, int], FlightId] = attrs.field(factory=dict)
     withdrawn: dict[int, set[FlightId]] = attrs.field(factory=dict)
 
     def on_propose(self, flight: Flight, voting: bool) -> bool:
@@ -49,6 +56,8 @@ class Participant:
                 return False
             is_excess = self.held_bytes >= LAGGING_BYTES_MAX and self.journal.tail < flight.seen
             if is_excess and (not voting or self.journal.is_full):
+                return False
+            if flight.mode.voted and self.voted_ids.setdefault(_without_nonce(flight.id), flight.id) != flight.id:
                 return False
             held = self.held[flight.id] = HeldFlight.make(self.context, flight)
             self.held_bytes += held.payload_bytes
@@ -107,7 +116,11 @@ class Participant:
         held = self.held.pop(fid, None)
         if held is not None:
             self.held_bytes -= held.payload_bytes
-        self.decisions.pop(fid, None)
+            if held.core.flight.mode.voted:
+                del self.voted_ids[_without_nonce(fid)]
+        term = self.mastership.core.term
+        if term is not None:
+            term.decisions.pop(fid, None)
 
     def resume_voting(self) -> None:
         """Vote on the proposals that were postponed while this node was absent or lagging."""
@@ -121,11 +134,11 @@ class Participant:
         if held is not None and held.machine is not None and held.core.phase is ParticipantPhase.PREPARING:
             held.machine.prepared(refused)
 
-    def on_decide(self, decide: Decide) -> None:
+    def on_decide(self, term: MasterTerm, decide: Decide) -> None:
         """Record which transactions of a flight passed the vote, so that the master can append them to the log."""
         held = self.held.get(decide.flight)
         if held is not None and fits(held.core.flight, decide.accepted) and not self._is_past(held.core.flight):
-            self.decisions[decide.flight] = decide.accepted
+            term.decisions[decide.flight] = decide.accepted
         else:
             self.context.reach(CoverageProbe.DECISION_IGNORED)
 
@@ -141,6 +154,11 @@ class Participant:
         if len(given_up) < FLIGHTS_MAX:
             given_up.add(fid)
         self._release(fid, "withdrawn by its coordinator")
+
+    def before_apply(self, fid: FlightId) -> None:
+        """Abort a proposal that has the same number as the flight that is about to be applied, but is another one."""
+        if self.voted_ids and (other := self.voted_ids.get(_without_nonce(fid), fid)) != fid:
+            self._release(other, f"its coordinator, node {fid.origin}, was reverted")
 
     def on_applied(self, fid: FlightId) -> None:
         """Discard the stored proposal of a flight whose log entry has been applied or skipped."""
@@ -176,13 +194,13 @@ class Participant:
                 held.machine.released(reason)
             self._drop(fid)
 
-    def ready(self, fid: FlightId) -> tuple[Flight, tuple[int, ...] | None] | None:
+    def ready(self, term: MasterTerm, fid: FlightId) -> tuple[Flight, tuple[int, ...] | None] | None:
         """Return a flight (transaction batch) and its accepted offsets, or None if it cannot be appended yet."""
         held = self.held.get(fid)
-        if held is None or (held.core.flight.mode.voted and fid not in self.decisions):
+        if held is None or (held.core.flight.mode.voted and fid not in term.decisions):
             return None
         flight = held.core.flight
-        return (flight, self.decisions.get(fid)) if self.may_be_ordered(flight) else None
+        return (flight, term.decisions.get(fid)) if self.may_be_ordered(flight) else None
 
     def may_be_ordered(self, flight: Flight) -> bool:
         """Return whether the master may append this flight: it is not stale (fenced) and not already in the log."""

@@ -188,7 +188,9 @@ class Options:
 
     def with_lasting_faults(self) -> Options:
         """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
-        return attrs.evolve(self.with_confirmed_absences(), faults=(), lasting=True, seconds=30.0, rate=2.0)
+        return attrs.evolve(
+            self.with_confirmed_absences(), faults=(), lasting=True, reverts=False, seconds=30.0, rate=2.0
+        )
 
     def with_reverts(self) -> Options:
         """Return a copy of these options with lasting faults, in which machines are reverted to VM snapshots."""

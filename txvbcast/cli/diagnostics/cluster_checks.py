@@ -61,6 +61,8 @@ def _no_master(status: NodeStatus) -> Finding:
     quorum = status["quorum"]
     if quorum["hindrance"]:
         advice = "start the missing nodes"
+        if "rolled-back disk" in quorum["hindrance"]:
+            advice += ", because a restored node votes only after the others have re-admitted it"
         if status["epoch"]:  # this node has a log
             advice += "; if one has permanently lost its disk, run against this node: vbcast members replace ID"
         return Finding(PROBLEM, "master", f"no master can be elected: {quorum['hindrance']}", advice)

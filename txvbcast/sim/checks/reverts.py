@@ -10,7 +10,7 @@ from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire import messages
-from txvbcast.wire.messages import Doubt, Message, Stored
+from txvbcast.wire.messages import Doubt, Entry, Message, Stored
 
 #: The messages with which a node takes part in a quorum, or adds to the log.
 _ACTIONS = (
@@ -51,6 +51,7 @@ class RevertEvidence(Watcher):
         self.has_acted_unaware = False
         self._received: dict[SimNode, dict[str, tuple[int, int]]] = {}
         self._lost: dict[tuple[SimNode, str], tuple[int, int]] = {}
+        self._ordered: dict[SimNode, Entry] = {}  # the first entry that each process has ordered while it was unaware
         self._unaware: dict[int, str] = {}
 
     def on_revert(self, node_id: int) -> None:
@@ -63,6 +64,10 @@ class RevertEvidence(Watcher):
 
     def _is_unaware(self, node_id: int, disk_id: str) -> bool:
         return self._unaware.get(node_id) == disk_id
+
+    def on_death(self, node: SimNode) -> None:
+        """Count an unaware master's entry as an action if it stays on the disk. Only its process could drop it."""
+        self.has_acted_unaware |= node in self._ordered and self._ordered[node] in node.disk.entries
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
         if type(message) is Stored:
@@ -78,7 +83,9 @@ class RevertEvidence(Watcher):
             return
         self.has_acted_unaware |= replica.journal.table.voters == (node.node_id,)
         for effect in effects:
-            if type(effect) is Send and isinstance(effect.message, _ACTIONS):
+            if type(effect) is Persist and effect.entries and replica.term is not None:
+                self._ordered.setdefault(node, effect.entries[0])
+            elif type(effect) is Send and isinstance(effect.message, _ACTIONS):
                 is_linked = self.world.network.sample_link(node.node_id, effect.to) is not None
                 has_evidence = (self.world.nodes[effect.to], replica.context.disk_id) in self._lost
                 self.has_acted_unaware |= is_linked and not has_evidence

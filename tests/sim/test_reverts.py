@@ -1,0 +1,220 @@
+"""Machines that are reverted to a VM snapshot, with or without their memory and a new VM generation."""
+
+from __future__ import annotations
+
+from itertools import product
+
+from twisted.trial import unittest
+
+from txvbcast.errors import OutcomeUnknown
+from txvbcast.sim.checks.reverts import IntactDisks
+from txvbcast.sim.reverts import Generations
+from txvbcast.sim.world import World
+from txvbcast.wire.kv_operations import GrantLease, encode_command
+from txvbcast.wire.messages import Mode
+
+
+def announce(world, node_id=3):
+    world.nodes[node_id].sink.begin("snapshot", {"expected_s": 300.0}, "backup", False, keep_vote=True)
+    world.run(0.2)
+
+
+class RevertCase(unittest.SynchronousTestCase):
+    def start(self, nodes=3, before_snapshot=lambda world: None):
+        """Run a cluster up to the moment of the VM snapshots."""
+
+        def replay():
+            world = World(1, nodes, lossy=True, watchers=[IntactDisks()])
+            world.run_until(lambda: world.settled() and world.master() == 1, 20, "the start", 0.05)
+            before_snapshot(world)
+            return world
+
+        self.replay, self.world = replay, replay()
+        return self.world
+
+    def revert(self, node_id, memory=True, generation=False, stale_links_s=0.01):
+        world, image = self.world, self.replay().nodes[node_id]
+        world.revert(node_id, image if memory else image.disk.backup(), stale_links_s)
+        if memory:
+            world.thaw(node_id, clock_stood=True)
+        else:
+            world.restart(node_id)
+        if generation:
+            Generations.report(world.nodes[node_id])
+
+    def write(self, node_id, payload=None, mode=Mode.BROADCAST):
+        outcome = self.world.submit(node_id, payload or b"k=%d" % len(self.world.outcomes), mode, 3.0)
+        self.world.run_until(lambda: outcome.answer is not None, 5, "a response", 0.01)
+        self.world.run(0.1)
+        return outcome
+
+    def erase_evidence(self):
+        """Stop node 3 and restart the others, so that nobody remembers its acknowledgements."""
+        for node_id in (1, 2, 3):
+            self.world.crash(node_id, keep=1.0)
+        for node_id in (1, 2):
+            self.world.restart(node_id)
+        self.world.run_until(self.world.master, 10, "a master", 0.01)
+
+    def assert_readmitted(self, node_id):
+        """Wait until the node votes with a new disk ID, write through it, and return that ID."""
+        world = self.world
+
+        def votes():
+            view = world.nodes[node_id].driver.view
+            member = view.applied_table[node_id]
+            return member.voter and member.disk_id == view.disk_id != f"new-{node_id}"
+
+        world.run_until(votes, 10, "the re-admission", 0.01)
+        self.assertEqual([self.write(node_id, mode=mode).kind for mode in Mode], ["committed"] * 3)
+        self.assertEqual(world.quarantined, [])
+        return world.disks[node_id].disk_id
+
+
+class DetectionTests(RevertCase):
+    def test_peers_notice_a_reverted_follower_or_master(self):
+        for node_id, memory in product((1, 3), (False, True)):
+            self.start()
+            self.write(2)
+            self.revert(node_id, memory)
+            self.assert_readmitted(node_id)
+
+    def test_former_master_notices_a_revert_in_a_later_term(self):
+        world = self.start()
+        self.write(1)
+        world.crash(3)
+        world.nodes[1].driver.move_master(2)
+        world.run_until(lambda: world.master() == 2, 5, "the handover")
+        self.revert(3, memory=False)
+        self.assert_readmitted(3)
+
+    def test_node_notices_its_forgotten_flight_in_the_log(self):
+        self.start()
+        self.write(3)
+        self.erase_evidence()
+        self.revert(3)
+        self.assert_readmitted(3)
+
+    def test_node_notices_its_forgotten_incarnation_in_the_log(self):
+        world = self.start()
+        for _ in range(2):
+            world.crash(3)
+            world.restart(3)
+            world.run_until(world.settled, 10, "the restart", 0.05)
+        self.erase_evidence()
+        self.revert(3, memory=False)
+        self.assert_readmitted(3)
+
+    def test_reverted_master_drops_what_it_has_ordered_before_it_noticed(self):
+        for nodes, count in product((2, 3), (1, 3)):
+            world = self.start(nodes)
+            self.write(1, b"k=before")
+            self.revert(1, stale_links_s=1.0)
+            outcomes = []
+            for number in range(count):
+                outcomes.append(world.submit(1, b"k=after %d" % number))
+                world.run(0.01)
+            self.assert_readmitted(1)
+            self.assertEqual({outcome.kind for outcome in outcomes}, {"OutcomeUnknown"})
+            self.assertEqual(world.nodes[1].recorder.applied, world.nodes[2].recorder.applied)
+
+
+class IdentityTests(RevertCase):
+    def test_equal_request_does_not_receive_the_earlier_result(self):
+        for is_forwarded, has_evidence, mode in product((False, True), (False, True), (Mode.BROADCAST, Mode.TWO_PHASE)):
+            self.start(before_snapshot=lambda world, on=is_forwarded: on and announce(world))
+            first = self.write(3, b"lock=A", mode)
+            if not has_evidence:
+                self.erase_evidence()
+            self.revert(3)
+            again = self.write(3, b"lock=A", mode)
+            if not isinstance(again.answer, OutcomeUnknown):
+                self.assertGreater(again.answer.seq, first.answer.seq)
+
+    def test_request_in_the_image_is_not_applied_again(self):
+        world = self.start(before_snapshot=lambda world: world.submit(3, b"k=once"))
+        self.write(1)
+        self.revert(3, generation=True)
+        self.assert_readmitted(3)
+        self.assertEqual([payload for _, payload in world.nodes[1].recorder.applied].count(b"k=once"), 1)
+
+    def test_two_reverts_to_one_snapshot_give_two_disk_ids_in_clusters_of_any_size(self):
+        for nodes, victims in ((1, [1]), (2, [1]), (2, [2]), (3, [3]), (3, [2, 3]), (3, [1, 2, 3])):
+            self.start(nodes)
+            disk_ids = set()
+            for _ in range(2):
+                for node_id in victims:
+                    self.revert(node_id, generation=True)
+                if len(victims) == nodes:
+                    self.world.forget_history(0.0)
+                disk_ids.update(map(self.assert_readmitted, victims))
+            self.assertEqual(len(disk_ids), 2 * len(victims))
+
+    def test_reverted_master_does_not_pass_on_its_old_lease_deadlines(self):
+        def grant(world):
+            world.nodes[1].driver.submit("kv", encode_command(GrantLease(7, 5)))
+            world.run(4.0)
+
+        world = self.start(before_snapshot=grant)
+        renewal = world.nodes[2].assembled.leases.keep(7)
+        world.run(0.1)
+        self.assertEqual(self.successResultOf(renewal).full_s, 5)
+        self.revert(1, generation=True)
+        world.run(4.8)
+        self.assertIn(7, world.nodes[2].kv_managers[0].store.held)
+
+
+class GenerationTests(RevertCase):
+    def restore_while_the_master_is_paused(self):
+        world = self.start()
+        world.crash(2)
+        self.assertEqual(self.write(1, b"x=acknowledged").kind, "committed")
+        world.freeze(1, True)
+        self.revert(3, generation=True)
+        world.run(0.1)
+        world.crash(3)
+        for node_id in (2, 3):
+            world.restart(node_id)
+        self.assertNotEqual(self.write(2).kind, "committed")
+        return world
+
+    def test_restored_node_does_not_vote_even_after_a_restart(self):
+        world = self.restore_while_the_master_is_paused()
+        world.thaw(1)
+        self.assert_readmitted(3)
+        self.assertEqual(world.nodes[3].recorder.registers[b"x"], b"acknowledged")
+
+    def test_operator_can_give_up_the_missing_member(self):
+        world = self.restore_while_the_master_is_paused()
+        world.crash(1)
+        world.run(0.1)
+        self.assertIn("node 3 has a copied or rolled-back disk", world.nodes[2].driver.status()["quorum"]["hindrance"])
+        world.nodes[2].driver.replace_member(1)
+        self.assert_readmitted(3)
+
+    def test_restore_is_reported_as_recorded_once_the_disk_has_its_new_id(self):
+        world = self.start()
+        recorded = world.nodes[3].sink.paused(0.0, "the VM generation has changed", loaded=True)
+        recorded.addCallback(lambda _: world.disks[3].was)
+        self.assertNoResult(recorded)
+        world.run(0.1)
+        self.assertEqual(self.successResultOf(recorded), "new-3")
+
+
+class AbsenceTests(RevertCase):
+    def test_node_whose_image_is_inactive_regains_its_vote_during_that_absence(self):
+        world = self.start(before_snapshot=announce)
+        self.write(1)
+        world.disk_factor[3] = 30.0
+        self.revert(3)
+        self.assert_readmitted(3)
+        world.crash(2)
+        self.assertEqual(self.write(1).kind, "committed")
+
+    def test_absence_that_an_unnoticed_revert_brings_back_is_announced_again(self):
+        world = self.start(before_snapshot=announce)
+        world.nodes[3].sink.end("backup", "done")
+        world.run_until(world.settled, 5, "the return")
+        self.erase_evidence()
+        self.revert(3)
+        self.assertEqual(self.write(1, mode=Mode.TWO_PHASE).kind, "committed")
