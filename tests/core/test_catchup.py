@@ -280,6 +280,51 @@ class SnapshotTests(CatchupCase):
         out = self.load_snapshot(self.snapshot(6, SECOND))
         self.assertEqual((only(Apply, out), self.journal.committed), ([], 0))
 
+    def begin_fetch(self, is_candidate: bool, last: int) -> tuple[int, int]:
+        """Fetch node 1's log to replace 8 conflicting entries. Return the transfer's epoch and log epoch."""
+        self.begin(stored())
+        self.own(8)
+        runs, epoch = (Run(1, SECOND),), epochs.pair(4, 2)
+        handoff = Handoff(epoch, Grant(epoch, THIRD, last, last, (1, 2, 3), runs, "disk"), sticky=False)
+        (fetch,) = self.sent(self.take(1, handoff if is_candidate else Start(THIRD, 0, runs, last)), Fetch)
+        return fetch.epoch, fetch.log_epoch
+
+    def offer(self, both_epochs: tuple[int, int], seq: int) -> list[Effect]:
+        """Deliver the only chunk of the snapshot at ``seq``."""
+        return self.receive(1, SnapshotChunk(*both_epochs, f"at {seq}", seq, SECOND, 1, 0, b"x"))
+
+    def loaded(self, seq: int) -> list[Effect]:
+        return self.replica.step(0.0, SnapshotChunkStored(f"at {seq}", 1, self.snapshot(seq, SECOND)))
+
+    def test_pending_snapshot_is_not_installed_once_another_has_begun(self) -> None:
+        for is_candidate in (False, True):
+            both = self.begin_fetch(is_candidate, last=10)
+            out = self.offer(both, 6) + self.loaded(6) + self.offer(both, 9)
+            out += self.take(1, Entries(*both, self.entries(7, 8, SECOND)))
+            self.assertEqual((only(Install, out), only(Persist, out), only(Apply, out)), ([], [], []))
+            self.assertEqual(only(Install, self.loaded(9)), [Install(9)])
+
+    def test_fetch_starts_over_if_the_successor_of_a_pending_snapshot_is_corrupt(self) -> None:
+        both = self.begin_fetch(is_candidate=False, last=10)
+        out = self.offer(both, 6) + self.loaded(6) + self.offer(both, 9)
+        out += self.replica.step(0.0, SnapshotChunkStored("at 9", 0, is_corrupt=True))
+        out += self.take(1, Entries(*both, self.entries(1, 10, SECOND)))
+        self.assertEqual((only(Install, out), self.sent(out, Stored)), ([], [Stored(THIRD, 10, "disk")]))
+        self.assertEqual(self.journal.epoch_at(1), SECOND)
+
+    def test_repeated_chunk_does_not_install_a_snapshot_twice(self) -> None:
+        for is_candidate in (False, True):
+            both = self.begin_fetch(is_candidate, last=6)
+            out = self.offer(both, 6) + self.loaded(6) + self.offer(both, 6)
+            self.assertEqual(only(Install, out), [Install(6)])
+
+    def test_snapshot_that_entries_overtake_while_it_is_loaded_is_not_installed(self) -> None:
+        for is_candidate in (False, True):
+            both = self.begin_fetch(is_candidate, last=10)
+            out = self.offer(both, 6) + self.take(1, Entries(*both, self.entries(1, 8, SECOND))) + self.loaded(6)
+            out += self.take(1, Entries(*both, self.entries(7, 10, SECOND)))
+            self.assertEqual((only(Install, out), self.journal.log_epoch), ([], both[0]))
+
     def test_snapshot_is_not_installed_after_a_higher_promise(self) -> None:
         state = self.snapshot(6, SECOND)
         chunks = [msgspec.structs.replace(self.chunk(state, at), epoch=SECOND, log_epoch=SECOND) for at in (0, 1)]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, entry, only, stored
-from txvbcast.core.effects import ReceiveSnapshotChunk, Send
+from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
+from txvbcast.core.effects import ReceiveSnapshotChunk, RetainSnapshot, Send
 from txvbcast.core.inputs import (
     Identity,
     PeerUp,
@@ -41,6 +42,13 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
 
     def test_newer_snapshot_is_taken(self):
         self.assertEqual(len(self.offer(18)), 1)
+
+    def test_snapshot_is_not_retained_if_a_newer_one_became_durable_while_it_was_stored(self):
+        self.offer(18)
+        self.replica.step(0.0, SnapshotRetained(19))
+        loaded = SnapshotChunkStored("snapshot", 1, SnapshotInfo(CompactedPrefix(18, 0, (), (), ()), "file"))
+        self.assertEqual(only(RetainSnapshot, self.replica.step(0.0, loaded)), [])
+        self.assertEqual(self.asked(60.0), [1])
 
     def asked(self, now_s):
         self.replica.context.now_s = now_s

@@ -233,5 +233,5 @@ class CorruptSnapshotTests(SnapshotCase):
         for node in (receiver, receiver, restarted):
             node.snapshotter._storage._wall_s = lambda: 1000.0
             names.add(self.receive(node, "same", self.intact).snapshot.files)
-            node.snapshotter.install()
+            node.snapshotter.install(40)
         self.assertEqual(len(names), 3)

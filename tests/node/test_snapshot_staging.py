@@ -6,6 +6,7 @@ from typing import Any
 
 from tests.core.samples import E2_2
 from tests.node.test_snapshotter import Node, SnapshotCase, prefix
+from txvbcast.errors import LocalProtocolError
 from txvbcast.kv import history, staging, store
 from txvbcast.runtime import steps
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
@@ -55,7 +56,7 @@ class StagingTests(SnapshotCase):
         self.node.settle()
         self.assertGreater(len(self.node.inputs), 20)
         self.assertEqual(self.state(self.node), before)
-        self.node.snapshotter.install()
+        self.node.snapshotter.install(100)
         self.assertEqual(self.state(self.node), self.state(source))
         self.assertEqual(len(old), 48 - steps.FREED_ROWS)
         self.node.settle()
@@ -65,7 +66,7 @@ class StagingTests(SnapshotCase):
         listing, before = self.node.kv.store.between(b"", None), self.state(self.node)[0]
         self.send(self.filled(100))
         self.node.settle()
-        self.node.snapshotter.install()
+        self.node.snapshotter.install(100)
         self.node.settle()
         self.assertEqual([*listing], before)
 
@@ -80,5 +81,42 @@ class StagingTests(SnapshotCase):
             self.send(second)
             self.node.settle()
             self.assertEqual([each.snapshot.prefix.seq for each in self.node.inputs if each.snapshot], [120])
-            self.node.snapshotter.install()
+            self.node.snapshotter.install(120)
             self.assertEqual((self.state(self.node), discarded, self.node.failures), (self.state(second), {}, []))
+
+    def receive(self, source: Node) -> None:
+        self.send(source)
+        self.node.settle()
+
+    def test_snapshot_at_another_seq_is_not_installed(self) -> None:
+        before = self.state(self.node)
+        self.receive(self.filled(120))
+        self.assertRaises(LocalProtocolError, self.node.snapshotter.install, 100)
+        self.assertEqual(self.state(self.node), before)
+
+    def test_snapshot_that_begins_while_another_is_retained_can_be_installed(self) -> None:
+        first, second = self.filled(100), self.filled(120)
+        self.receive(first)
+        self.node.snapshotter.retain_received(100)
+        self.receive(second)
+        self.node.snapshotter.install(120)
+        self.assertEqual((self.state(self.node), self.node.failures), (self.state(second), []))
+
+    def test_retentions_that_wait_for_the_disk_do_not_replace_an_installed_snapshot(self) -> None:
+        snapshotter, writes = self.node.snapshotter, []
+        self.patch(snapshotter._storage, "_persist", lambda write, done: writes.append(done))
+        for seq in (80, 100):
+            self.receive(self.filled(seq))
+            snapshotter.retain_received(seq)
+        self.receive(self.filled(120))
+        snapshotter.install(120)
+        for done in writes:
+            done(0)
+        self.assertEqual((snapshotter.to_json()["seq"], self.node.failures), (120, []))
+
+    def test_complete_snapshot_that_the_log_has_overtaken_is_discarded(self) -> None:
+        self.receive(self.filled(51))
+        self.node.apply(51, encode_command(PutOp(b"key", b"")))
+        self.node.snapshotter.take_snapshot(prefix(51))
+        self.node.settle()
+        self.assertEqual((self.receiver.incoming, [*self.node.files]), (None, self.node.names.split()))

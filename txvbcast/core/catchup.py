@@ -146,6 +146,8 @@ class Transfer:
             # A silent source is awaited for about as long as starting over would take.
             spent = int((context.now_s - began_s) / context.config.heartbeat.timeout_s)
             self.seq, self.began_s, self.retries = chunk.seq, began_s, min(1 + spent, RETRIES_MAX)
+            if self.snapshot is not None:  # this chunk displaces it, and the received entries depend on it
+                self.snapshot, self.match, self.received = None, journal.committed, []
             context.out.append(ReceiveSnapshotChunk(chunk))
             return False
         context.reach(CoverageProbe.SNAPSHOT_NOT_NEEDED)  # this node's log already matches up to the snapshot
@@ -192,6 +194,8 @@ class Transfer:
         :raises LogDiverged: the entries do not continue this node's log.
         """
         self.timeouts = 0
+        if self.snapshot is not None and journal.epoch_at(self.snapshot.prefix.seq) == self.snapshot.prefix.epoch:
+            self.snapshot = None  # the log has reached it since its last chunk arrived
         self._skip_known(journal)
         if self.received and self.snapshot is None:
             journal.check_hash(self.source, self.received[0].seq - 1, self.received[0].parent)

@@ -127,16 +127,21 @@ class ReadSnapshot(msgspec.Struct, frozen=True):
 
 
 class ReceiveSnapshotChunk(msgspec.Struct, frozen=True):
-    """Store a received snapshot chunk. The driver responds with ``SnapshotChunkStored`` once it is written."""
+    """Store a received snapshot chunk. The driver responds with ``SnapshotChunkStored`` once it is written.
+
+    The driver holds one received snapshot. A chunk of another one discards it, even if it is complete.
+    """
 
     chunk: SnapshotChunk
 
 
 class RetainSnapshot(msgspec.Struct, frozen=True):
-    """Keep the snapshot just received from another member as this node's snapshot on disk, without installing it.
+    """Keep the received snapshot at ``seq`` as this node's snapshot on disk, without installing it.
 
     The driver responds with ``SnapshotRetained``.
     """
+
+    seq: int
 
 
 class Install(msgspec.Struct, frozen=True):

@@ -69,6 +69,10 @@ class WitnessSnapshots:
         """Whether this node is fetching the log, or has not adopted the current master's log."""
         return self.follower.transfer is not None or not self.follower.adopted
 
+    def _is_usable(self, seq: int) -> bool:
+        # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
+        return max(self.journal.begin, self.journal.snapshot_seq) <= seq <= self.journal.applied
+
     def _ask(self, stored_bytes: int = 0) -> None:
         self.asked_s = self.context.now_s
         journal, window_bytes = self.journal, window_for(self.context, self.source)
@@ -85,8 +89,7 @@ class WitnessSnapshots:
         if chunk.name != self.name and not chunk.offset:
             self.name, self.offset = chunk.name, 0
         is_next = (chunk.name, chunk.offset) == (self.name, self.offset)
-        # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
-        if is_next and max(self.journal.begin, self.journal.snapshot_seq) <= chunk.seq <= self.journal.applied:
+        if is_next and self._is_usable(chunk.seq):
             self.offset, self.size = self.offset + len(chunk.data), chunk.size
             self.asked_s = inf  # a slow disk is no reason to start over with another source
             self.context.out.append(ReceiveSnapshotChunk(chunk))
@@ -97,7 +100,7 @@ class WitnessSnapshots:
         self.asked_s = min(self.asked_s, self.context.now_s)  # also if another download has replaced this one
         if not self.is_wanted or event.name != self.name or self._is_busy:
             return False
-        if event.is_corrupt:
+        if event.is_corrupt or (event.snapshot is not None and not self._is_usable(event.snapshot.prefix.seq)):
             self.name, self.offset = "", 0  # on_tick will try the next member, as it does after a timeout
         elif event.snapshot is None:
             self.offset, self.asked_s = event.offset + event.queued_bytes, self.context.now_s
@@ -108,5 +111,5 @@ class WitnessSnapshots:
         else:
             self.context.reach(CoverageProbe.SNAPSHOT_COPIED)
             self.is_wanted, self.name, self.offset, self.patience = False, "", 0, PATIENCE_TIMEOUTS
-            self.context.out.append(RetainSnapshot())
+            self.context.out.append(RetainSnapshot(event.snapshot.prefix.seq))
         return True

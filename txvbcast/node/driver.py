@@ -248,7 +248,7 @@ class Driver:
             effects.TakeSnapshot: lambda e: self.snapshotter.take_snapshot(e.prefix),
             effects.ReadSnapshot: self.snapshotter.sender.read,
             effects.ReceiveSnapshotChunk: lambda e: self.snapshotter.receiver.take(e.chunk),
-            effects.RetainSnapshot: lambda e: self.snapshotter.retain_received(),
+            effects.RetainSnapshot: lambda e: self.snapshotter.retain_received(e.seq),
             effects.Install: self._install,
             effects.Prepare: self._prepare,
             effects.Release: lambda e: self.resource_managers.release(e.flight),
@@ -515,7 +515,7 @@ class Driver:
         self.backlog.finish()
         if not self.halted:
             self._check.abandon()
-            self.snapshotter.install()
+            self.snapshotter.install(effect.seq)
 
     # --- the log -----------------------------------------------------------------------
 

@@ -280,15 +280,11 @@ class SnapshotStorage:
             self._unfinished.discard(delta.file)
             self._delete_unused()
 
-    async def keep_received(self, file: str, deltas: Sequence[Delta], on_durable: Callable[[], None]) -> None:
-        """Durably replace the latest snapshot with the deltas of a received file.
-
-        :param on_durable: called before unused files are deleted.
-        """
+    async def keep_received(self, deltas: Sequence[Delta]) -> None:
+        """Durably replace the latest snapshot with the deltas of a received file."""
         async with self._keeping:
-            await self._record((file,))
+            await self._record((deltas[0].file,))
             self.latest = self._stored(deltas)
-            on_durable()
             self._delete_unused()
 
     async def _record(self, files: Iterable[str]) -> None:

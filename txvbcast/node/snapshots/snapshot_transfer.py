@@ -18,7 +18,7 @@ from txvbcast.core.inputs import (
     SnapshotRead,
     SnapshotUnreadable,
 )
-from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
 from txvbcast.events import Event
 from txvbcast.node.formats.snapshot_format import (
     FRAMES,
@@ -216,9 +216,9 @@ class SnapshotReceiver:
         return set() if self.incoming is None else {self.incoming.file}
 
     def discard_overtaken(self, applied: int) -> None:
-        """Give up an interrupted transfer if this node has meanwhile applied all entries that it covers."""
+        """Discard an unused snapshot, complete or not, if this node has applied all entries that it covers."""
         incoming = self.incoming
-        if incoming is not None and incoming.seq <= applied and incoming.loaded is None and not incoming.queued:
+        if incoming is not None and incoming.seq <= applied and not incoming.queued:
             self._discard(incoming)
 
     def _discard(self, incoming: Incoming) -> None:
@@ -317,18 +317,15 @@ class SnapshotReceiver:
                 {"kind": "node_catching_up", "reason": reason, "received_bytes": done, "receiving_bytes": size}
             )
 
-    def pop(self) -> Loaded:
-        """End a complete transfer, and return its snapshot for installation."""
-        incoming, self.incoming = self.incoming, None
-        assert incoming is not None and incoming.loaded is not None
-        self._loading = None  # this method is called from within that task, so stop() must not cancel it
-        return incoming.loaded
+    def pop(self, seq: int) -> Loaded:
+        """End a complete transfer, and hand its snapshot over to the caller.
 
-    async def retain(self) -> None:
-        """End a complete transfer by making its file the latest snapshot on disk, without installing it."""
-        incoming = self.incoming
-        assert incoming is not None and incoming.loaded is not None
-        await self._storage.keep_received(incoming.file, incoming.loaded.deltas, self._forget)
-
-    def _forget(self) -> None:
+        :raises LocalProtocolError: no complete snapshot at ``seq`` is held.
+        """
+        loaded = None if self.incoming is None else self.incoming.loaded
+        if loaded is None or loaded.prefix.seq != seq:
+            held = "no complete snapshot" if loaded is None else f"the snapshot at seq {loaded.prefix.seq}"
+            raise LocalProtocolError(f"cannot use the received snapshot at seq {seq}: this node holds {held}")
         self.incoming = None
+        self._loading = None  # this method is called from within that task, so stop() must not cancel it
+        return loaded

@@ -193,9 +193,9 @@ class Snapshotter:
         self._restore(loaded)
         return SnapshotLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.deltas[-1].header.made_unix_s))
 
-    def install(self) -> None:
-        """Replace this node's data with the snapshot that was received last."""
-        loaded = self.receiver.pop()
+    def install(self, seq: int) -> None:
+        """Replace this node's data with the received snapshot at ``seq``."""
+        loaded = self.receiver.pop(seq)
         self._stop_using_files()
         freeing = self._resource_managers.use_staged(loaded)
         self._restore(loaded)
@@ -206,15 +206,17 @@ class Snapshotter:
         self._storage.adopt(loaded.deltas)
         self._last_seq = loaded.prefix.seq
 
-    def retain_received(self) -> None:
-        """Keep the snapshot just received as this node's snapshot on disk, without installing it.
+    def retain_received(self, seq: int) -> None:
+        """Keep the received snapshot at ``seq`` as this node's snapshot on disk, without installing it.
 
         A witness does this, because it applies no transactions and so cannot take snapshots itself.
         """
-        self._writing = self._pacer.start(self._retain_received())
+        loaded = self.receiver.pop(seq)
+        self._stop_using_files()
+        self._writing = self._pacer.start(self._retain_received(loaded))
 
-    async def _retain_received(self) -> None:
-        await self.receiver.retain()
+    async def _retain_received(self, loaded: Loaded) -> None:
+        await self._storage.keep_received(loaded.deltas)
         self._writing = None
         self._step(SnapshotRetained(self._storage.latest.prefix.seq))
 
