@@ -127,6 +127,7 @@ class IdentityTests(RevertCase):
             if not has_evidence:
                 self.erase_evidence()
             self.revert(3)
+            self.world.nodes[3].recorder.wrong = lambda what: self.assertIn("already aborted", what)  # an equal one
             again = self.write(3, b"lock=A", mode)
             if not isinstance(again.answer, OutcomeUnknown):
                 self.assertGreater(again.answer.seq, first.answer.seq)

@@ -15,7 +15,7 @@ from txvbcast.core.replica import Replica
 from txvbcast.core.responsiveness import Responsiveness
 from txvbcast.core.states import OwnState
 from txvbcast.core.status import absence_of
-from txvbcast.wire.messages import AbsenceTraits, Addresses, FlightId, MemberLine, Standing
+from txvbcast.wire.messages import REVERTS_LEVEL, AbsenceTraits, Addresses, FlightId, MemberLine, Standing
 
 
 class ReplicaView:
@@ -103,6 +103,12 @@ class ReplicaView:
     def master(self) -> int:
         """The ID of the master whose log this node has adopted, or 0 if none is known."""
         return self._replica.watch.master
+
+    @property
+    def follows_older_master(self) -> bool:
+        """Whether the master runs a version that announces a stall of its disk whatever the other disks do."""
+        master = self._replica.context.links.get(self._replica.follower.master)
+        return master is not None and master.level < REVERTS_LEVEL
 
     @property
     def live_master(self) -> int:
