@@ -30,7 +30,7 @@ class Tx:
     :ivar payload: the application's data.
     :ivar mode: the commit protocol: ``broadcast``, ``2pc`` or ``3pc``.
     :ivar flight: the ID of its flight (the transactions that are proposed and ordered as one log entry), in the form
-        ``origin.incarnation.number``.
+        ``origin.incarnation.number``. If the origin's VM is reverted, an ID can recur once it was committed or aborted.
     :ivar index: its position among the items proposed in that flight.
     :ivar seq: the sequence number of its log entry, or 0 during ``prepare``.
     :ivar request_id: the ID under which it is deduplicated, if it has one.

@@ -61,17 +61,21 @@ class RecordTests(VoteCase):
         self.mark(3, Standing.NORMAL, voter=True)
         self.assertIs(self.journal.table[3].vote_taken, UNSET)
 
-    def test_new_disk_or_role_gets_no_vote_even_after_another_absence(self) -> None:
+    def test_new_disk_or_role_gets_no_vote_before_it_has_caught_up(self) -> None:
         for changes in ({"disk_id": "new-3"}, {"role": Role.LEARNER}, {"role": Role.WITNESS}):
             self.start(3, 3)
             self.change(3, **changes)
             self.mark(3, Standing.INACTIVE)
+            self.term.stored[3] -= 1
             self.assertEqual(self.step(), (1, 2), changes)
+            self.term.stored[3] += 1
+            self.assertEqual(3 in self.step(), changes != {"role": Role.LEARNER}, changes)
 
-    def test_vote_that_a_failure_took_does_not_return(self) -> None:
+    def test_vote_that_a_failure_took_does_not_return_to_a_lagging_member(self) -> None:
         self.start(3)
         self.mark(3, Standing.FAILED)
         self.mark(3, Standing.INACTIVE)
+        self.term.stored[3] -= 1
         self.assertEqual(self.step(), (1, 2))
 
     def test_snapshots_have_the_record_only_from_its_feature_level(self) -> None:
