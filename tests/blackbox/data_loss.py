@@ -19,6 +19,10 @@ from tests.blackbox.workloads.progress import await_commits
 from txvbcast.admin_client.http_client import Api
 
 
+def _read_files(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
 def _empty(directory: Path) -> None:
     """Delete the contents of a directory, which may be a mount point."""
     for path in directory.iterdir():
@@ -99,6 +103,27 @@ class RollBackDisk(_DiskFault):
         shutil.rmtree(copy)
         if self.is_reported:
             vbcast("new-disk", node.data_dir)
+
+
+@attrs.define(eq=False)
+class RevertDisk(_DiskFault):
+    """A node's files are put back in place, as by a disk snapshot. Only its lost acknowledgements show that."""
+
+    def damage(self, lab: Lab, node: LabNode) -> None:
+        node.start()
+        lab.wait_healthy()
+        node.freeze()
+        image = _read_files(node.data_dir)
+        while image != (again := _read_files(node.data_dir)):  # a write in progress still completes
+            image = again
+        node.thaw()
+        await_commits(lab, f"after the disk snapshot of node {node.node_id}")
+        lab.wait_healthy()
+        node.kill()
+        for path in set(filter(Path.is_file, node.data_dir.rglob("*"))) - image.keys():
+            path.unlink()
+        for path, content in image.items():
+            path.write_bytes(content)
 
 
 class Diverge(_DiskFault):

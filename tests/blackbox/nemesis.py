@@ -17,7 +17,7 @@ from tests.blackbox.absences import (
     SimultaneousAbsences,
 )
 from tests.blackbox.clocks import StepClock
-from tests.blackbox.data_loss import CorruptDisk, Diverge, LoseDisk, RollBackDisk
+from tests.blackbox.data_loss import CorruptDisk, Diverge, LoseDisk, RevertDisk, RollBackDisk
 from tests.blackbox.disks import FailDisk, FillDisk, KillAtSync, SlowDisk
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.failover import FailMaster, FreezeLockWaiter
@@ -37,7 +37,7 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
 #: The faults that only a session of the whole product injects.
 SOLE_KINDS: Final[tuple[type[Disturbance], ...]] = (
     QueuedAbsences, SimultaneousAbsences, CrossedAbsences, Evacuation, PlatformEvacuation, FailMaster, FreezeLockWaiter,
-    CorruptDisk, LoseDisk, RollBackDisk, Diverge, Join, AddStore, SlowMachines,
+    CorruptDisk, LoseDisk, RollBackDisk, RevertDisk, Diverge, Join, AddStore, SlowMachines,
 )  # fmt: skip
 
 #: The range of fault durations: from too short to be noticed, to several heartbeat timeouts.

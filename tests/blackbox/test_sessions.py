@@ -139,6 +139,7 @@ class WholeProductTests(SessionCase):
             "FailMaster",
             "FreezeLockWaiter",
             "CorruptDisk",
+            "RevertDisk",
             "Join",
             "SlowMachines",
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 from twisted.trial import unittest
 
 from txvbcast.config.settings import MasterConfig, ProtocolConfig, QuorumConfig
@@ -197,6 +198,14 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.impair([1, 3], disk_hangs=False)
         self.world.run(1.5)
         self.assertEqual(self.world.master(), 3)
+
+    def test_shared_stall_is_announced_only_to_an_older_master(self):
+        self.start()
+        links = self.world.nodes[3].driver.replica.context.links
+        links[1] = replace(links[1], level=12)
+        self.impair(ALL, disk_hangs=True)
+        self.write_for(2)
+        self.assertEqual([k for k in ALL if self.world.nodes[k].driver.view.is_away], [3])
 
     def test_disk_that_stays_hung_after_a_shared_stall_is_soon_announced(self):
         self.start()

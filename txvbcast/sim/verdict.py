@@ -109,7 +109,7 @@ class Verdict:
             return exemption
         self._check_abandoned_lease()
         world.exemptions["none"] += 1
-        self.reverted -= set(filter(self._is_voter, able[Exemption.LONG_SYNCS] & self.reverted))
+        self.reverted -= {k for k in able[Exemption.LONG_SYNCS] & self.reverted if self._is_voter(k)}
         self._slowness_s = 0.0
         self.note_slowness()
         return None
