@@ -185,6 +185,18 @@ class GenerationTests(RevertCase):
         self.assert_readmitted(3)
         self.assertEqual(world.nodes[3].recorder.registers[b"x"], b"acknowledged")
 
+    def test_candidate_repeats_a_fetch_that_was_lost_when_it_reset_its_links(self):
+        world = self.start()
+        self.write(1)
+        world.stalled_disks.add(1)
+        self.revert(1, generation=True)
+        for node_id in (2, 3):
+            Generations.report(world.nodes[node_id])
+        world.run(6.0)
+        world.stalled_disks.clear()
+        world.nodes[1].disk_clock.resume()
+        world.run_until(world.settled, 3, "the bootstrap")
+
     def test_operator_can_give_up_the_missing_member(self):
         world = self.restore_while_the_master_is_paused()
         world.crash(1)

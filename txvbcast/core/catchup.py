@@ -100,6 +100,11 @@ class Transfer:
         return self.match + len(self.received) + 1
 
     @property
+    def awaits_response(self) -> bool:
+        """Whether a request is outstanding, which must be repeated if its link is lost."""
+        return not self.complete and self.asked_s < math.inf
+
+    @property
     def complete(self) -> bool:
         """Whether all entries up to ``last`` have been received."""
         return self.next_seq > self.last

@@ -5,7 +5,6 @@ ORDER corresponds to Raft's AppendEntries, and STORED to its acknowledgement.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 
 import attrs
@@ -309,7 +308,7 @@ class Follower:
         """Repeat the current fetch, which may have been lost with the previous link to ``peer``."""
         if self.journal.is_full:
             return  # on_tick asks again
-        if self.transfer is not None and self.transfer.source == peer and self.transfer.asked_s < math.inf:
+        if self.transfer is not None and self.transfer.source == peer and self.transfer.awaits_response:
             self.context.reach(CoverageProbe.FETCHED_AGAIN_OVER_NEW_LINK)
             self.context.send(peer, self.transfer.fetch(self.context))
 

@@ -459,6 +459,9 @@ class Replica:
         if candidacy is not None and candidacy.asked_others:
             self.context.reach(CoverageProbe.CLAIM_OVER_NEW_LINK)
             self.context.send(event.peer, messages.Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
+        transfer = None if candidacy is None else candidacy.transfer
+        if transfer is not None and transfer.source == event.peer and transfer.awaits_response:
+            self.context.send(event.peer, transfer.fetch(self.context))
         if self.term is not None:
             self.context.send(event.peer, self.term.start_message())
             for roll_call in self.term.roll_calls:
