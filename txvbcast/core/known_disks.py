@@ -33,13 +33,14 @@ class KnownDisks:
     context: ReplicaContext
     journal: Journal
     by_id: dict[str, KnownDisk] = attrs.field(factory=dict)
+    disks_max: int = DISKS_MAX
 
     def on_hello(self, identity: Identity) -> None:
         """Record the Hello of a disk that has lost nothing."""
         known = self.by_id.pop(identity.disk_id, None)
         reported = DiskProgress(identity.promised, (identity.log_epoch, identity.stored))
         self.by_id[identity.disk_id] = KnownDisk(identity, known.durable if known else DiskProgress(), reported)
-        if len(self.by_id) > DISKS_MAX:
+        if len(self.by_id) > self.disks_max:
             del self.by_id[next(iter(self.by_id))]
 
     def on_message(self, peer: int, message: Message) -> None:

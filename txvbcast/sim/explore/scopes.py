@@ -184,6 +184,9 @@ class Scope:
         """
         replica.server.window, replica.server.may_stream = self.window, False
         replica.mastership.core.backoff.timeouts_max = 0  # extra time would only hide competing claims
+        replica.context.random = int  # a replay must produce the identities of the search
+        if not self.crashing and not self.frozen:
+            replica.disks.known.disks_max = 0  # only a reopened link reads these records, which multiply the states
         for node_id in self.node_ids:
             replica.peers.setdefault(node_id, Peer.make(replica.context, node_id))
         replica.coordinator.forwarding.refused_s = dict.fromkeys(self.node_ids, inf)

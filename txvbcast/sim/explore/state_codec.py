@@ -43,7 +43,7 @@ _DURATIONS = frozenset({"leeway_s", "timeout_s", "previous_s", "_excused_s"})
 #: Times that must not be rounded, because they appear in a message or accumulate over several silences.
 _EXACT = frozenset({"masterless_since_s", "ends_s", "quiet_since_s", "promised_s", "written_s"})
 #: Fields that never change during a replica's lifetime.
-_CONSTANT = frozenset({"config", "heartbeat", "theirs_s", "wait_s"})
+_CONSTANT = frozenset({"config", "heartbeat", "theirs_s", "wait_s", "random"})
 #: Fields that are only diagnostic, that the core never reads, or that matter only under overload.
 _UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s", "follows", "master_stored", "claim_heard_s"})
 #: Dictionaries whose order matters.
