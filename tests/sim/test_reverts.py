@@ -188,14 +188,16 @@ class GenerationTests(RevertCase):
     def test_candidate_repeats_a_fetch_that_was_lost_when_it_reset_its_links(self):
         world = self.start()
         self.write(1)
-        world.stalled_disks.add(1)
         self.revert(1, generation=True)
         for node_id in (2, 3):
             Generations.report(world.nodes[node_id])
-        world.run(6.0)
-        world.stalled_disks.clear()
-        world.nodes[1].disk_clock.resume()
-        world.run_until(world.settled, 3, "the bootstrap")
+        world.network.part([2], [3])  # only node 1 reaches all members
+        core = world.nodes[1].driver.replica.mastership.core
+        world.run_until(lambda: core.candidacy and core.candidacy.transfer, 5, "the fetch", 0.0001)
+        epoch = core.candidacy.epoch
+        world.nodes[1].reset_links("its new disk ID is durable")
+        world.run_until(lambda: core.term, 5, "the bootstrap")
+        self.assertEqual(core.term.epoch, epoch)
 
     def test_operator_can_give_up_the_missing_member(self):
         world = self.restore_while_the_master_is_paused()

@@ -214,15 +214,22 @@ class SimNode:
         return self.running and not self.frozen
 
     def _watch_step(self, event: Input, wanted: Sequence[Effect]) -> None:
-        for hook in self._step_hooks:
-            hook(self, event, wanted)
+        self._run_hooks(self._step_hooks, event, wanted)
+
+    def _run_hooks(self, hooks: Sequence[Callable[..., None]], first: object, second: object) -> None:
+        try:
+            for hook in hooks:
+                hook(self, first, second)
+        except Violation as violation:
+            if not self.world.lossy:
+                raise
+            self.world.violated(violation)  # a revert may excuse it, so the driver must not log it as an error
 
     def watch_apply(self, entry: Entry, skipped: bool) -> None:
         """Record an entry that is about to be applied. The simulated disks need this record for compaction."""
         if entry.seq == len(self.world.applied) + 1:
             self.world.applied.append(entry)
-        for hook in self._apply_hooks:
-            hook(self, entry, skipped)
+        self._run_hooks(self._apply_hooks, entry, skipped)
 
     def _watch_restore(self, seq: int) -> None:
         for hook in self.world.watchers.of("on_restore"):
