@@ -20,9 +20,11 @@ from typing import Any, Final, TextIO
 
 from tests.blackbox import machine
 
-PROGRAMS: Final = ("qemu-system-x86_64", "mmdebstrap", "mke2fs", "unshare", "ip")
+PROGRAMS: Final = ("qemu-system-x86_64", "qemu-img", "mmdebstrap", "mke2fs", "unshare", "ip")
 ADDRESS: Final = "192.0.2.1"
 UUID: Final = "00000000-0000-4000-8000-000000000001"
+#: Contains the VM generation ID. Debian's kernel has no vmclock, and sends no uevent when the ID changes.
+GENERATION_FILE: Final = "/sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw"
 #: The limit for a boot or a command. The emulated CPU is about fifty times slower than the host's.
 TIMEOUT_S: Final = 600
 
@@ -103,28 +105,48 @@ class DebianGuest:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._name = f"txvbcast-guest-{os.getpid()}"
+        self._channels: dict[str, TextIO] = {}
+        _run("qemu-img", "create", "-f", "qcow2", "-F", "raw", "-b", "disk.img", folder / "overlay.qcow2")
+        self._process = self._start()
+
+    def _start(self, *options: str) -> subprocess.Popen[bytes]:
         command = [
             "qemu-system-x86_64", "-nodefaults", "-display", "none", "-m", "512", "-uuid", UUID,
             "-accel", "tcg", "-cpu", "Westmere", "-kernel", "vmlinuz", "-initrd", "initrd.img", "-append", _KERNEL,
-            "-drive", "file=disk.img,format=raw,if=virtio,cache=unsafe,snapshot=on", "-device", "virtio-rng-pci",
+            "-drive", "file=overlay.qcow2,format=qcow2,if=virtio,cache=unsafe", "-device", "virtio-rng-pci",
             "-netdev", "tap,id=net,ifname=tap0,script=no,downscript=no",
             "-device", "virtio-net-pci,netdev=net,romfile=",
             "-chardev", f"socket,id=agent,path={self._name}-agent,abstract=on,server=on,wait=off",
             "-device", "virtio-serial-pci", "-device", "virtserialport,chardev=agent,name=org.qemu.guest_agent.0",
             "-chardev", f"socket,id=qmp,path={self._name}-qmp,abstract=on,server=on,wait=off",
-            "-mon", "chardev=qmp,mode=control", "-serial", "file:console.log",
+            "-mon", "chardev=qmp,mode=control", "-device", "vmgenid,guid=auto",
+            "-chardev", "file,id=console,path=console.log,append=on", "-serial", "chardev:console", *options,
         ]  # fmt: skip
-        self._process = subprocess.Popen(command, cwd=folder, stdin=subprocess.DEVNULL)
-        self._channels: dict[str, TextIO] = {}
+        return subprocess.Popen(command, cwd=self._folder, stdin=subprocess.DEVNULL)
 
     def wait_for_boot(self) -> None:
         """Wait until the monitor, the guest agent and the shell respond."""
+        self._open_channels()
+        self.agent("guest-ping")
+        self.run("true")
+
+    def revert(self, snapshot: str, new_generation: bool) -> None:
+        """Revert the disk and the memory to a VM snapshot. Only a new QEMU process has a new VM generation ID."""
+        if not new_generation:
+            self.monitor(f"loadvm {snapshot}")
+            return
+        self._process.terminate()
+        self._process.wait()
+        for channel in self._channels.values():
+            channel.close()
+        self._process = self._start("-loadvm", snapshot)
+        self._open_channels()
+
+    def _open_channels(self) -> None:
         for name in ("qmp", "agent"):
             with self._connect(socket.AF_UNIX, f"\0{self._name}-{name}") as link:
                 self._channels[name] = link.makefile("rw")
         self.qmp("qmp_capabilities")
-        self.agent("guest-ping")
-        self.run("true")
 
     def qmp(self, command: str) -> Any:
         """Run a command of QEMU's monitor."""
@@ -151,7 +173,8 @@ class DebianGuest:
         """Kill the guest, and delete its disk."""
         self._process.kill()
         self._process.wait()
-        (self._folder / "disk.img").unlink()
+        for name in ("disk.img", "overlay.qcow2"):
+            (self._folder / name).unlink()
 
     def _connect(self, family: socket.AddressFamily, address: str | tuple[str, int]) -> socket.socket:
         until_s = time.monotonic() + TIMEOUT_S

@@ -65,8 +65,8 @@ def log(text: object) -> None:
     sys.stderr.write(f"{time.strftime('%X')} {text}\n")
 
 
-def wait(what: str, condition: Callable[[], object]) -> None:
-    until_s = time.monotonic() + TIMEOUT_S
+def wait(what: str, condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
+    until_s = time.monotonic() + timeout_s
     while time.monotonic() < until_s:
         with suppress(OSError):
             if condition():
@@ -76,11 +76,11 @@ def wait(what: str, condition: Callable[[], object]) -> None:
     raise AssertionError(f"timed out waiting until {what}")
 
 
-def is_settled(size: int) -> bool:
-    """Return whether the guest is master of ``size`` normal voters."""
+def is_settled(size: int, master: int = 1) -> bool:
+    """Return whether node ``master``, by default the guest, is master of ``size`` normal voters."""
     status = get("/v1/status")
     voters = [each for each in status.get("members", []) if each["voter"] and each["standing"] == "normal"]
-    return status.get("master") == 1 and len(voters) == size
+    return status.get("master") == master and len(voters) == size
 
 
 def join(guest: DebianGuest, folder: Path, node: int) -> None:

@@ -14,6 +14,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.blackbox import machine
 from tests.cluster import debian_guest
+from tests.cluster.guest_rollback import WRITES
 from tests.tiers import sensitive, thorough
 
 
@@ -58,3 +59,11 @@ class GuestBackupTests(unittest.TestCase):
         self.assertIn(rollback["first_read"], ("new", None))
         self.assertEqual(rollback["lost"], [])
         self.assertEqual(rollback["last_read"], "new")
+
+        for name, reverts, generations in ("new_generation", 2, 3), ("same_generation", 1, 1):
+            follower = observed[name]
+            self.assertEqual(len(set(follower["generations"])), generations, follower)
+            self.assertEqual(len(set(follower["disks"])), 1 + reverts, follower)
+            self.assertEqual((follower["locks"], follower["holder"]), ([None] * reverts, "another holder"), name)
+            self.assertEqual(follower["written"], [WRITES] * (1 + reverts), name)
+            self.assertEqual(follower["wrong"], [], name)
