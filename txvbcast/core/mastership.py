@@ -158,7 +158,9 @@ class MastershipCore:
         )
 
     def end_term(self, reason: str) -> None:
-        """End this node's term as master."""
+        """End this node's term as master, which discards all state of that term."""
+        if self.term is not None and (self.term.reads.asked or self.term.reads.round is not None):
+            self.context.reach(CoverageProbe.READS_LOST_WITH_TERM)
         self.term = None
         self.context.signal(TermEnded(reason))
 
@@ -251,6 +253,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
             core.journal.founding,
             candidacy.sticky,
         )
+        core.journal.begin_ordering()
         core.context.send_others(core.term.start_message())
         core.context.signal(TermBegun(candidacy.epoch))
 
@@ -343,7 +346,6 @@ class Mastership:
         if candidacy is None or grant.epoch != candidacy.epoch or candidacy.transfer is not None:
             return
         candidacy.grants[peer] = grant
-        self.core.disks.on_grant(grant)
         if self.core.context.me not in candidacy.grants:
             self.core.context.reach(CoverageProbe.GRANTED_BEFORE_OWN_PROMISE)
             return  # this node's own promise is not durable yet

@@ -20,7 +20,7 @@ from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import COMMIT_NOTIFY, TICK, TURN, ReplicaContext
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.disk_identity import DiskRegistry
+from txvbcast.core.disk_identity import UNKNOWN_FLIGHT, DiskRegistry
 from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import (
     Apply,
@@ -50,8 +50,6 @@ from txvbcast.core.participant import Participant
 from txvbcast.core.proxy_announcements import ProxyAnnouncements
 from txvbcast.core.reads import QuorumChecks, Reads
 from txvbcast.core.reconfiguration import Reconfiguration
-from txvbcast.core.responsiveness import Responsiveness
-from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peers
 from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.core.vm_changes import VmChanges
@@ -66,10 +64,11 @@ class Replica:
 
     :param config: the protocol's part of the configuration.
     :param stored: the metadata that the log store returned when it was opened.
+    :param random: returns 63 random bits, for the identities that must stay unique after a VM revert.
     """
 
-    def __init__(self, config: ProtocolConfig, stored: StoredState) -> None:
-        context = self.context = ReplicaContext(config, stored)
+    def __init__(self, config: ProtocolConfig, stored: StoredState, random: Callable[[], int] = int) -> None:
+        context = self.context = ReplicaContext(config, stored, random)
         journal = self.journal = Journal(context, initial(member.id for member in config.members))
         self.liveness = Liveness(config.heartbeat)
         self.peers = Peers(context)
@@ -77,22 +76,13 @@ class Replica:
         self.disks = DiskRegistry(context, journal)
         self.divergence = Divergence(context, journal, self.disks)
         self.changes = VmChanges(context)
-        self.participant = Participant(context, journal)
+        self.mastership = Mastership.make(context, journal, self.disks)
+        self.participant = Participant(context, journal, self.mastership)
         self.coordinator = Coordinator(context, journal)
         self.follower = Follower(context, journal, self.participant)
-        self.mastership = Mastership.make(context, journal, self.disks)
         self.checks = QuorumChecks(context, journal)
-        self.responsiveness = Responsiveness(self.liveness)
         self.monitor = MemberMonitor(
-            context,
-            journal,
-            self.liveness,
-            self.peers,
-            self.own,
-            self.disks,
-            self.checks,
-            self.changes,
-            self.responsiveness,
+            context, journal, self.liveness, self.peers, self.own, self.disks, self.checks, self.changes
         )
         self.election = Election(
             context,
@@ -163,7 +153,6 @@ class Replica:
             self.peers,
             self.own,
             self.disks,
-            self.changes,
             self.participant,
             self.coordinator,
             self.mastership,
@@ -275,7 +264,7 @@ class Replica:
             signals.TermBegun: self._on_term_begun,
             signals.TermOpened: self._on_term_opened,
             signals.TermContinues: lambda signal: self._resume_ordering(),
-            signals.TermEnded: self._on_term_ended,
+            signals.TermEnded: lambda signal: self.absence.continue_leaving(),
             signals.HandedOver: self._on_handed_over,
             signals.Advanced: lambda signal: self._apply(),
             signals.SnapshotInstalled: lambda signal: self._on_installed(),
@@ -422,8 +411,11 @@ class Replica:
         is_known = event.peer in self.context.others or event.peer in self.context.links
         if not self.context.started or not is_known or event.peer in self.divergence.conflicts:
             return
+        if self.disks.untrusted and self.disks.is_doubted(event.peer) and type(event.message) is not messages.Doubt:
+            return  # a reverted process repeats its requests and reuses its numbers
         self.liveness.on_heard(event.peer, self.context.now_s)
         self._on_message[type(event.message)](event.peer, event.message)
+        self.disks.known.on_message(event.peer, event.message)
 
     def _on_log_diverged(self, peer: int, evidence: str) -> None:
         """Disconnect from a peer whose log has diverged, and ignore its messages.
@@ -446,7 +438,10 @@ class Replica:
     def _on_peer_up(self, event: inputs.PeerUp) -> None:
         self.divergence.on_link(event.peer, event.identity)
         before, identity = self.disks.identities.get(event.peer, event.identity), event.identity
-        self.disks.on_link(event.peer, identity)
+        reverted, fork = self.divergence.fork(event.peer, identity)
+        if reverted == self.context.me:
+            self._on_disk_untrusted(f"the log of node {event.peer} shows that {fork}")
+        self.disks.on_link(event.peer, identity, event.known, fork if reverted == event.peer else "")
         if (before.incarnation, before.start) != (identity.incarnation, identity.start):
             self.election.on_master_gone(event.peer)  # a term does not survive a restart
         self.context.add_link(event.peer, identity)
@@ -466,7 +461,7 @@ class Replica:
             self.context.send(event.peer, messages.Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
         if self.term is not None:
             self.context.send(event.peer, self.term.start_message())
-            for roll_call in self._roll_calls():
+            for roll_call in self.term.roll_calls:
                 roll_call.on_link(self.context, event.peer)
 
     def _on_link_health(self, event: inputs.LinkStalled | inputs.LinkRecovered) -> None:
@@ -481,7 +476,8 @@ class Replica:
         self.context.update_muted()
         self.liveness.on_link_changed(event.peer, False, self.context.now_s)
         self.server.end_stream(event.peer)
-        self.checks.forget(event.peer)
+        if self.term is not None:
+            self.checks.forget(self.term, event.peer)
         self.coordinator.on_link_lost(event.peer)
         self.election.blocked_reasons.pop(event.peer, None)
 
@@ -520,9 +516,9 @@ class Replica:
         self.proxy.on_tick()
         for node_id, peer in self.peers.items():
             peer.on_tick(self.journal.table[node_id].standing)
-        self.responsiveness.on_tick(self.term, self.peers)
         if self.term is not None:
-            self.monitor.pace.on_tick(self.term)
+            self.term.responsiveness.on_tick(self.term, self.liveness, self.peers)
+            self.term.pace.on_tick(self.term)
         self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
         self.election.on_tick()
         self.participant.on_tick()
@@ -553,6 +549,8 @@ class Replica:
         if event.loaded or event.pause_s >= LONG_STOP_S:  # otherwise the late tick has covered any time that passed
             self.liveness.on_stopped(self.context.now_s, LONG_STOP_S)
             self._on_stopped()
+        if event.loaded and self._can_be_readmitted:
+            self._on_disk_untrusted(event.evidence)
         self._on_woke(event.pause_s, event.evidence, event.loaded)
 
     def _on_woke(self, late_s: float, evidence: str, loaded: bool = False) -> None:
@@ -561,8 +559,8 @@ class Replica:
         A short pause starts no recovery, because the next one may come before that has ended. If the cluster has moved
         on, its messages say so.
 
-        :param loaded: the VM was restored from a saved state, which may predate messages that it has sent. The links
-            are reset so that peers check its disk again.
+        :param loaded: the VM was restored from a saved state, which may predate messages that it has sent. Its links
+            are then stale.
         """
         self._reach_woke()
         reason = f"this node was paused for about {late_s:.1f} s: {evidence}"
@@ -598,6 +596,22 @@ class Replica:
     def _on_untrusted_report(self, peer: int, message: messages.Doubt) -> None:
         if message.disk_id == self.context.disk_id:  # otherwise the disk already has a new id
             self._on_disk_untrusted(f"node {peer} reports: {message.reason}")
+
+    @property
+    def _can_be_readmitted(self) -> bool:
+        """Whether the cluster registers disks. At feature level 1, an untrusted disk would never vote again."""
+        return self.journal.table.level > 1 or not self.journal.tail
+
+    def _check_own_past(self, evidence: str = "") -> None:
+        """Check whether the applied log shows that this node was reverted, unless ``evidence`` says so already."""
+        registered = self.journal.applied_table[self.context.me].disk_id
+        if not self.context.started:
+            return
+        if registered == self.context.disk_id:
+            if evidence := evidence or self.disks.own_lost_progress(self.coordinator.next_number):
+                self._on_disk_untrusted(evidence)
+        elif self.coordinator.in_progress and (registered or evidence):  # it proposed as a disk that was replaced since
+            self.coordinator.on_rolled_back()
 
     def _on_disk_untrusted(self, evidence: str) -> None:
         """Handle evidence that this node's disk has lost data.
@@ -643,10 +657,6 @@ class Replica:
         self.liveness.begin(self.context.now_s, self.context.others)
         if deposed in self.context.others:
             self.liveness.on_heard(deposed, deposed_heard_s)
-        self.monitor.reset()
-        self.checks.reset()
-        self.heartbeats.applied.clear()
-        self.checksums.reported.clear()
         self._count_stored(term, self.context.me, self.journal.stored)
         self._order_waiting()
         self.heartbeats.send()
@@ -661,25 +671,13 @@ class Replica:
         self._reconcile()
         self.checks.begin(term)  # serve reads that arrived before the term opened
 
-    def _roll_calls(self) -> list[RollCall]:
-        plan = self.election.plan
-        of_handover = [] if plan is None or plan.roll_call is None else [plan.roll_call]
-        return [roll_call for _, roll_call in self.monitor.roll_calls.values()] + of_handover
-
     def _on_quorum_check_reply(self, peer: int, message: messages.QuorumCheckReply) -> None:
         self.heartbeats.on_quorum_check_reply(peer, message)
-        if self.term is not None and any(roll_call.on_reply(peer, message) for roll_call in self._roll_calls()):
+        if self.term is not None and any(roll_call.on_reply(peer, message) for roll_call in self.term.roll_calls):
             self.monitor.answer_unconfirmed(self.term)
             self._reconcile()
             self.absence.continue_leaving()
             self.election.advance()
-
-    def _on_term_ended(self, signal: signals.TermEnded) -> None:
-        self.election.plan = None
-        self.monitor.reset()
-        self.checks.reset()
-        self.participant.decisions.clear()
-        self.absence.continue_leaving()
 
     def _on_handed_over(self, signal: signals.HandedOver) -> None:
         if self.mastership.role is MastershipRole.HANDING_OVER:
@@ -737,7 +735,7 @@ class Replica:
 
     def _on_decide(self, peer: int, message: messages.Decide) -> None:
         if self.term is not None and message.flight.origin == peer:
-            self.participant.on_decide(message)
+            self.participant.on_decide(self.term, message)
             self._order(message.flight)
 
     def _order(self, fid: FlightId) -> None:
@@ -746,7 +744,7 @@ class Replica:
             if term is not None:
                 self.context.reach(CoverageProbe.FLIGHT_WAITS_FOR_PAUSED_MASTER)
             return
-        ready = self.participant.ready(fid)
+        ready = self.participant.ready(term, fid)
         if ready is not None:
             term.order_flight(*ready)
 
@@ -826,6 +824,7 @@ class Replica:
         """Update all components after another node's snapshot has replaced this node's log."""
         self.context.reach(CoverageProbe.SNAPSHOT_INSTALLED)
         self.compaction.on_loaded()
+        self._check_own_past()
         self.coordinator.on_installed()
         self.participant.on_installed()
         self._follow_table()
@@ -847,9 +846,9 @@ class Replica:
         term.on_stored(node_id, seq)
         if not term.opened and self.mastership.role is MastershipRole.STARTING and term.has_majority():
             self.mastership.machine.opened()
-        if self.election.plan is not None:
+        if term.plan is not None:
             self.election.advance()
-        if self.monitor.unconfirmed:
+        if term.absences.unconfirmed:
             self.monitor.answer_unconfirmed(term)
         if term.opened and self.journal.table[node_id].standing is Standing.CATCHING_UP:
             self._reconcile()
@@ -863,17 +862,20 @@ class Replica:
         standings_changed = False
         level = self.journal.applied_table.level
         for entry, skipped in self.journal.take_applicable():
+            if entry.flight is not None:
+                self.participant.before_apply(entry.flight.id)
             self.context.out.append(Apply(entry, skipped))
             if entry.flight is not None:
                 self.participant.on_applied(entry.flight.id)
-                if not skipped:
-                    self.coordinator.on_applied(entry.flight, entry.seq)
+                if not skipped and not self.coordinator.on_applied(entry.flight, entry.seq):
+                    self._check_own_past(UNKNOWN_FLIGHT)
                 self.compaction.on_applied()
             else:
                 standings_changed = True
                 before, level = level, self.journal.applied_table.level
                 if level > before:
                     self.context.out.append(LevelReached(level, entry.seq))
+                self._check_own_past()
                 self.members.on_applied(entry)
                 if any(map(self.divergence.is_given_up, self.context.links.values())):
                     self._reset_links("the disk of a linked node was given up")

@@ -12,9 +12,10 @@ from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.other_disks import OtherDisks, other_disks
 from txvbcast.core.replica import Replica
+from txvbcast.core.responsiveness import Responsiveness
 from txvbcast.core.states import OwnState
 from txvbcast.core.status import absence_of
-from txvbcast.wire.messages import AbsenceTraits, Addresses, FlightId, MemberLine, Standing
+from txvbcast.wire.messages import REVERTS_LEVEL, AbsenceTraits, Addresses, FlightId, MemberLine, Standing
 
 
 class ReplicaView:
@@ -102,6 +103,12 @@ class ReplicaView:
     def master(self) -> int:
         """The ID of the master whose log this node has adopted, or 0 if none is known."""
         return self._replica.watch.master
+
+    @property
+    def follows_older_master(self) -> bool:
+        """Whether the master runs a version that announces a stall of its disk whatever the other disks do."""
+        master = self._replica.context.links.get(self._replica.follower.master)
+        return master is not None and master.level < REVERTS_LEVEL
 
     @property
     def live_master(self) -> int:
@@ -259,7 +266,9 @@ class ReplicaView:
 
     def stalled_s(self, member: int) -> float:
         """Return, on the master, how long a member that is being copied has lacked a working link or disk."""
-        return self._replica.responsiveness.stalled_s(member, self._replica.context.now_s)
+        replica = self._replica
+        observed = Responsiveness() if replica.term is None else replica.term.responsiveness
+        return observed.stalled_s(replica.liveness, member, replica.context.now_s)
 
     def unsafe_without(self, member: int, keep_vote: bool) -> str:
         """Return why the normal voters would be no quorum during a member's absence, or an empty string."""
@@ -295,6 +304,11 @@ class ReplicaView:
     def removal_notice(self, peer: int) -> str | None:
         """Return the message that tells a removed member's process to exit, or None if ``peer`` was not removed."""
         return self._replica.disks.removal_notice(peer)
+
+    @property
+    def disk_id(self) -> str:
+        """The ID of this node's disk, which changes when the disk becomes untrusted."""
+        return self._replica.context.disk_id
 
     def is_registered_disk(self, member: int, disk_id: str) -> bool:
         """Return whether ``disk_id`` is the member's trusted, registered disk."""

@@ -40,7 +40,7 @@ class Recorder:
         self.prepared: dict[tuple[str, int], Tx] = {}
         self.voting: set[tuple[str, int]] = set()
         self.aborted: list[bytes] = []
-        self.released: set[tuple[str, int]] = set()
+        self.released: set[tuple[str, int, bytes]] = set()
         self.refuse: Callable[[Tx], str] = lambda tx: ""
         self.wrong: Callable[[str], None] = _raise
         self.later: Callable[[Callable[[], None]], None] | None = None
@@ -79,9 +79,10 @@ class Recorder:
 
     def commit(self, tx: Tx) -> bytes:
         """Record the transaction as applied, and update its register."""
-        if (tx.flight, tx.index) in self.released:
+        if (tx.flight, tx.index, tx.payload) in self.released:
             self.wrong(f"commit {tx}, which it has already aborted")
-        self.prepared.pop((tx.flight, tx.index), None)
+        if self.prepared.pop((tx.flight, tx.index), tx).payload != tx.payload:
+            self.wrong(f"commit {tx} in place of another one that it has prepared")
         self.voting.discard((tx.flight, tx.index))
         self.applied.append((tx.seq, tx.payload))
         self._set(tx.payload)
@@ -91,7 +92,7 @@ class Recorder:
         """Release a prepared transaction."""
         if self.prepared.pop((tx.flight, tx.index), None) is None:
             self.wrong(f"abort {tx}, which it has not prepared")
-        self.released.add((tx.flight, tx.index))
+        self.released.add((tx.flight, tx.index, tx.payload))
         self.aborted.append(tx.payload)
 
     def snapshot(self) -> bytes:

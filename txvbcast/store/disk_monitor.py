@@ -185,7 +185,8 @@ class DiskMonitor:
                 self._extend_absence(self._absence)
             elif self._stalled_s > ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s and self._driver.view.is_normal:
                 self._driver.pause_history.count(self._wall_s())
-                if self._is_left_behind(others):
+                # An older master would otherwise hand over to this node, although its disk is no better.
+                if self._is_left_behind(others) or self._driver.view.follows_older_master:
                     self._announce_absence()
             return
         if was_stalled:

@@ -23,7 +23,7 @@ SELF = "self"
 #: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest feature level that this version supports; see ``docs/design/disk-identity.md``.
-LEVEL = 12
+LEVEL = 13
 #: From this feature level on, members can receive snapshots, so the log can be compacted.
 SNAPSHOTS_LEVEL = 3
 #: From this feature level on, the log defines the members, and membership can change.
@@ -49,6 +49,8 @@ STREAMS_LEVEL = 11
 #: From this feature level on, nodes probe quiet links, and the log deduplicates all forwarded transactions and records
 #: the traits of absences.
 PROGRESS_LEVEL = 12
+#: From this feature level on, flight IDs stay unique after a VM revert, and a vote that an absence took returns early.
+REVERTS_LEVEL = 13
 
 
 class Mode(enum.Enum):
@@ -125,17 +127,20 @@ Positive = Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)]
 # --- parts -----------------------------------------------------------------------------
 
 
-class FlightId(msgspec.Struct, frozen=True, order=True):
+class FlightId(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     """The globally unique ID of a flight, which is a batch of transactions proposed as one log entry.
 
     :ivar origin: the node that proposed the flight, which is its coordinator.
     :ivar incarnation: the origin's incarnation at that time.
     :ivar number: the flight's number within that incarnation.
+    :ivar nonce: a random number, because a reverted process repeats ``number``. It needs feature level 13, and is
+        omitted if it is 0.
     """
 
     origin: NodeId
     incarnation: Positive
     number: Positive
+    nonce: Count = 0
 
 
 class Label(msgspec.Struct, frozen=True):
@@ -384,10 +389,13 @@ class LogSummary(msgspec.Struct, frozen=True):
 
     :ivar committed: the last seq that the sender knows to be committed.
     :ivar points: the start of the sender's hash chain, its last committed entry and its last entry, where these exist.
+        From feature level 13 on, also the last entries of some earlier epochs.
     :ivar members: the IDs of the members in the sender's log.
     :ivar given_up: the IDs of the disks that the sender's log marks as permanently lost.
     :ivar has_quorum: whether the sender is, or follows, a master with a quorum.
     :ivar restored: whether the log was restored from a backup and is not bootstrapped yet; ``points`` is then empty.
+    :ivar tentative: the first of the uncommitted entries that this process has ordered as the master, and that it drops
+        if its disk becomes untrusted; absent if the log does not end with such entries.
     """
 
     committed: Count
@@ -396,6 +404,7 @@ class LogSummary(msgspec.Struct, frozen=True):
     given_up: tuple[str, ...]
     has_quorum: bool
     restored: bool
+    tentative: Positive | UnsetType = UNSET
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -1263,6 +1272,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     :ivar check_sum: the checksum of all the sender's data at the latest corruption check, with ``since`` 0; absent if
         it has none.
     :ivar stands_in: the ``stands_in`` of the Heartbeat, if the sender obeys it.
+    :ivar chain: the hash of the entry at ``stored``; absent if it has none.
     """
 
     epoch: Positive
@@ -1276,6 +1286,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     state_sum: SnapshotChecksum | UnsetType = UNSET
     check_sum: SnapshotChecksum | UnsetType = UNSET
     stands_in: bool | UnsetType = UNSET
+    chain: Count | UnsetType = UNSET
 
 
 class QuorumCheck(msgspec.Struct, frozen=True):
