@@ -98,6 +98,12 @@ MEMBERS_ENTRY = m.Entry(seq=43, epoch=EPOCH, members=MEMBERS_CHANGED)
 #: Vector name -> message; the part before a dot is the class.
 TYPICAL: dict[str, m.Message] = {
     "Hello": HELLO,
+    "Hello.reverts": msgspec.structs.replace(
+        HELLO,
+        level=m.REVERTS_LEVEL,
+        log=m.LogSummary(40, (m.ChainPoint(42, OLD_EPOCH, 1 << 62),), (1, 2, 3), (), True, False, tentative=41),
+    ),
+    "Propose.reverts": m.Propose(msgspec.structs.replace(OWN_FLIGHT, id=m.FlightId(2, 7, 18, nonce=0xF1E2D3C4))),
     "HelloRefused": m.HelloRefused(reason="the cluster name differs: 'a' at node 1, 'b' at node 2"),
     "HelloRefused.rival": m.HelloRefused(reason="another process is node 2", rival_ms=90000),
     "HelloRefused.tls": m.HelloRefused(reason="node 1 has links with TLS alone", node_id=1, tls=True),
@@ -211,6 +217,7 @@ TYPICAL: dict[str, m.Message] = {
         incarnation=5,
         disk_id="d3",
     ),
+    "HeartbeatReply.reverts": m.HeartbeatReply(EPOCH, 1000, EPOCH, 44, 43, m.Standing.NORMAL, 5, "d3", chain=1 << 62),
     "QuorumCheck": m.QuorumCheck(epoch=EPOCH, nonce=9),
     "QuorumCheckReply": m.QuorumCheckReply(epoch=EPOCH, nonce=9),
     "QuorumCheckReply.disk": m.QuorumCheckReply(epoch=EPOCH, nonce=9, disk_id="new-d3"),

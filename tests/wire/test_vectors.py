@@ -26,6 +26,8 @@ from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, Message
 FOLDER = Path(__file__).parent / "vectors"
 SENDER = 3
 _LINE_BYTES = 32
+#: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
+LATER_FIELDS = {"FlightId.nonce", "HeartbeatReply.chain", "LogSummary.tentative"}
 
 
 @attrs.frozen
@@ -65,12 +67,22 @@ def decode_frame(data: bytes, family: codec.Family[Any]) -> Any:
     return message
 
 
+def without_later_fields(value: Any) -> Any:
+    """Return ``value`` with the defaults of the :data:`LATER_FIELDS`, at any depth."""
+    if isinstance(value, tuple):
+        return tuple(map(without_later_fields, value))
+    if not isinstance(value, msgspec.Struct):
+        return value
+    kept = (name for name in value.__struct_fields__ if f"{type(value).__name__}.{name}" not in LATER_FIELDS)
+    return type(value)(**{name: without_later_fields(getattr(value, name)) for name in kept})
+
+
 def with_extremes(typical: Mapping[str, Any], classes: Iterable[type]) -> dict[str, Any]:
     """Return ``typical`` together with the minimum and maximum sample of each class."""
     found = dict(typical)
     for cls in classes:
         found[f"{cls.__name__}.min"] = samples.extreme(cls, greatest=False)
-        found[f"{cls.__name__}.max"] = samples.extreme(cls, greatest=True)
+        found[f"{cls.__name__}.max"] = without_later_fields(samples.extreme(cls, greatest=True))
     return found
 
 
