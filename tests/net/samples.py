@@ -115,6 +115,8 @@ class RecordingReceiver:
     :ivar superseded_by: the reason from each call of :meth:`superseded`.
     :ivar removed_by: the reason from each call of :meth:`removed`.
     :ivar identities: the latest identity of each peer.
+    :ivar known: the disks' current reports.
+    :ivar known_at_link: the reports that each new link was given.
     :ivar own: this node's identity.
     :ivar rejection_reasons: the reasons for rejecting peers, by their feature level.
     :ivar removal_notices: the removal notices, by node ID.
@@ -128,6 +130,8 @@ class RecordingReceiver:
         self.superseded_by: list[str] = []
         self.removed_by: list[str] = []
         self.identities: dict[int, Identity] = {}
+        self.known: dict[str, Any] = {}
+        self.known_at_link: list[object] = []
         self.own = own
         self.rejection_reasons: dict[int, str] = {}
         self.removal_notices: dict[int, str] = {}
@@ -141,11 +145,12 @@ class RecordingReceiver:
         self._changed()
 
     def known_disks(self) -> dict:
-        return {}
+        return dict(self.known)
 
     def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...], known: object) -> None:
         self.link_events.append(("up", peer, identity.incarnation, identity.disk_id))
         self.identities[peer] = identity
+        self.known_at_link.append(known)
         self._changed()
 
     def peer_down(self, peer: int, reason: str) -> None:
