@@ -27,6 +27,7 @@ SECTIONS: Final = {
     "HAND": "handover",
     "SNAP": "snapshots",
     "MEMB": "membership",
+    "REVERT": "reverts",
     "CLIENT": "clients",
     "INPUT": "invalid-input",
 }
