@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,6 +19,7 @@ from txvbcast.cli.connection.failover import Failover
 from txvbcast.cli.output.action_text import alarms, backlog, failed_hosts, host_lines, verdict
 from txvbcast.cli.session import CommandSession, node_command, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
+from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.runtime.text import printable
 from txvbcast.wire.actions import INPUT_BYTES_MAX
 from txvbcast.wire.status import RunHostStatus, RunStatus
@@ -82,7 +82,7 @@ def run(
     content = b"" if source is None else source.read(INPUT_BYTES_MAX + 1)
     if len(content) > INPUT_BYTES_MAX:
         raise click.BadParameter(f"the input exceeds the limit of {INPUT_BYTES_MAX} bytes", param_hint="--input")
-    run_id = secrets.token_hex(6) if run_id is None else text_argument(run_id, "ID")
+    run_id = fresh_bytes(6).hex() if run_id is None else text_argument(run_id, "ID")
     path = f"/v1/actions/{_quoted(name, 'name')}/runs"
     body = {
         "id": run_id,

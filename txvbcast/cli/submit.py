@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,6 +10,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import TIMEOUT, CommandSession, node_command, read_input, text_argument, to_ms
+from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.runtime.text import printable
 
 MODES = ("broadcast", "2pc", "3pc")
@@ -88,7 +88,7 @@ def _refusal(document: Mapping[str, Any]) -> str:
 
 def new_request_id() -> str:
     """Generate a random request ID, for a transaction that was submitted without one."""
-    return os.urandom(16).hex()
+    return fresh_bytes(16).hex()
 
 
 def with_request_id(failed: CommandError, request_id: str) -> CommandError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from base64 import urlsafe_b64encode
 
 
 def fresh_random() -> int:
@@ -13,3 +14,13 @@ def fresh_random() -> int:
     The time in nanoseconds is therefore mixed in.
     """
     return int.from_bytes(os.urandom(8), "big") >> 1 ^ time.monotonic_ns()
+
+
+def fresh_bytes(count: int) -> bytes:
+    """Return ``count`` random bytes, with the time mixed in as by :func:`fresh_random`."""
+    return (int.from_bytes(os.urandom(count), "big") ^ time.monotonic_ns() % 256**count).to_bytes(count, "big")
+
+
+def fresh_token(count: int) -> str:
+    """Return :func:`fresh_bytes` as a URL-safe string."""
+    return urlsafe_b64encode(fresh_bytes(count)).rstrip(b"=").decode()

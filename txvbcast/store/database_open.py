@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import secrets
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -13,14 +12,12 @@ import attrs
 from txvbcast.core.inputs import StoredState
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.runtime.files import sync_directory
+from txvbcast.runtime.randomness import fresh_random
 from txvbcast.store import absence_history, database, disk_identity, segments
 from txvbcast.store.database import DATABASE_NAME, HEADER_BYTES, PAGE_BYTES, UNFINISHED_NAME, Meta
 from txvbcast.store.directory import REPAIR_HINT, file_fingerprint
 from txvbcast.store.progress import FILE_NAME as PROGRESS_NAME
 from txvbcast.store.space import Space
-from txvbcast.wire.messages import (
-    INT64_MAX,
-)
 
 #: With less free space than this, SQLite may be unable to create its shared-memory file.
 _SHARED_MEMORY_BYTES = 1 << 20
@@ -81,7 +78,7 @@ def _begin_incarnation(
         committed=meta.committed,
         last_seq=database.last_seq(connection, meta),
         was=meta.was,
-        start=1 + secrets.randbelow(INT64_MAX),
+        start=fresh_random() or 1,
         untrusted_reason=untrusted_reason,
         begin=meta.begin,
         state=meta.state,

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
 import attrs
 
 from txvbcast.core.membership_table import next_disk_id, renamed
+from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.store.database import FORMAT_WITH_MEMBERS, Meta, read_meta, replace_meta, rewriting
 from txvbcast.store.directory import file_fingerprint, untrusted_reason
 from txvbcast.wire.messages import (
@@ -45,7 +45,7 @@ def draw_disk_id(path: Path, machine: Mapping[str, str]) -> Meta:
 
 def fresh_disk_id() -> str:
     """Return a new random disk ID, with the prefix that marks a disk as not yet registered by the cluster."""
-    return NEW_DISK + secrets.token_hex(16)
+    return NEW_DISK + fresh_bytes(16).hex()
 
 
 def _with_fresh_disk_id(meta: Meta, signs: Mapping[str, str]) -> Meta:
@@ -54,7 +54,7 @@ def _with_fresh_disk_id(meta: Meta, signs: Mapping[str, str]) -> Meta:
     The database format number is also increased, so that old txvbcast versions (feature level 1) refuse to open it.
     They would ignore the new ID and vote as if this were the old disk.
     """
-    disk_id, was = next_disk_id(meta.disk_id, secrets.token_hex(16)), renamed(meta.was, meta.disk_id)
+    disk_id, was = next_disk_id(meta.disk_id, fresh_bytes(16).hex()), renamed(meta.was, meta.disk_id)
     raised = max(meta.format, FORMAT_WITH_MEMBERS)
     return attrs.evolve(meta, format=raised, disk_id=disk_id, was=was, signs=json.dumps(signs))
 
@@ -67,4 +67,4 @@ def _distinct_from_backups(meta: Meta) -> Meta:
     """
     if meta.format >= FORMAT_WITH_MEMBERS or meta.begun == meta.incarnation:
         return meta
-    return attrs.evolve(meta, disk_id=secrets.token_hex(16), was=renamed(meta.was, meta.disk_id))
+    return attrs.evolve(meta, disk_id=fresh_bytes(16).hex(), was=renamed(meta.was, meta.disk_id))

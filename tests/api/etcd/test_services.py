@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import deepcopy
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet.defer import Deferred, succeed
@@ -251,6 +253,13 @@ class LockTests(ServicesCase):
         self.driver.leases.holding = True
         self.side.clock.pump([20.0] * 5)
         self.assertEqual((len(self.driver.leases.kept), self.side.clock.getDelayedCalls()), (1, []))
+
+
+class LeaseIdTests(SynchronousTestCase):
+    def test_reverted_node_does_not_repeat_a_lease_id(self) -> None:
+        service = lease.LeaseService(SimpleNamespace(node_id=1), None, None)
+        image = deepcopy(service)
+        self.assertNotEqual(service.new_id(), image.new_id())
 
 
 class WatchTests(ServicesCase):

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import count
 from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -38,6 +36,7 @@ from txvbcast.kv.reader import CommandFailed
 from txvbcast.kv.service import REQUEST_S
 from txvbcast.kv.sorted_keys import RUN_KEYS
 from txvbcast.runtime.clock import Clock
+from txvbcast.runtime.randomness import fresh_random
 from txvbcast.security.access import Action, AuthContext
 from txvbcast.security.requirements import check_lease, check_renewal
 from txvbcast.security.visibility import Visibility
@@ -60,12 +59,10 @@ class LeaseService:
         self._node = node
         self._clock = clock
         self._budget = budget
-        begin_ms = int(time.time() * 1000) % (1 << 40)
-        self._ids = count((node.node_id % (1 << 15)) << 48 | begin_ms << 8)  # unique across nodes and incarnations
 
     def new_id(self) -> int:
-        """Return an unused lease ID."""
-        return next(self._ids)
+        """Return a random lease ID. After a VM revert, a counter would repeat IDs that clients still hold."""
+        return fresh_random() or 1
 
     def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's gRPC methods."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from typing import Final
 
 import msgspec
@@ -18,6 +17,7 @@ from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.errors import SubmissionError
 from txvbcast.node.interfaces import AdminNode
+from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import ANY, RUN, SEE_RUNS
 from txvbcast.wire.actions import INPUT_BYTES_MAX, RunRecord, RunRequest
@@ -48,7 +48,7 @@ class RunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if len(content) > INPUT_BYTES_MAX:
             raise Problem("too-large", f"input: the input is {len(content)} bytes, but the limit is {INPUT_BYTES_MAX}")
         args = tuple(sorted(self.args.items()))
-        return RunRequest(self.id or secrets.token_hex(6), action, content, args, self.dry_run)
+        return RunRequest(self.id or fresh_bytes(6).hex(), action, content, args, self.dry_run)
 
 
 class ActionRequests:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Sequence
 from heapq import merge
 from itertools import islice
@@ -21,6 +20,7 @@ from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.kv.sorted_keys import RUN_KEYS
+from txvbcast.runtime.randomness import fresh_random
 from txvbcast.runtime.steps import Steps
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import ANY, KEEP, READ_KEYS, WRITE_KEYS, WRITE_SOME, check_lease, check_renewal
@@ -71,7 +71,7 @@ class LeaseRequests:
         query = read_query(request.uri, "timeout_ms")
         body = read_body(body_of(request), GrantBody)
         kv = await self._keys.store_with_revisions("leases", query)
-        lease = body.lease or secrets.randbelow(GENERATED_ID_MAX) + 1
+        lease = body.lease or fresh_random() % GENERATED_ID_MAX + 1
         await self._submitter.submit_to_store(
             request, kv.submit, encode_command(GrantLease(lease, body.ttl_s)), query, "lease"
         )
