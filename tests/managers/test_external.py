@@ -277,6 +277,30 @@ class ServingTests(unittest.TestCase):
         self.assertGreater(given, SEEDS // 2)
 
 
+class RevertTests(unittest.SynchronousTestCase):
+    """The node or the client returns to a VM snapshot, which rewinds the numbers of the instructions."""
+
+    def setUp(self) -> None:
+        self.manager = ExternalManager("journal")
+        self.registration = self.manager.register("", "connection")
+        self.life = self.registration.life
+
+    def poll_after_prepare(self, flight: str, heard: int) -> tuple[bool, list[str]]:
+        """Return whether the client keeps its registration, and the flights that it is asked about."""
+        self.manager.prepare(Tx("journal", b"even", Mode.TWO_PHASE, flight, 0))
+        work = self.manager.work(self.registration, AskWork(1, "journal", 0, self.life, heard), 0)
+        self.assertIsNotNone(work)
+        return work.life == self.life, [tx.flight for tx in work.asked]
+
+    def test_client_that_has_received_more_than_the_node_has_sent_starts_over(self) -> None:
+        self.assertEqual(self.poll_after_prepare("1.1.1", heard=1), (False, ["1.1.1"]))
+
+    def test_client_that_has_forgotten_what_it_acknowledged_starts_over(self) -> None:
+        self.poll_after_prepare("1.1.1", heard=0)
+        self.assertEqual(self.poll_after_prepare("1.1.2", heard=1), (True, ["1.1.2"]))
+        self.assertEqual(self.poll_after_prepare("1.1.3", heard=0), (False, ["1.1.1", "1.1.2", "1.1.3"]))
+
+
 class HomeTests(unittest.SynchronousTestCase):
     """Who is asked to vote, and when a node refuses for lack of a client."""
 

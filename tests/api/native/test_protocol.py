@@ -783,6 +783,15 @@ class EventTests(ClientCase):
         self.assertEqual(again.place, begun.place)
         self.assertEqual(self.ids(await self.answers(client)), [12])
 
+    async def test_event_id_from_before_a_revert_is_not_used_to_resume(self) -> None:
+        self.node.applied = 23
+        client = await self.welcomed()
+        before = m.Place(self.connections.incarnation, 11, 24, 9)
+        self.raise_cluster_events()
+        self.node.events.add("node_disk", 1, disk_id="new-b", was="new-a")
+        await self.place(client, m.Follow(1, 0, before))
+        self.assertEqual(self.ids(await self.answers(client)), [9])
+
     async def test_position_from_another_node_resumes_with_later_cluster_events(self) -> None:
         self.raise_cluster_events()
         self.node.applied = 23

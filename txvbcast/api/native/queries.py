@@ -88,7 +88,7 @@ class QueryHandler:
     """Handles the queries on one client connection.
 
     :param send: sends a response.  It may call :meth:`pause` before it returns.
-    :param incarnation: identifies this node's current sequence of event IDs.
+    :param incarnation: returns the ID of this node's current sequence of event IDs.
     :param get_auth: returns the authenticated caller.
     :ivar requires_quorum: whether the client wants queries to fail, instead of waiting, while there is no quorum.
     :ivar large: the queries whose responses are waiting for memory.
@@ -100,7 +100,7 @@ class QueryHandler:
         key_values: Mapping[str, KeyValueService],
         served: Mapping[str, ExternalManagerHost],
         send: Callable[[ToClient], None],
-        incarnation: str,
+        incarnation: Callable[[], str],
         access: Access,
         get_auth: Callable[[], AuthContext],
     ) -> None:
@@ -433,13 +433,13 @@ class QueryHandler:
             return subscriber
         if not position.seq:
             position = self._newest_position() if query.after is None else m.Place(seq=1)
-        elif position.life == self._incarnation:
+        elif position.life == self._incarnation():
             subscriber = _Subscriber(position.event)
         else:
             subscriber = _Subscriber(log.newest_id, deque(_events_after(log, position)))
         event = subscriber.due[0]["id"] - 1 if subscriber.due else subscriber.last_sent
         self._send_message(
-            m.Following(query.query, msgspec.structs.replace(position, life=self._incarnation, event=event))
+            m.Following(query.query, msgspec.structs.replace(position, life=self._incarnation(), event=event))
         )
         return subscriber
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Iterable, Mapping
 
 from txvbcast.api.interfaces import ExternalManagerView
@@ -11,6 +10,7 @@ from txvbcast.api.native.session import ClientConnection, PortInfo
 from txvbcast.events import Event
 from txvbcast.kv.service import KeyValueService
 from txvbcast.node.interfaces import AdminNode
+from txvbcast.runtime.randomness import fresh_token
 from txvbcast.security.access import OPEN, Access, AuthContext, Open
 from txvbcast.wire.client_messages import Leaving, ToClient
 
@@ -44,7 +44,7 @@ class ClientConnections:
         self.key_values: Mapping[str, KeyValueService] = {store.name: store for store in key_values}
         self.served = served(managers, later)
         self.facts = facts
-        self.incarnation = secrets.token_urlsafe(9)  # identifies this incarnation's sequence of event IDs
+        self.incarnation = fresh_token(9)  # identifies this incarnation's sequence of event IDs
         self.leaving: str = ""  # the reason for the shutdown, once it has begun
         self._open: dict[ClientConnection, None] = {}
         self._standbys: dict[ClientConnection, None] = {}  # oldest first
@@ -136,6 +136,8 @@ class ClientConnections:
         """Deliver an event to its subscribers.  If the node begins an absence, notify all clients first."""
         if event["kind"] == "own_standing" and event.get("before") == "normal":
             self._notify_leaving(event["reason"], self._expected_ms())
+        elif event["kind"] == "node_disk" and "disk_id" in event:
+            self.incarnation = fresh_token(9)  # a reverted node repeats its event IDs
         for connection in tuple(self._open):
             connection.queries.on_event(event)
 

@@ -201,7 +201,7 @@ class ClientConnection:
             connections.key_values,
             connections.served,
             self.send,
-            connections.incarnation,
+            lambda: connections.incarnation,
             connections.access,
             lambda: self.auth,
         )

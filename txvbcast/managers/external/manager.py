@@ -79,6 +79,8 @@ class ExternalManager:
         :param applied: the seq of the last log entry that this node has applied.
         """
         if query.applied >= self.state.seq or self._backlog.reaches(query.applied):
+            if query.life == registration.life and not registration.acknowledged <= query.heard <= registration.sent:
+                self.votes.renew(registration)  # the client or this node was reverted to a VM snapshot
             return work_for(registration, query, applied, self._backlog, self.state)
         if starts_download(query, self.state):
             self.votes.renew(registration)  # the client would miss the outcomes of transactions that it has prepared

@@ -9,7 +9,6 @@ to vote, because it may be paused together with its home.
 
 from __future__ import annotations
 
-import secrets
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -18,6 +17,7 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.interfaces import PrepareAnswer, Refused, Tx
+from txvbcast.runtime.randomness import fresh_token
 from txvbcast.wire.external_messages import ExternalTx
 
 #: Maximum number of transactions that await the clients' votes or the cluster's decision.
@@ -58,7 +58,7 @@ class Instruction:
 
 
 def _new_id() -> str:
-    return secrets.token_urlsafe(9)
+    return fresh_token(9)
 
 
 @attrs.define(eq=False)
@@ -69,6 +69,8 @@ class Registration:
     :ivar holder: the connection to the client, or None while it is disconnected.
     :ivar is_guest: whether the client's home is another node.
     :ivar newest: the number of the latest instruction.
+    :ivar sent: the highest number that was sent to the client.
+    :ivar acknowledged: the number that the client has last acknowledged under this ID.
     :ivar round: the value of ``ExternalSnapshot.round`` when the client was last asked for a snapshot.
     """
 
@@ -76,6 +78,8 @@ class Registration:
     holder: object = None
     is_guest: bool = False
     newest: int = 0
+    sent: int = 0
+    acknowledged: int = 0
     round: object = None
     _instructions: deque[Instruction] = attrs.field(factory=deque)
 
@@ -86,11 +90,12 @@ class Registration:
 
     def reset(self) -> None:
         """Assign a new ID and discard all queued instructions."""
-        self.life, self.round = _new_id(), None
+        self.life, self.round, self.acknowledged = _new_id(), None, 0
         self._instructions.clear()
 
     def acknowledge(self, number: int) -> None:
         """Discard the instructions up to ``number``, which the client has acknowledged."""
+        self.acknowledged = number
         while self._instructions and self._instructions[0].number <= number:
             self._instructions.popleft()
 

@@ -56,6 +56,7 @@ def work_for(
         return None
     if wants_snapshot:
         registration.round = snapshot.round
+    registration.sent = registration.newest
     return Work(
         query=query.query,
         life=registration.life,
