@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 import logging
-import secrets
 from collections.abc import Awaitable, Iterator
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ from txvbcast.client.failures import ClientClosed
 from txvbcast.client.recipes import Flow, QueryStep, SleepStep, SubmitStep
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, Overloaded, reason_of
 from txvbcast.interfaces import Refused, ResourceManager, Tx
+from txvbcast.runtime.randomness import fresh_token
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.external_messages import (
@@ -234,7 +234,7 @@ def offer_snapshot(
 
     Return an iterator over the submissions that upload the chunks. It is empty if the nodes decline the offer.
     """
-    sender, rm = secrets.token_urlsafe(9), state_manager(runner.rm)
+    sender, rm = fresh_token(9), state_manager(runner.rm)
     taken = yield from _submit_until_committed(
         SubmitStep(rm, encode_state_message(Offer(sender, keep_bytes)), CHUNK_TIMEOUT_S, f"{sender}.offer")
     )

@@ -157,6 +157,10 @@ class LinkPool:
         if not link.leaving:
             link.target.failed(now_s, problem)
 
+    def rename(self, session: str) -> None:
+        """Use another session name on future links."""
+        self._hello = msgspec.structs.replace(self._hello, session=session)
+
     def disconnect(self, link: NodeLink, reason: str) -> None:
         """Close a link and remove it."""
         if self._links.pop(link.number, None) is not None:

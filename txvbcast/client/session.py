@@ -10,7 +10,7 @@ once, because its request ID consists of the session's name and a number.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from txvbcast.client.effects import Effect, SetTimer, Using
@@ -33,6 +33,7 @@ WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 #: A timer that fires later than this indicates that this process was paused.
 LATE_S: Final = 0.1
 
+_REVERTED: Final = "the cluster has already seen this client's request numbers, so its VM may have been reverted"
 _UNANSWERED: Final = "no response; is this a node's native client port (listen.client)?"
 
 
@@ -40,6 +41,7 @@ class Session:
     """The protocol state of one client of a cluster.
 
     :param addresses: the addresses of nodes, in order of preference.
+    :param new_name: returns the next name if this one's numbers were already used. By default, the name is kept.
     :param are_http: whether the addresses are those of the nodes' HTTP ports; see :meth:`wrong_port`.
     :param session: the name in this session's request IDs. It must be unique and never reused.
     :param silence_timeout_s: how long a node may stay silent while a request is outstanding, or None for the timeout
@@ -57,6 +59,7 @@ class Session:
         addresses: Iterable[str],
         session: str,
         *,
+        new_name: Callable[[], str] | None = None,
         are_http: bool = False,
         silence_timeout_s: float | None = None,
         cluster_id: str = "",
@@ -70,6 +73,7 @@ class Session:
         )
         self._program = arguments.text("program", program)
         self._token = token
+        self._new_name = new_name
         self._limits = waiting_max, waiting_bytes_max
         self._payload_bytes_max: int | None = None  # None until a node has reported it
         self._closed = ""
@@ -271,7 +275,10 @@ class Session:
             case wire.Committed():
                 self._transactions.on_committed(link, message)
             case wire.Failed():
+                is_reused = self._transactions.is_number_reused(link, message)
                 self._transactions.on_failed(now_s, link, message)
+                if is_reused and self._new_name is not None:
+                    return self._rename(now_s, self._new_name())
                 if message.kind is wire.FailureKind.NO_QUORUM:
                     self._links.on_no_quorum(now_s, link)
                     return self._update_links(now_s)
@@ -366,6 +373,16 @@ class Session:
         return self._update_links(now_s)
 
     # --- internals ---------------------------------------------------------------------------------
+
+    def _rename(self, now_s: float, name: str) -> list[Effect]:
+        """Continue under another name, on new links, because a link is bound to the name in its ClientHello."""
+        self.name = name
+        self._links.rename(name)
+        self._transactions.rename(name, _REVERTED)
+        for link in self._links.of_state(*LinkState):
+            self._links.disconnect(link, _REVERTED)
+            self._forget(link)
+        return self._update_links(now_s)
 
     def _lose(self, now_s: float, link: NodeLink, reason: str) -> None:
         self._links.lose(now_s, link, reason)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 import os
 import re
-import secrets
 import socket
 import time
 from collections import deque
@@ -24,6 +23,7 @@ from txvbcast.client.endpoints import as_endpoint
 from txvbcast.client.session import Session
 from txvbcast.client.targets import endpoint as endpoint_of
 from txvbcast.errors import RemoteProtocolError, SubmissionError
+from txvbcast.runtime.randomness import fresh_random, fresh_token
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -64,6 +64,7 @@ def new_session(
     return Session(
         addresses or environment.http_endpoints(),
         _new_name(),
+        new_name=_new_name,
         are_http=not addresses,
         silence_timeout_s=silence_timeout if patience is None else patience,
         cluster_id=cluster_id,
@@ -73,12 +74,12 @@ def new_session(
 
 
 def _new_name() -> str:
-    return secrets.token_urlsafe(16)
+    return fresh_token(16)
 
 
 def new_lease_id() -> int:
     """Return a random lease ID, which is almost certainly unused."""
-    return secrets.randbelow(LEASE_IDS) + 1
+    return fresh_random() % LEASE_IDS + 1
 
 
 def describe_holder() -> str:
@@ -118,7 +119,7 @@ class SessionDriver:
     @property
     def session(self) -> str:
         """The session name that prefixes this client's generated request IDs: ``session#1``, ``session#2`` and so
-        on.
+        on. It changes after a fork, and when the client finds that its VM was reverted.
         """
         return self._session.name
 

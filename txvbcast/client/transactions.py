@@ -25,6 +25,7 @@ from txvbcast.client.failures import CallFailure
 from txvbcast.client.link import NodeLink
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire.client_messages import Committed, Failed, FailureKind, Submit
+from txvbcast.wire.labels import ID_REUSED, RESULT_DROPPED
 from txvbcast.wire.messages import Mode
 
 #: The maximum payload bytes in one Submit, unless a single payload is larger.
@@ -267,6 +268,26 @@ class Transactions:
         self._deliver_failed(batch, failed, failure)
         if batch.states.find(HELD) >= 0:
             self._schedule_retry(now_s, link, batch)
+
+    def is_number_reused(self, link: NodeLink, message: Failed) -> bool:
+        """Return whether a failure shows that the log is past a number that is still open, as after a VM revert."""
+        attempt = link.attempts.get(message.batch)
+        if attempt is None or attempt.batch.request_ids is not None:
+            return False
+        if RESULT_DROPPED not in message.reason and ID_REUSED not in message.reason:
+            return False
+        states = attempt.batch.states[attempt.start : attempt.end]
+        return any(states[place] != REPORTED for place in message.places if place < len(states))
+
+    def rename(self, session: str, reason: str) -> None:
+        """Begin a new session, and fail the numbered transactions of the old one with OutcomeUnknown.
+
+        Even an unsent one may be part of the VM snapshot, and may have been committed before the revert.
+        """
+        while self._numbered:
+            self._fail_as_unknown(self._numbered.popleft(), reason)
+        self._queryable.clear()
+        self._session, self._next_number = session, 1
 
     def _definitely_failed(
         self, link: NodeLink, batch: Batch, start: int, end: int, failure: CallFailure

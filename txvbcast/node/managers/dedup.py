@@ -34,7 +34,7 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, SubmissionError
 from txvbcast.interfaces import Row
-from txvbcast.wire.labels import Request
+from txvbcast.wire.labels import ID_REUSED, RESULT_DROPPED, Request
 from txvbcast.wire.messages import INT64_MAX, Label
 
 #: Maximum number of results kept, over all sessions.
@@ -50,7 +50,6 @@ _OBJECT_BYTES = 40
 #: Approximate number of results per snapshot row.
 ROW_RESULTS = 500
 
-_FORGOTTEN = "this request is a duplicate, and the original's result is no longer kept"
 _NOT_OWN = "this request is a duplicate, and only the original's submitter may see its result"
 
 
@@ -295,13 +294,13 @@ class DedupTable:
         """
         earlier = self.result(request)
         if earlier is None:
-            return OutcomeUnknown(_FORGOTTEN)
+            return OutcomeUnknown(RESULT_DROPPED)
         found = self._sessions[request.session].find(request.number)
         assert found is not None  # the result was found above
         found.payloads.shorten(self._digest)
         if not found.holds(request.number, label.rm, self._digest(payload)):
             return Aborted(
-                f"request ID {request.text!r} was used for another transaction, committed at seq {earlier.seq}, "
+                f"request ID {request.text!r} {ID_REUSED} {earlier.seq}, "
                 f"index {earlier.index}; use a unique ID for each transaction"
             )
         return OutcomeUnknown(_NOT_OWN) if label.user and label.user != found.user else earlier
