@@ -18,7 +18,7 @@ def fresh_random() -> int:
 
 def fresh_bytes(count: int) -> bytes:
     """Return ``count`` random bytes, with the time mixed in as by :func:`fresh_random`."""
-    return (int.from_bytes(os.urandom(count), "big") ^ time.monotonic_ns() % 256**count).to_bytes(count, "big")
+    return (int.from_bytes(os.urandom(count), "big") ^ time.monotonic_ns() % (1 << 8 * count)).to_bytes(count, "big")
 
 
 def fresh_token(count: int) -> str:
