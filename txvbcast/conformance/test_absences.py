@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from txvbcast.conformance.adapter import Go
 from txvbcast.conformance.case import ConformanceCase, checks
 from txvbcast.conformance.client import REQUEST_TIMEOUT_MS
-from txvbcast.conformance.follower import WINDOW_ENTRIES, Follower
+from txvbcast.conformance.follower import WINDOW_ENTRIES
 from txvbcast.conformance.inbox import QUIET_S, AtLeast
+from txvbcast.conformance.member import Member
 from txvbcast.conformance.steps import (
     SHORT_TIMEOUT,
     SHORT_TIMEOUT_S,
@@ -558,7 +559,7 @@ class RemainingVoterTests(ConformanceCase):
 
 
 class VoteReturnTests(ConformanceCase):
-    def _end_overlap(self, longer: Follower, shorter: Follower) -> None:
+    def _end_overlap(self, longer: Member, shorter: Member) -> None:
         """Let two absences overlap, which takes the vote of ``longer``, and begin the return of ``shorter``."""
         for member in (longer, shorter):
             member.announce(_LONG_MS)
@@ -566,7 +567,7 @@ class VoteReturnTests(ConformanceCase):
         expect_standing(shorter, longer.id, Standing.INACTIVE, voter=False)
         shorter.resume()
 
-    def _replies(self, member: Follower) -> list[QuorumCheckReply]:
+    def _replies(self, member: Member) -> list[QuorumCheckReply]:
         return [QuorumCheckReply(check.epoch, check.nonce, member.disk_id) for check in member.received(QuorumCheck)]
 
     @checks("ABS-27")

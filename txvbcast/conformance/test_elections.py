@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
-from txvbcast.conformance.inbox import AtLeast
+from txvbcast.conformance.inbox import QUIET_S, AtLeast
 from txvbcast.conformance.log import master_of, next_epoch
 from txvbcast.conformance.steps import (
     SHORT_TIMEOUT,
@@ -82,6 +82,7 @@ class ProbeTests(ConformanceCase):
 
         first.auto.starts = True
         first.take_over()
+        cluster.run_for(QUIET_S)  # claims in quick succession can count as a slow election
         self.assertFalse(ask_lost(second, 7), "there is a new master")
         first.expect(Grant, epoch=first.claim())
         self.assertTrue(ask_lost(second, 8), "the node has promised a higher epoch")

@@ -21,7 +21,7 @@ WRONG = (
         name="counts_a_disk_that_lost_data",
         case="test_disk_that_has_lost_data_is_doubted_and_not_counted",
         module="txvbcast.core.disk_identity",
-        old="if self.untrusted and disk_id in self.untrusted:",
-        new="if False:",
+        old="self.untrusted[disk_id] = evidence",
+        new="pass",
     ),
 )
