@@ -113,9 +113,9 @@ class ManagementCase(unittest.TestCase):
 
     def start(self, **options: object) -> RecordingSink:
         """Start an adapter, which becomes the subject of the other methods."""
-        adapter, self.sink = self.make(**options), RecordingSink()
-        self.addCleanup(adapter.stop)
-        adapter.start(self.sink)
+        self.adapter, self.sink = self.make(**options), RecordingSink()
+        self.addCleanup(self.adapter.stop)
+        self.adapter.start(self.sink)
         return self.sink
 
     async def _disconnected(self) -> None:

@@ -11,6 +11,7 @@ from zope.interface import implementer
 
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeSink
+from txvbcast.node.absence.deferrable_changes import Notice
 
 
 @implementer(IChangeSink)
@@ -120,3 +121,9 @@ def adapter_context(reactor: Any, data_dir: Path | str = ".", **changes: Any) ->
         "data_dir": Path(data_dir),
     }
     return AdapterContext(**{**values, **changes})
+
+
+def step_of(adapter: Any, source_id: str, is_connected: bool = True) -> float | None:
+    """Return the step by which a built-in adapter would have a VM change extended now, if any."""
+    extension = adapter.extension(source_id, Notice("freeze", {}, "test", False, policy=adapter.policy), is_connected)
+    return extension and extension.step_s

@@ -76,7 +76,6 @@ class AwsCase(CloudCase):
 
     def begun(self) -> list[tuple[str, str, bool, dict[str, object]]]:
         """Return the kind, source ID, holdable flag and extra arguments of each ``begin`` call."""
-        self.assertEqual(self.sink.flags, [{"keep_vote"}] * len(self.sink.flags))
         return [(kind, name, holdable, extra) for kind, _, name, holdable, extra in self.sink.of("begin")]
 
 

@@ -11,7 +11,7 @@ from zope.interface.verify import verifyObject
 
 from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import AzurePages, CloudCase, azure_event
-from tests.adapters.recording_sink import adapter_context
+from tests.adapters.recording_sink import adapter_context, step_of
 from tests.adapters.test_sink import RecordingNode
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, azure, polling
@@ -59,12 +59,11 @@ class AzureCase(CloudCase):
 
     def begun(self) -> list[tuple[str, str, bool, dict[str, Any]]]:
         """Return the kind, source ID, holdable flag and extra arguments of each ``begin`` call."""
-        self.assertEqual(self.sink.flags, [{"keep_vote"}] * len(self.sink.flags))
         return [(kind, name, holdable, extra) for kind, _, name, holdable, extra in self.sink.of("begin")]
 
     async def running(self, **options: object) -> None:
         """Start the adapter and wait for its first polls."""
-        self.start(**options)
+        self.adapter = self.start(**options)
         await self.polled()
 
     async def confirmed(self, duration_s: int = 9) -> None:
@@ -249,13 +248,10 @@ class EventsTests(AzureCase):
         self.pages.starts = False
         await self.running(start_within="20ms")
         await self.confirmed(duration_s=1)
-        await self.sink.until_called("update", 3)
-        self.assertEqual(set(map(str, self.sink.of("update"))), {"('C7061BAC', {'expected_s': 1.02})"})
+        self.assertEqual([step_of(self.adapter, "C7061BAC", each) for each in (True, False)], [1.02, 1.02])
         self.pages.start()
         await self.sink.until_called("begin", 2)
-        updates = len(self.sink.of("update"))
-        await self.sink.until_called("end")
-        self.assertEqual(len(self.sink.of("update")), updates)
+        self.assertIsNone(step_of(self.adapter, "C7061BAC"))
 
     @extended
     async def test_estimate_renewal_stops_when_event_is_due(self) -> None:
@@ -263,10 +259,9 @@ class EventsTests(AzureCase):
         self.pages.starts = False
         await self.running(start_within="20ms", lead="3596s")
         self.pages.publish(azure_event(in_s=3600.5))
-        await self.sink.until_called("update", 3)
-        updates = 0
-        while updates < len(self.sink.of("update")):
-            updates = len(self.sink.of("update"))
+        await self.sink.until_called("begin")
+        self.assertTrue(step_of(self.adapter, "C7061BAC"))
+        while step_of(self.adapter, "C7061BAC"):
             await self.polled(50)
         self.assertEqual(self.sink.in_progress(), ("C7061BAC",))
 

@@ -96,7 +96,6 @@ class FreezerTests(unittest.TestCase):
             self.assertEqual(self.sink.in_progress(), (path,))
             self.group.freeze(False)
             await self.sink.until_called("end", round_)
-        self.assertEqual(self.sink.flags, [{"keep_vote"}] * len(self.sink.flags))
         self.assertEqual(self.sink.of("begin"), [("freeze", {}, path, False, {})] * 3)
         self.assertEqual(self.sink.of("end"), [(path, "done")] * 3)
         self.assertEqual(self.sink.names(), ["connected", *["begin", "end"] * 3])

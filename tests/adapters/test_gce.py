@@ -105,7 +105,6 @@ class GceCase(CloudCase):
 
     def begun(self) -> list[tuple[str, bool, float]]:
         """Return the kind, holdable flag and expected duration of each ``begin`` call."""
-        self.assertEqual(self.sink.flags, [{"keep_vote"}] * len(self.sink.flags))
         return [(kind, holdable, facts["expected_s"]) for kind, facts, _, holdable, _ in self.sink.of("begin")]
 
 

@@ -718,7 +718,6 @@ class TestDriverTests(LibvirtCase):
             await self.do(lambda guest: guest.resume())
         await sink.until_called("end", 3)
         self.assertEqual(sink.names("connected"), ["begin", "end"] * 3)
-        self.assertEqual(sink.flags, [{"keep_vote"}] * len(sink.flags))
         self.assertEqual({call[0] for call in sink.of("begin")}, {"suspend"})
 
     async def test_suspend_from_before_start_is_found_by_poll(self) -> None:

@@ -151,7 +151,6 @@ class LockTests(LogindCase):
             lock = fake.locks[time]
             fake.prepare(what, True)
             yield self.wait_for("begin", time + 1)
-            self.assertEqual(self.sink.flags, [{"keep_vote"}] * len(self.sink.flags))
             self.assertEqual(self.sink.of("begin")[time], (kind, {}, what.lower(), True, {"hold_s": 4.5}))
             yield self.wait_briefly()
             self.assertTrue(lock.is_held)

@@ -6,6 +6,7 @@ import os
 
 from tests.adapters.fake_proxmox import TOKEN, FakeProxmox
 from tests.adapters.management import OTHER_UUID, SWAPPED_UUID, UUID, HttpsServer, ManagementCase, Reply
+from tests.adapters.recording_sink import step_of
 from tests.security.certified import directory
 from txvbcast.adapters import polling, smbios
 from txvbcast.adapters.cloud_metadata import BODY_BYTES_MAX
@@ -28,13 +29,13 @@ class ProxmoxCase(ManagementCase):
 
 
 class LockTests(ProxmoxCase):
-    async def test_migration_is_extended_by_each_poll_until_the_lock_is_released(self) -> None:
+    async def test_migration_is_extended_until_the_lock_is_released(self) -> None:
         sink = self.start(length="45s")
         self.assertEqual(await self.absences(), [])
         self.proxmox.vm["lock"] = "migrate"
-        await sink.until_called("begin", 2)
-        self.assertEqual(sink.of("begin")[:2], [("migrate_out", {"expected_s": 45.0}, "migrate", False, {})] * 2)
-        self.assertEqual(sink.flags[0], {"keep_vote", "copying"})
+        await self.polled()
+        self.assertEqual(sink.of("begin"), [("migrate_out", {"expected_s": 45.0}, "migrate", False, {})])
+        self.assertEqual([step_of(self.adapter, "migrate", each) for each in (True, False)], [45.0, None])
         self.proxmox.vm.update(node="pve1", lock="")
         self.assertEqual((await self.absences(), sink.of("end")), ([], [("migrate", "done")]))
 

@@ -326,7 +326,6 @@ class TrackingTests(QmpCase):
         await self.sink.until_called("end", 2)
         self.assertEqual(self.sink.names("update", "connected"), ["begin", "end", "begin", "end"])
         self.assertEqual(self.sink.of("end"), [("migrate_out", "done"), ("migrate_out", "failed")])
-        self.assertEqual(self.sink.flags, [{"keep_vote"}] * len(self.sink.flags))
         self.assertEqual([extra for *_, extra in self.sink.of("begin")], [{"member": 2}, {"member": 2}])
 
     async def test_sequence_increases_although_timestamps_repeat_or_go_back(self) -> None:

@@ -15,6 +15,7 @@ from txvbcast.adapters.sink import ChangeSink
 from txvbcast.events import Event, details_of
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import OPERATOR
 
 
 class RecordingChange:
@@ -96,7 +97,7 @@ class SinkTests(unittest.SynchronousTestCase):
     def test_begin_is_forwarded_and_returns_nodes_clearance(self) -> None:
         facts = {"memory_bytes": 5}
         go = self.begin(facts=facts, holdable=False, hold_s=2.5, member=3)
-        self.assertEqual(self.node.calls, [("hold", Notice("freeze", facts, "qmp", False, 2.5, 3))])
+        self.assertEqual(self.node.calls, [("hold", Notice("freeze", facts, "qmp", False, 2.5, 3, policy=OPERATOR))])
         self.assertNoResult(go)
         self.node.held[0].waiting[0].callback(Clearance(True))
         self.assertEqual(self.successResultOf(go), Clearance(True))

@@ -18,7 +18,7 @@ from twisted.internet.task import deferLater
 from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
-from tests.adapters.recording_sink import RecordingSink, adapter_context
+from tests.adapters.recording_sink import RecordingSink, adapter_context, step_of
 from txvbcast.adapters import vmware
 from txvbcast.interfaces import Clearance, IChangeAdapter
 
@@ -118,7 +118,6 @@ class MigrationTests(VmwareCase):
         ((kind, facts, source_id, holdable, extra),) = self.sink.of("begin")
         self.assertEqual((kind, source_id, holdable), ("migrate_out", str(OPERATION), True))
         self.assertEqual(facts, {"operation": "host-migration", "expected_s": 60})
-        self.assertEqual(self.sink.flags, [{"keep_vote", "copying", "during_copies"}])
         # 120 s, minus the 2 s margin and the time since the event, whose timestamp is in whole seconds.
         self.assertTrue(100 < extra["hold_s"] <= 118, extra)
         before = len(self.calls())
@@ -135,18 +134,18 @@ class MigrationTests(VmwareCase):
         self.assertEqual(self.calls().count("register"), 1)
         self.assertEqual(self.calls().count("ack-event"), 1)
 
-    async def test_each_poll_extends_the_migration(self) -> None:
+    async def test_migration_is_extended_while_the_host_responds(self) -> None:
         self.host(queue=[started()])
         self.start()
-        await self.wait_for("update", 2)
-        self.assertEqual(self.sink.of("update")[:2], [(str(OPERATION), {"expected_s": 60})] * 2)
+        await self.wait_for("begin")
+        self.assertEqual([step_of(self.adapter, str(OPERATION), each) for each in (True, False)], [60, None])
 
     async def test_longer_configured_estimate_is_announced(self) -> None:
         self.estimates_s = {"migrate_out": 300}
         self.host(queue=[started()])
         self.start()
-        await self.wait_for("update")
-        self.assertEqual([self.sink.of(name)[0][1]["expected_s"] for name in ("begin", "update")], [300, 300])
+        await self.wait_for("begin")
+        self.assertEqual((self.sink.of("begin")[0][1]["expected_s"], step_of(self.adapter, str(OPERATION))), (300, 300))
 
     async def test_migration_without_an_end_event_ends_at_the_limit(self) -> None:
         self.host(queue=[started()])

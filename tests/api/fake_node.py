@@ -22,6 +22,7 @@ from txvbcast.kv.service import KeyValueService
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.absence.absence_records import past_absence_to_json
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import Policy
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Users
@@ -109,7 +110,7 @@ class FakeAbsences:
     def queued(self) -> list[dict[str, Any]]:
         return []
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False) -> str:
+    def refusal(self, member: int | None = None, expected_s: float | None = None, *, policy: Policy) -> str:
         self.known(member)
         return "" if self.node.answer == "confirmed" else self.node.answer
 

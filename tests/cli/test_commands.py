@@ -39,6 +39,7 @@ from txvbcast.cli.child.command_run import CommandRun
 from txvbcast.cli.session import CommandSession
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.wire.messages import Mode
 
 
@@ -759,7 +760,7 @@ class InactiveRunTests(CliCase):
 
     async def test_end_is_retried_until_the_node_is_back(self) -> None:
         self.patch(absence_end, "RETRY_PAUSE_S", 0.01)
-        self.node.absences.hold(Notice("freeze", {}, "operator", True))
+        self.node.absences.hold(Notice("freeze", {}, "operator", True, policy=OPERATOR))
         calls: list[int] = []
         ended = FakeAbsences.end
 

@@ -20,6 +20,7 @@ from twisted.internet.threads import deferToThread
 from tests.cli.test_commands import CliCase, until
 from txvbcast.cli.absences import hook
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import OPERATOR
 
 XML = b"<domain type='qemu'><name>g1</name><memory unit='KiB'>2048</memory></domain>"
 REFUSED = "node 2 is away until 12:00"
@@ -230,7 +231,7 @@ class HandOverTests(HookCase):
         await self.hook("migrate", "begin")
 
     def announce(self, kind: str, source: str) -> None:
-        self.node.absences.hold(Notice(kind, {}, source, False))
+        self.node.absences.hold(Notice(kind, {}, source, False, policy=OPERATOR))
 
     async def test_only_a_later_libvirt_migration_takes_over(self) -> None:
         self.announce("migrate_in", "libvirt")

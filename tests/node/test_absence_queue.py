@@ -7,6 +7,7 @@ from twisted.internet.defer import CancelledError
 from tests.node.test_absences import AbsencesCase
 from txvbcast.node.absence import absences
 from txvbcast.node.absence.deferrable_changes import Absence, AbsenceState, Notice
+from txvbcast.node.absence.policy import OPERATOR
 
 
 class QueueTests(AbsencesCase):
@@ -14,7 +15,7 @@ class QueueTests(AbsencesCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.first = self.absences(2).hold(Notice("snapshot", {}, "backup", True, expected_s=60.0))
+        self.first = self.absences(2).hold(Notice("snapshot", {}, "backup", True, expected_s=60.0, policy=OPERATOR))
         self.until(lambda: self.first.confirmed, "the confirmation")
 
     def assert_nothing_else_is_announced(self) -> None:
@@ -61,7 +62,7 @@ class QueueTests(AbsencesCase):
         self.patch(absences, "UNFINISHED_MAX", 1)
         self.hold(3)
         self.assertRaises(ValueError, self.hold, 3)
-        self.assertTrue(self.absences(3).hold(Notice("freeze", {}, "test", False)).is_in_effect)
+        self.assertTrue(self.absences(3).hold(Notice("freeze", {}, "test", False, policy=OPERATOR)).is_in_effect)
 
 
 class IdentityTests(AbsencesCase):
@@ -81,7 +82,7 @@ class IdentityTests(AbsencesCase):
         self.assertEqual([each["change_id"] for k in (2, 3) for each in self.absences(k).documents()], [1, 1])
 
     def test_member_learns_the_owner_of_a_proxy_announcement(self) -> None:
-        self.absences(1).hold(Notice("freeze", {}, "backup [e[v]e]", False, member=3, owner="e[v]e"))
+        self.absences(1).hold(Notice("freeze", {}, "backup [e[v]e]", False, member=3, owner="e[v]e", policy=OPERATOR))
         self.until(self.absences(3).in_progress, "the adoption")
         self.assertEqual(self.absences(3).find(1).notice.owner, "e[v]e")
 
@@ -90,7 +91,9 @@ class ProxyUpdateTests(AbsencesCase):
     """Node 2 announces for node 3."""
 
     def announce(self, expected_s: float | None) -> Absence:
-        absence = self.absences(2).hold(Notice("device", {}, "host", False, member=3, expected_s=expected_s))
+        absence = self.absences(2).hold(
+            Notice("device", {}, "host", False, member=3, expected_s=expected_s, policy=OPERATOR)
+        )
         self.until(lambda: absence.confirmed, "the confirmation")
         return absence
 

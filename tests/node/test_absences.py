@@ -11,6 +11,7 @@ from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.world import World
 
 
@@ -34,7 +35,9 @@ class AbsencesCase(unittest.SynchronousTestCase):
     def hold(self, node_id: int, hold_s: float = 10.0, **more: Any) -> Absence:
         """Report a deferrable change, and store its clearance in ``clearances``."""
         driver = self.world.nodes[node_id].driver
-        held = driver.absences.hold(Notice("migrate_out", {}, "test", True, hold_s, expected_s=2.0, **more))
+        held = driver.absences.hold(
+            Notice("migrate_out", {}, "test", True, hold_s, expected_s=2.0, **more, policy=OPERATOR)
+        )
         held.go.addCallback(lambda go: self.clearances.__setitem__(node_id, go))
         return held
 
@@ -106,7 +109,7 @@ class AbsenceSlotTests(AbsencesCase):
         second = 5 - first
         self.assertEqual(go, Clearance(confirmed=True))
         self.assertEqual(self.standing(1, second), "normal")
-        self.assertIn(f"node {first} is inactive (migrate_out)", self.absences(second).refusal())
+        self.assertIn(f"node {first} is inactive (migrate_out)", self.absences(second).refusal(policy=OPERATOR))
         changes[first].end("done")
         self.until(lambda: second in self.clearances, "the second answer")
         self.assertEqual(self.clearances[second], Clearance(confirmed=True))
@@ -149,7 +152,7 @@ class AbsenceSlotTests(AbsencesCase):
     def test_non_deferrable_change_is_announced_immediately(self) -> None:
         self.hold(2)
         self.until(lambda: 2 in self.clearances, "the first answer")
-        self.world.nodes[3].driver.absences.hold(Notice("freeze", {}, "test", False))
+        self.world.nodes[3].driver.absences.hold(Notice("freeze", {}, "test", False, policy=OPERATOR))
         self.assertEqual([record["kind"] for record in self.absences(3).documents()], ["freeze"])
 
     def test_changes_begun_during_a_core_step_get_their_own_ids_and_can_end(self) -> None:
@@ -159,7 +162,7 @@ class AbsenceSlotTests(AbsencesCase):
         def begin(event: object) -> None:
             unsubscribe()
             for kind in ("snapshot", "memory"):
-                begun.append(driver.absences.hold(Notice(kind, {}, "test", False)))
+                begun.append(driver.absences.hold(Notice(kind, {}, "test", False, policy=OPERATOR)))
             begun[0].end("cancelled")
 
         unsubscribe = driver.events.subscribe(begin)
@@ -170,7 +173,7 @@ class AbsenceSlotTests(AbsencesCase):
         self.assertEqual(kinds[begun[1].change_id], ("memory", None))
 
     def test_new_facts_update_the_estimate_unless_the_difference_is_small(self) -> None:
-        held = self.world.nodes[2].driver.absences.hold(Notice("migrate_out", {}, "test", True))
+        held = self.world.nodes[2].driver.absences.hold(Notice("migrate_out", {}, "test", True, policy=OPERATOR))
         held.go.addCallback(lambda go: self.clearances.__setitem__(2, go))
         self.until(lambda: 2 in self.clearances, "the answer")
         held.update({"remaining_bytes": 60e9, "bandwidth_bytes_per_s": 1e9})
@@ -193,7 +196,7 @@ class AbsenceSlotTests(AbsencesCase):
         driver = self.world.nodes[3].driver
         self.world.run(0.2)
         driver.halt()
-        late = driver.absences.hold(Notice("freeze", {}, "test", False))
+        late = driver.absences.hold(Notice("freeze", {}, "test", False, policy=OPERATOR))
         self.world.run(0.1)  # well before the deadline
         self.assertEqual(self.clearances[3].confirmed, False)
         self.assertEqual(self.successResultOf(late.go), Clearance(confirmed=False, unsafe="this node has stopped"))
@@ -216,7 +219,7 @@ class ConcurrentAbsenceTests(AbsencesCase):
         for node_id in (2, 3):
             self.hold(node_id)
         self.until(lambda: len(self.clearances) == 2, "both answers")
-        self.assertIn("without node 1 only 0 of 1 voters would be normal", self.absences(1).refusal())
+        self.assertIn("without node 1 only 0 of 1 voters would be normal", self.absences(1).refusal(policy=OPERATOR))
 
 
 class RefusalTests(AbsencesCase):
@@ -224,27 +227,29 @@ class RefusalTests(AbsencesCase):
 
     def test_any_node_allows_any_member_in_a_settled_cluster(self) -> None:
         for node_id in (1, 2, 3):
-            self.assertEqual([self.absences(node_id).refusal(of, 60.0) for of in (None, 1, 2, 3)], [""] * 4)
+            self.assertEqual(
+                [self.absences(node_id).refusal(of, 60.0, policy=OPERATOR) for of in (None, 1, 2, 3)], [""] * 4
+            )
 
     def test_absence_longer_than_the_maximum_is_refused(self) -> None:
-        self.assertIn("longer than inactivity.max (1h)", self.absences(1).refusal(2, 3601.0))
+        self.assertIn("longer than inactivity.max (1h)", self.absences(1).refusal(2, 3601.0, policy=OPERATOR))
 
     def test_unknown_member_raises_value_error(self) -> None:
         with self.assertRaises(ValueError) as caught:
-            self.absences(1).refusal(4)
+            self.absences(1).refusal(4, policy=OPERATOR)
         self.assertIn("node 4 is not a member; the members are: 1, 2, 3", str(caught.exception))
 
     def test_absence_is_refused_without_a_master(self) -> None:
         self.world.network.isolate(3)
         self.until(lambda: not self.world.nodes[3].driver.replica.master, "the loss of the master")
-        self.assertIn("no master is known", self.absences(3).refusal())
+        self.assertIn("no master is known", self.absences(3).refusal(policy=OPERATOR))
 
 
 class ProxyAnnouncementTests(AbsencesCase):
     def announce_for(self, announcer: int, member: int, expected_s: float = 3.0) -> Absence:
         """Announce on node ``announcer`` that ``member`` is frozen."""
         driver = self.world.nodes[announcer].driver
-        held = driver.absences.hold(Notice("freeze", {}, "test", False, None, member, expected_s))
+        held = driver.absences.hold(Notice("freeze", {}, "test", False, None, member, expected_s, policy=OPERATOR))
         held.go.addCallback(lambda go: self.clearances.__setitem__(announcer, go))
         return held
 
@@ -310,14 +315,14 @@ class LearningTests(AbsencesCase):
     def test_duration_is_learned_per_kind_and_source(self) -> None:
         driver = self.world.nodes[2].driver
         for _ in range(5):
-            held = driver.absences.hold(Notice("snapshot", {}, "test", False))
+            held = driver.absences.hold(Notice("snapshot", {}, "test", False, policy=OPERATOR))
             self.world.run(3.0)
             held.end("done")
             self.until(self.world.quiet, "everything is settled")
-        driver.absences.hold(Notice("snapshot", {}, "test", False))
+        driver.absences.hold(Notice("snapshot", {}, "test", False, policy=OPERATOR))
         record = self.absences(2).documents()[-1]
         self.assertEqual((record["announced_ms"], record["basis"]), (3000, "learned"))
-        other = driver.absences.hold(Notice("snapshot", {}, "somebody else", False))
+        other = driver.absences.hold(Notice("snapshot", {}, "somebody else", False, policy=OPERATOR))
         self.assertEqual((other.announced_s, self.absences(2).documents()[-1]["basis"]), (10.0, "fixed"))
 
     def test_history_survives_a_restart(self) -> None:
@@ -334,7 +339,7 @@ class LearningTests(AbsencesCase):
 
     def test_absence_that_spans_a_restart_is_recorded_and_learned(self) -> None:
         for number in range(5):
-            held = self.world.nodes[2].driver.absences.hold(Notice("reboot", {}, "test", True, 10.0))
+            held = self.world.nodes[2].driver.absences.hold(Notice("reboot", {}, "test", True, 10.0, policy=OPERATOR))
             held.go.addCallback(lambda go: self.clearances.__setitem__(2, go))
             self.until(lambda: self.clearances.pop(2, None), "the answer")
             self.world.run(1.0)
@@ -348,7 +353,7 @@ class LearningTests(AbsencesCase):
             self.assertEqual((past["kind"], past["source"], past["outcome"]), ("reboot", "test", "done"))
             self.assertEqual((past["announced_ms"], past["basis"], past["confirmed"]), (120_000, "fixed", True))
             self.assertTrue(31_000 <= past["actual_ms"] < 33_000, past)
-        self.world.nodes[2].driver.absences.hold(Notice("reboot", {}, "test", False))
+        self.world.nodes[2].driver.absences.hold(Notice("reboot", {}, "test", False, policy=OPERATOR))
         record = self.absences(2).documents()[-1]
         self.assertEqual((record["basis"], 31_000 <= record["announced_ms"] < 33_000), ("learned", True), record)
 
@@ -369,13 +374,13 @@ class LearningTests(AbsencesCase):
         """A later update from the platform counts from that moment, and is used again."""
         driver = self.world.nodes[2].driver
         for _ in range(5):
-            driver.absences.hold(Notice("freeze", {"expected_s": 2.0}, "test", False))
+            driver.absences.hold(Notice("freeze", {"expected_s": 2.0}, "test", False, policy=OPERATOR))
             self.world.freeze(2)
             self.world.run(7.0)
             self.world.thaw(2)
             self.until(self.world.quiet, "everything is settled")
         self.assertEqual({record["outcome"] for record in self.absences(2).documents()}, {"overdue"})
-        held = driver.absences.hold(Notice("freeze", {"expected_s": 2.0}, "test", False))
+        held = driver.absences.hold(Notice("freeze", {"expected_s": 2.0}, "test", False, policy=OPERATOR))
         record = self.absences(2).documents()[-1]
         self.assertEqual((record["announced_ms"], record["basis"]), (7000, "learned"))
         self.world.run(6.0)

@@ -27,6 +27,7 @@ from txvbcast.core.vm_changes import VmChanges
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.node.absence import absence_records, absences
 from txvbcast.node.absence.deferrable_changes import Absence
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.node.admin import no_details
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
@@ -802,7 +803,7 @@ class SingleNodeTests(DriverCase):
 
     def test_absence_is_refused_for_the_only_voter_and_without_a_master(self) -> None:
         self.assertEqual(
-            self.driver.absences.refusal(),
+            self.driver.absences.refusal(policy=OPERATOR),
             "without node 1 only 0 of 1 voters would be normal: there is no other voter",
         )
         fresh = Driver(
@@ -815,7 +816,9 @@ class SingleNodeTests(DriverCase):
             lambda: 0.0,
             self.halts.append,
         )
-        self.assertEqual(fresh.absences.refusal(), "no master is known, so the absence cannot be checked")
+        self.assertEqual(
+            fresh.absences.refusal(policy=OPERATOR), "no master is known, so the absence cannot be checked"
+        )
 
     def test_unconfirmed_change_can_still_be_ended(self) -> None:
         deferred = self.driver.absences.begin("freeze", 30.0, wait_s=2.0)

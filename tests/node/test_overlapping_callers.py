@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from itertools import product
-from typing import Any
 
 from tests.node.test_absences import AbsencesCase
 from txvbcast.core import member_entries
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.policy import OPERATOR, PLATFORM, Policy
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SAFEGUARDS_LEVEL
 
@@ -15,11 +15,11 @@ from txvbcast.wire.messages import SAFEGUARDS_LEVEL
 class OverlappingCallerTests(AbsencesCase):
     """Announcements for node 3."""
 
-    def request(self, through: int, source: str, expected_s: float = 60.0, **more: Any) -> Absence:
-        return self.absences(through).hold(Notice("snapshot", {}, source, True, 5.0, 3, expected_s, **more))
+    def request(self, through: int, source: str, expected_s: float = 60.0, policy: Policy = OPERATOR) -> Absence:
+        return self.absences(through).hold(Notice("snapshot", {}, source, True, 5.0, 3, expected_s, policy=policy))
 
-    def confirmed(self, through: int, source: str, expected_s: float = 60.0, **more: Any) -> Absence:
-        absence = self.request(through, source, expected_s, **more)
+    def confirmed(self, through: int, source: str, expected_s: float = 60.0, policy: Policy = OPERATOR) -> Absence:
+        absence = self.request(through, source, expected_s, policy=policy)
         self.until(lambda: absence.confirmed, "the confirmation")
         return absence
 
@@ -55,7 +55,7 @@ class OverlappingCallerTests(AbsencesCase):
             self.until(lambda: self.standing(1, 3) == "failed", "the failure")
 
     def test_short_announcement_takes_neither_time_nor_vote_from_a_frozen_member(self) -> None:
-        own = self.confirmed(3, "platform", keep_vote=True)
+        own = self.confirmed(3, "platform", policy=PLATFORM)
         self.world.freeze(3)
         self.confirmed(2, "backup", 0.5)
         self.world.run(3.0)

@@ -6,6 +6,7 @@ from twisted.trial import unittest
 
 from txvbcast.core.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SELF, Inactive, Mode, ProbeReply
 
@@ -127,7 +128,9 @@ class QueueTests(AbsentMasterCase):
         """Queue an absence of each member through the given node, and return the order of their confirmations."""
         world, order = self.world, []
         changes = [
-            world.nodes[asked].driver.absences.hold(Notice("snapshot", {}, "test", True, 60.0, member, 60.0))
+            world.nodes[asked].driver.absences.hold(
+                Notice("snapshot", {}, "test", True, 60.0, member, 60.0, policy=OPERATOR)
+            )
             for member, asked in requests.items()
         ]
         while changes:
@@ -163,4 +166,4 @@ class QueueTests(AbsentMasterCase):
         world.thaw(2)
         world.nodes[3].driver.absences.end(change_id)
         world.run_until(world.quiet, 5.0, "node 2 is back")
-        self.assertEqual(world.nodes[3].driver.absences.refusal(), "")
+        self.assertEqual(world.nodes[3].driver.absences.refusal(policy=OPERATOR), "")

@@ -9,6 +9,7 @@ from tests.tiers import extended
 from txvbcast.kv import lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.lease_holders import TTL_S, Holders
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
@@ -60,7 +61,7 @@ class LeaseTests(unittest.TestCase):
         world = World(1, 3, watchers=(holders,))
         world.run(3)
         node = world.nodes[2]
-        go = node.driver.absences.hold(Notice("snapshot", {}, "test", True, 1.0, None, 2.5 * TTL_S)).go
+        go = node.driver.absences.hold(Notice("snapshot", {}, "test", True, 1.0, None, 2.5 * TTL_S, policy=OPERATOR)).go
         world.run_until(lambda: bool(go.called), 5, "the cluster lets node 2 go")
         world.freeze(2)
         world.run(2 * TTL_S)

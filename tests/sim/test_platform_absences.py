@@ -8,6 +8,7 @@ import attrs
 from twisted.trial import unittest
 
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
+from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.lease_holders import TTL_S, Holders
 from txvbcast.sim.network import Conditions
@@ -16,10 +17,10 @@ from txvbcast.sim.platform_operations import RESUME_S
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 
-OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0)
-COPY = attrs.evolve(OPERATOR, source="vcenter", keep_vote=True, copying=True)
-HOOK = attrs.evolve(OPERATOR, source="hook", holdable=True, hold_s=100.0, keep_vote=True, during_copies=True)
-VMOTION = attrs.evolve(HOOK, source="vmware", copying=True)
+OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)
+COPY = attrs.evolve(OPERATOR, source="vcenter", policy=policy.COPY)
+HOOK = attrs.evolve(OPERATOR, source="hook", holdable=True, hold_s=100.0, policy=policy.HOOK)
+VMOTION = attrs.evolve(HOOK, source="vmware", policy=policy.VMOTION)
 
 
 class PlatformCase(unittest.SynchronousTestCase):
@@ -232,7 +233,7 @@ class TurnTests(PlatformCase):
     def test_other_callers_wait_for_a_copy(self):
         self.start()
         self.begin(COPY, 3)
-        self.assertNoResult(self.begin(attrs.evolve(HOOK, during_copies=False), 2, gap_s=3.0)[2].go)
+        self.assertNoResult(self.begin(attrs.evolve(HOOK, policy=policy.PLATFORM), 2, gap_s=3.0)[2].go)
 
     def test_hook_waits_if_the_copied_member_alone_is_no_quorum(self):
         world = self.start()

@@ -9,6 +9,7 @@ from txvbcast.config.settings import MasterConfig, ProtocolConfig, QuorumConfig
 from txvbcast.core.election import Election
 from txvbcast.core.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.verdict import Exemption, Verdict
 from txvbcast.sim.world import World
@@ -129,7 +130,9 @@ class SlowMachineTests(unittest.SynchronousTestCase):
     def test_3pc_does_not_wait_for_the_hung_disk_of_a_stand_in_without_traits(self):
         self.start(config=ProtocolConfig(1, (), quorum=QuorumConfig(planned_floor=3)))
         for node_id in (3, 2, 1):
-            self.world.nodes[node_id].driver.absences.hold(Notice("custom", {}, "operator", False, expected_s=900))
+            self.world.nodes[node_id].driver.absences.hold(
+                Notice("custom", {}, "operator", False, expected_s=900, policy=OPERATOR)
+            )
             self.verdict.absent.add(node_id)
             self.world.run(0.2)
         self.impair([1], disk_hangs=True)

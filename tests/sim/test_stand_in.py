@@ -10,6 +10,7 @@ from txvbcast.config import HEARTBEAT_PRESETS, ProtocolConfig, QuorumConfig
 from txvbcast.core import member_entries
 from txvbcast.core.states import OwnState
 from txvbcast.node.absence.deferrable_changes import Absence
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import OPERATIONS_LEVEL, Mode, Standing
 
@@ -76,7 +77,7 @@ class AllInactiveTests(StandInCase):
     def test_no_absence_is_admitted_under_a_stand_in(self) -> None:
         world = self.start()
         self.announce(2, 3, 1)
-        self.assertIn("the master, node 1, is absent", world.nodes[2].driver.absences.refusal())
+        self.assertIn("the master, node 1, is absent", world.nodes[2].driver.absences.refusal(policy=OPERATOR))
 
     def test_stand_in_votes_on_the_transactions_that_it_coordinates(self) -> None:
         world = self.start()

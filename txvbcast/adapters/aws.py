@@ -26,6 +26,7 @@ from txvbcast.adapters.cloud_metadata import (
     read_item,
 )
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import GuessingAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
@@ -163,7 +164,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
 
 @implementer(IChangeAdapter)
-class AwsAdapter:
+class AwsAdapter(GuessingAdapter):
     """An adapter that reports EC2 scheduled events shortly before they start, and spot interruptions immediately."""
 
     kinds = ("reboot", "redeploy", "network", "suspend", "custom")
@@ -302,7 +303,7 @@ class AwsAdapter:
         facts = dict(change.facts)
         if change.ends_s is not None:
             facts["expected_s"] = max(0.0, change.ends_s - time.time())
-        self._sink.begin(change.kind, facts, change.source_id, False, keep_vote=True)
+        self._sink.begin(change.kind, facts, change.source_id, False)
 
     def _end(self, change: _Change, now_s: float) -> None:
         if change.begun and change.source_id in self._sink.in_progress():

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
+from math import inf
 from typing import Annotated, Final
 
 import attrs
@@ -18,8 +19,11 @@ from zope.interface import implementer
 from txvbcast.adapters import polling
 from txvbcast.adapters.cloud_metadata import ItemParser, MetadataClient, NamedTimers, parse_time, read_item
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeSink
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.extension import Extension
 
 log = Logger()
 
@@ -122,6 +126,7 @@ class _Change:
     approved: bool = False
     approval_failures: int = 0
     retry_at_s: float = 0.0
+    extended_until_s: float = -inf
     over: bool = False
 
     def continues_as(self, event: ScheduledEvent, member: int | None) -> bool:
@@ -173,7 +178,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
 
 @implementer(IChangeAdapter)
-class AzureAdapter:
+class AzureAdapter(PlatformAdapter):
     """An adapter that reports Azure's scheduled maintenance events to the node.
 
     Events for this VM are reported in advance. Events for other members' VMs are reported once they have started.
@@ -192,7 +197,6 @@ class AzureAdapter:
         self._name = settings.name
         self._changes: dict[str, _Change] = {}
         self._timers = NamedTimers(context.reactor)
-        self._renewals = NamedTimers(context.reactor)
         self._events = ItemParser(partial(read_item, schema=ScheduledEvent), "Azure event")
         self._last_poll_s: float | None = None
         self._last_poll_unix_s = 0.0
@@ -213,7 +217,6 @@ class AzureAdapter:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.stop`."""
         self._poller.stop()
         self._timers.close()
-        self._renewals.close()
 
     # --- requests --------------------------------------------------------------------------
 
@@ -363,25 +366,20 @@ class AzureAdapter:
         free_s = 0.0 if not_before is None else max(0.0, not_before - time.time() - lead_s)
         if free_s and self._may_approve(change.event):
             facts = self._facts(change.event, 0.0)
-            clearance = self._sink.begin(
-                change.event.kind, facts, change.source_id, True, sequence, hold_s=free_s, keep_vote=True
-            )
+            clearance = self._sink.begin(change.event.kind, facts, change.source_id, True, sequence, hold_s=free_s)
             clearance.addCallback(partial(self._on_clearance, change))
-            self._renew_later(change, free_s)
+            change.extended_until_s = self._reactor.seconds() + free_s + self._settings.start_within_s / 2
         self._timers.schedule(change.source_id, free_s, partial(self._begin, change, lead_s))
 
-    def _renew_later(self, change: _Change, free_s: float) -> None:
-        """Keep extending the announced absence for the next ``free_s`` seconds.
+    def extension(self, source_id: str, notice: Notice, is_connected: bool) -> Extension | None:
+        """Extend the absence for an event that this node may approve, until the event starts or is overdue.
 
         Azure may delay an approved event until its ``NotBefore`` time, because it also waits for other VMs' approvals.
         """
-        pause_s = self._settings.start_within_s / 2
-        if free_s > 0:
-            self._renewals.schedule(change.source_id, pause_s, partial(self._renew, change, free_s - pause_s))
-
-    def _renew(self, change: _Change, free_s: float) -> None:
-        self._sink.update(change.source_id, {"expected_s": self._length_s(change.event)})
-        self._renew_later(change, free_s)
+        change = next((each for each in self._changes.values() if each.source_id == source_id), None)
+        if change is None or change.event.started or self._reactor.seconds() > change.extended_until_s:
+            return None
+        return Extension.ahead(self._length_s(change.event))
 
     def _may_approve(self, event: ScheduledEvent) -> bool:
         """Return whether this node may approve an event, which lets Azure start it early.
@@ -396,15 +394,12 @@ class AzureAdapter:
     def _begin(self, change: _Change, wait_s: float) -> None:
         if change.source_id not in self._sink.in_progress():
             facts = self._facts(change.event, wait_s)
-            self._sink.begin(change.event.kind, facts, change.source_id, False, member=change.member, keep_vote=True)
+            self._sink.begin(change.event.kind, facts, change.source_id, False, member=change.member)
 
     def _on_started(self, change: _Change, sequence: int) -> None:
         facts = self._facts(change.event, 0.0)
-        self._sink.begin(
-            change.event.kind, facts, change.source_id, False, sequence, member=change.member, keep_vote=True
-        )
+        self._sink.begin(change.event.kind, facts, change.source_id, False, sequence, member=change.member)
         self._timers.cancel(change.source_id)
-        self._renewals.cancel(change.source_id)
         if change.event.duration_in_seconds > 0:
             # The event stays listed for minutes, even if the interruption takes only seconds.
             over_s = self._length_s(change.event)
@@ -416,7 +411,6 @@ class AzureAdapter:
 
     def _on_gone(self, change: _Change, sequence: int) -> None:
         self._timers.cancel(change.source_id)
-        self._renewals.cancel(change.source_id)
         if change.source_id in self._sink.in_progress():
             happened = change.event.started or change.approved
             self._sink.end(change.source_id, "done" if happened else "cancelled", sequence)

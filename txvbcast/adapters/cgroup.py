@@ -22,6 +22,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import GuessingAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
@@ -127,7 +128,7 @@ def _is_group_of(name: str, guest: str) -> bool:
 
 
 @implementer(IChangeAdapter)
-class CgroupAdapter:
+class CgroupAdapter(GuessingAdapter):
     """An adapter that notifies the node when a cgroup is frozen or thawed.
 
     :param path: the cgroup's directory, which may contain ``*`` wildcards. If ``guest`` is set, the directory that
@@ -192,7 +193,7 @@ class CgroupAdapter:
     def _apply(self, frozen: bool) -> None:
         was_frozen, self._was_frozen = self._was_frozen, frozen
         if frozen and not was_frozen:
-            self._sink.begin("freeze", {}, self._source_id, holdable=False, member=self._member, keep_vote=True)
+            self._sink.begin("freeze", {}, self._source_id, holdable=False, member=self._member)
         elif was_frozen and not frozen:
             self._sink.end(self._source_id, "done")
 

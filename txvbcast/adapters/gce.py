@@ -19,6 +19,7 @@ from zope.interface import implementer
 
 from txvbcast.adapters.cloud_metadata import MetadataClient, MetadataResponse, NamedTimers, parse_time
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
@@ -176,7 +177,7 @@ class _Watch:
 
 
 @implementer(IChangeAdapter)
-class GceAdapter:
+class GceAdapter(PlatformAdapter):
     """An adapter that reports Compute Engine preemptions and host maintenance to the node.
 
     The absence for host maintenance begins shortly before the maintenance may start, and ends when
@@ -277,9 +278,7 @@ class GceAdapter:
         timing = self._settings.timings[kind]
         starts_s = max(self._noticed_s + timing.notice_s, self._window_s)
         expected_s = round(max(0.0, starts_s - self._reactor.seconds()) + timing.length_s, 1)
-        self._sink.begin(
-            kind, {"expected_s": expected_s, "maintenance_event": self._value}, self._source_id, False, keep_vote=True
-        )
+        self._sink.begin(kind, {"expected_s": expected_s, "maintenance_event": self._value}, self._source_id, False)
 
     # --- preemption --------------------------------------------------------------------------
 
@@ -291,9 +290,7 @@ class GceAdapter:
         value = response.text()
         if value == PREEMPTED:
             expected_s = PREEMPTION_NOTICE_S + self._settings.timings["redeploy"].length_s
-            self._sink.begin(
-                "redeploy", {"expected_s": expected_s, "preempted": True}, "preempted", False, keep_vote=True
-            )
+            self._sink.begin("redeploy", {"expected_s": expected_s, "preempted": True}, "preempted", False)
         elif value != NOT_PREEMPTED:
             raise response.invalid_error("the 'preempted' key has an unknown value")
         elif "preempted" in self._sink.in_progress():

@@ -25,6 +25,7 @@ from zope.interface import implementer
 
 from txvbcast.adapters.dbus import BUS, Bus, BusError, member, sender, socket_path
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, back_off_s
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
@@ -86,7 +87,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
 
 @implementer(IChangeAdapter)
-class LogindAdapter:
+class LogindAdapter(PlatformAdapter):
     """An adapter that holds a systemd-logind delay lock, so that sleep and shutdown wait for the node's announcement.
 
     :param bus: the D-Bus address of the system bus.
@@ -272,10 +273,10 @@ class LogindAdapter:
         kind, facts = self._describe(operation)
         lock = self._lock
         if lock is None:  # the operation began before the lock was acquired
-            self._sink.begin(kind, facts, operation, holdable=False, keep_vote=True)
+            self._sink.begin(kind, facts, operation, holdable=False)
             return
         self._is_holding = True
-        clearance = self._sink.begin(kind, facts, operation, holdable=True, hold_s=self._hold_s, keep_vote=True)
+        clearance = self._sink.begin(kind, facts, operation, holdable=True, hold_s=self._hold_s)
         clearance.addCallback(lambda _: self._release(lock))
 
     def _describe(self, operation: str) -> tuple[str, dict[str, object]]:

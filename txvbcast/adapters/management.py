@@ -1,7 +1,7 @@
 """The polling adapter that ``proxmox``, ``vcenter`` and ``kubevirt`` share.
 
 A management API shows that an operation is running, but not when it will pause the guest or for how long. The absence
-therefore covers the whole operation, and each poll extends it.
+therefore covers the whole operation, and is extended while the polls succeed.
 """
 
 from __future__ import annotations
@@ -16,9 +16,13 @@ from txvbcast.adapters import smbios
 from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi, NotFound
 from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.extension import Extension
+from txvbcast.node.absence.policy import COPY
 from txvbcast.runtime.disk_calls import DiskCalls
 
 #: Time limit for one poll, which may have to search many VMs. Each request has a much shorter timeout of its own.
@@ -73,11 +77,13 @@ class ManagementSettings:
 
 
 @implementer(IChangeAdapter)
-class ManagementAdapter:
+class ManagementAdapter(PlatformAdapter):
     """An adapter that polls a management API for the operations on this node's VM.
 
     :param vm: the platform's identifier of the VM, or None to find the VM by its SMBIOS UUID.
     """
+
+    policy = COPY
 
     def __init__(
         self, platform: Platform, vm: str | None, settings: ManagementSettings, context: AdapterContext
@@ -101,6 +107,10 @@ class ManagementAdapter:
     def stop(self) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.stop`."""
         self._poller.stop()
+
+    def extension(self, source_id: str, notice: Notice, is_connected: bool) -> Extension | None:
+        """Extend an operation for as long as the polls show it."""
+        return Extension.ahead(self._settings.length_s) if is_connected else None
 
     def _on_lost(self, problem: str) -> None:
         api, self._api = self._api, None  # read the files again, because the credential or CA may have been replaced
@@ -144,7 +154,8 @@ class ManagementAdapter:
         facts = {"expected_s": self._settings.length_s}
         # Begin before ending, so that the node stays absent between two consecutive operations.
         for source_id in self._limit.enforce(self._sink, running):
-            self._sink.begin(running[source_id], facts, source_id, False, keep_vote=True, copying=True)
+            if source_id not in self._sink.in_progress():
+                self._sink.begin(running[source_id], facts, source_id, False)
         for source_id in self._sink.in_progress():
             if source_id not in running:
                 self._sink.end(source_id, outcomes.get(source_id) or "done")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Protocol
 
 import attrs
@@ -14,10 +15,13 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.events import ChangeOutcome, Event
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.extension import Extension
+from txvbcast.node.absence.policy import requested_policy
 from txvbcast.node.interfaces import AbsenceControl
 from txvbcast.wire.status import AdapterState, AdapterStatus
 
@@ -72,13 +76,21 @@ class ChangeSink:
 
     :param source: the adapter's name, recorded as the source of its VM changes and events.
     :param kinds: the configured kinds of VM change. Other kinds are ignored.
+    :param platform: the adapter, if it declares its policy. Other adapters pass flags with each report.
     :ivar state: the state of the adapter's connection to its platform: ``starting``, ``connected`` or ``lost``.
     :ivar since_s: the time at which ``state`` last changed, read from the ``seconds`` clock.
     :ivar problem: why the platform is unreachable, or an empty string.
     :ivar counters: the number of reports, by how they were handled.
     """
 
-    def __init__(self, node: SinkHost, source: str, kinds: tuple[str, ...], seconds: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        node: SinkHost,
+        source: str,
+        kinds: tuple[str, ...],
+        seconds: Callable[[], float],
+        platform: PlatformAdapter | None = None,
+    ) -> None:
         self.source = source
         self.kinds = kinds
         self.state: AdapterState = "starting"
@@ -87,6 +99,7 @@ class ChangeSink:
         self.since_s = seconds()
         self.counters: Counter[str] = Counter()
         self._node = node
+        self._platform = platform
         self._seconds = seconds
         self._changes: dict[str, _TrackedChange] = {}
         self._closed = False
@@ -126,7 +139,10 @@ class ChangeSink:
         if not self._reserve_slot():
             self.counters["passed_over"] += 1
             return succeed(Clearance(confirmed=False))
-        notice = Notice(kind, facts, self.source, holdable, hold_s, member, None, keep_vote, copying, during_copies)
+        platform = self._platform
+        policy = platform.policy if platform else requested_policy(keep_vote, copying, during_copies)
+        holder = partial(self._extension, platform, source_id) if platform else None
+        notice = Notice(kind, facts, self.source, holdable, hold_s, member, policy=policy, holder=holder)
         try:
             held = self._node.absences.hold(notice)
         except ValueError as error:
@@ -136,6 +152,9 @@ class ChangeSink:
         self._changes.pop(source_id, None)
         self._changes[source_id] = _TrackedChange(kind, member, sequence, held)
         return held.go
+
+    def _extension(self, platform: PlatformAdapter, source_id: str, absence: Absence) -> Extension | None:
+        return None if self._closed else platform.extension(source_id, absence.notice, self.state == "connected")
 
     def _on_repeated_begin(
         self, known: _TrackedChange, source_id: str, kind: str, member: int | None, facts: Mapping[str, object]

@@ -12,7 +12,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.adapters import BUILT_IN, pause
-from txvbcast.adapters.renewing_sink import RENEWED_PLUGINS, RenewingSink
+from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.sink import ChangeSink, SinkHost
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory
@@ -37,8 +37,8 @@ class LoadedAdapter:
 
     def make_sink(self, node: SinkHost, seconds: Callable[[], float]) -> ChangeSink:
         """Create the sink that receives this adapter's reports."""
-        sink = RenewingSink if self.config.plugin in RENEWED_PLUGINS else ChangeSink
-        return sink(node, self.name, self.config.kinds or tuple(self.adapter.kinds), seconds)
+        platform = self.adapter if isinstance(self.adapter, PlatformAdapter) else None
+        return ChangeSink(node, self.name, self.config.kinds or tuple(self.adapter.kinds), seconds, platform)
 
 
 class AdapterSupervisor:

@@ -22,9 +22,13 @@ from zope.interface import implementer
 from txvbcast.adapters.child import ChildProcess, check_program
 from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller, back_off_s
 from txvbcast.config.units import format_duration
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.extension import Extension
+from txvbcast.node.absence.policy import VMOTION
 from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.runtime.files import fixed_draft, replace_file
 from txvbcast.runtime.text import quote_output
@@ -42,7 +46,7 @@ ACKNOWLEDGEMENTS_MAX: Final = 5
 
 TOKEN_BYTES_MAX: Final = 4096
 
-#: The expected rest of a migration after each poll. The stun comes at the end of a copy of unknown length.
+#: The expected rest of a migration while it lasts. The stun comes at the end of a copy of unknown length.
 LENGTH_S: Final = 60.0
 
 
@@ -86,7 +90,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
 
 @implementer(IChangeAdapter)
-class VmwareAdapter:
+class VmwareAdapter(PlatformAdapter):
     """An adapter that polls VMware Tools for notifications of upcoming migrations.
 
     :param command: the command to run. The RPC is appended as its last argument.
@@ -99,6 +103,7 @@ class VmwareAdapter:
     """
 
     kinds = ("migrate_out", "custom")
+    policy = VMOTION
 
     def __init__(
         self,
@@ -144,6 +149,10 @@ class VmwareAdapter:
             acknowledging.cancel()
         return DeferredList([child.ended() for child in self._children]).addCallback(lambda _: None)
 
+    def extension(self, source_id: str, notice: Notice, is_connected: bool) -> Extension | None:
+        """Extend a migration for as long as the host responds without reporting its end."""
+        return Extension.ahead(self._length_s) if is_connected else None
+
     @property
     def _length_s(self) -> float:
         return max(LENGTH_S, 2 * self._poll_s, self._estimates_s().get("migrate_out", 0.0))
@@ -157,8 +166,7 @@ class VmwareAdapter:
         for _ in range(EVENTS_PER_POLL_MAX):
             if not await self._check_for_event():
                 break
-        for source_id in self._limit.enforce(self._sink, self._sink.in_progress()):
-            self._sink.update(source_id, {"expected_s": self._length_s})
+        self._limit.enforce(self._sink, self._sink.in_progress())
         self._sink.connected(f"the VMware host through {self._command[0]}, as {self._app_name!r}")
 
     async def _check_for_event(self) -> bool:
@@ -252,9 +260,7 @@ class VmwareAdapter:
         kind = "migrate_out" if reply.op_type == "host-migration" else "custom"
         hold_s = max(0.0, _left_s(reply) - self._margin_s)
         facts = {"operation": reply.op_type, "expected_s": self._length_s}
-        clearance = self._sink.begin(
-            kind, facts, str(operation_id), hold_s > 0, hold_s=hold_s, keep_vote=True, copying=True, during_copies=True
-        )
+        clearance = self._sink.begin(kind, facts, str(operation_id), hold_s > 0, hold_s=hold_s)
         clearance.addCallback(lambda _: self._begin_acknowledging(operation_id))
 
     def _begin_acknowledging(self, operation_id: int) -> None:

@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred
 from txvbcast.data_node import DataNode
 from txvbcast.events import ChangeOutcome
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.policy import Policy
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.messages import ChangeMember
 from txvbcast.wire.status import CorruptionCheckStatus, NodeStatus
@@ -32,7 +33,7 @@ class AbsenceControl(Protocol):
     def find(self, change_id: int, /) -> Absence:
         """Return an absence that is queued or in progress."""
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False, /) -> str:
+    def refusal(self, member: int | None = None, expected_s: float | None = None, /, *, policy: Policy) -> str:
         """Return the reason why ``member`` cannot safely be absent now, or an empty string if it can."""
 
     def documents(self) -> list[dict[str, Any]]:

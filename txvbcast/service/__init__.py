@@ -25,6 +25,7 @@ from txvbcast.events import ChangeOutcome, Observer
 from txvbcast.interfaces import IObserver, ResourceManager
 from txvbcast.monotonic import MonotonicReactor
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
+from txvbcast.node.absence.policy import requested_policy
 from txvbcast.node.driver import Driver
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ResourceManagers
@@ -281,7 +282,8 @@ class Service(TwistedService):
         :raises TypeError: if an argument has the wrong type.
         :raises ValueError: if the kind is unknown, or a time is out of range.
         """
-        return self._request(Notice(kind, facts or {}, source, holdable, wait, None, expected, bool(keep_vote)))
+        policy = requested_policy(keep_vote)
+        return self._request(Notice(kind, facts or {}, source, holdable, wait, None, expected, policy=policy))
 
     def _request(self, notice: Notice) -> Deferred[Absence]:
         check_thread(_THIS)
@@ -313,14 +315,18 @@ class Service(TwistedService):
         """Announce an absence that lasts for the duration of an ``async with`` block.
 
         The block is entered after the cluster has responded, or after ``wait`` seconds. The absence ends with the
-        outcome ``done``, or ``failed`` if the block raises. The arguments and their errors are those of
+        outcome ``done``, or ``failed`` if the block raises. Unless ``expected`` is given, the estimate is extended
+        while the block runs, up to ``inactivity.max``. The arguments and their errors are those of
         :meth:`begin_change`.
 
         :return: an asynchronous context manager that yields the change.
         :raises Unsafe: if the cluster cannot tolerate the absence within ``wait`` seconds. The node then stays
             normal, and the block is not entered.
         """
-        notice = Notice(kind, facts or {}, "application", True, wait, None, expected, bool(keep_vote), refusable=True)
+        policy, holder = requested_policy(keep_vote), Absence.job_extension
+        notice = Notice(
+            kind, facts or {}, "application", True, wait, None, expected, refusable=True, policy=policy, holder=holder
+        )
         change = await self._request(notice)
         if change.unsafe:
             raise errors.Unsafe(change.unsafe)

@@ -14,6 +14,7 @@ from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.policy import OPERATOR, requested_policy
 from txvbcast.sim.network import PACKET_BYTES, SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
@@ -171,8 +172,7 @@ class FaultInjector:
                 holdable=holdable,
                 wait_s=1.0,
                 member=member,
-                keep_vote=self.draw_trait(),
-                copying=self.draw_trait(),
+                policy=requested_policy(self.draw_trait(), self.draw_trait()),
             )
             begun.addCallback(then)
             begun.addErrback(_swallow, NoQuorum)
@@ -440,7 +440,7 @@ def _hold(injector: FaultInjector, node_id: int, expected_s: float) -> None:
     if not node.able or injector.faults_stopped:
         return
     hold_s = injector.random.choice([0.0, 0.5, 5.0])
-    notice = Notice("migrate_out", {}, "told", True, hold_s, expected_s=expected_s)
+    notice = Notice("migrate_out", {}, "told", True, hold_s, expected_s=expected_s, policy=OPERATOR)
     held = node.driver.absences.hold(notice)
     injector.held.append(held)
 
@@ -471,7 +471,7 @@ def _queue(injector: FaultInjector, asked: int, node_id: int) -> None:
     world = injector.world
     if not injector.able(asked) or injector.faults_stopped:
         return
-    notice = Notice("snapshot", {}, "backup", True, QUEUED_S, node_id, expected_s=QUEUED_S)
+    notice = Notice("snapshot", {}, "backup", True, QUEUED_S, node_id, expected_s=QUEUED_S, policy=OPERATOR)
     held = world.nodes[asked].driver.absences.hold(notice)
     injector.held.append(held)
     pause_s = injector.random.choice([0.2, 4.0]) * world.config.heartbeat.timeout_s

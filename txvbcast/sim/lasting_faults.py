@@ -12,6 +12,7 @@ from typing import Any
 import attrs
 
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.machines import Cycle, MachineFaults, Machines
@@ -130,7 +131,10 @@ class LastingFaults:
             self._ends[node_id] = partial(node.deliver, node.sink.end, name, "done")
         else:
             absences = node.driver.absences
-            node.deliver(absences.hold, Notice("migrate_out", {}, "operator", holdable, 1.0, expected_s=ABSENCE_S))
+            node.deliver(
+                absences.hold,
+                Notice("migrate_out", {}, "operator", holdable, 1.0, expected_s=ABSENCE_S, policy=OPERATOR),
+            )
             self._ends[node_id] = partial(node.deliver, absences.end_from, None, "operator")
             self._verdict.may_take_votes = True
         self._verdict.absent.add(node_id)

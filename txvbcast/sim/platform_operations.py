@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.policy import COPY, HOOK, PLATFORM, VMOTION
 from txvbcast.sim.faults import QUEUED_S, FaultInjector
 from txvbcast.sim.violations import Violation
 
@@ -41,20 +42,9 @@ class PlatformOperations:
             return
         member = random.choice(list(nodes))
         asked = random.choice([member, member, *nodes])
-        holdable, copying = random.choice([(False, True), (False, True), (False, False), (True, False), (True, True)])
-        self._world.note(f"{'copy' if copying else 'backup'} at node {member}")
-        notice = Notice(
-            "snapshot",
-            {},
-            "platform",
-            holdable,
-            1.0,
-            member,
-            QUEUED_S,
-            keep_vote=True,
-            copying=copying,
-            during_copies=holdable,
-        )
+        policy = random.choice([COPY, COPY, PLATFORM, HOOK, VMOTION])
+        self._world.note(f"{'copy' if policy.copying else 'backup'} at node {member}")
+        notice = Notice("snapshot", {}, "platform", policy.during_copies, 1.0, member, QUEUED_S, policy=policy)
         absence = nodes[asked].driver.absences.hold(notice)
         self._absences.append((asked, absence))
         self._injector.held.append(absence)

@@ -13,6 +13,7 @@ from txvbcast.config.units import parse_duration
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.events import ChangeOutcome
 from txvbcast.node.absence.deferrable_changes import Absence
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -220,7 +221,7 @@ class Player:
 
     def do_may(self, node: str) -> None:
         """``may 2``: print ``yes`` if node 2 may be absent now, or the reason why not."""
-        self.emit(self.world.nodes[int(node)].driver.absences.refusal() or "yes")
+        self.emit(self.world.nodes[int(node)].driver.absences.refusal(policy=OPERATOR) or "yes")
 
     def do_freeze(self, *nodes: str) -> None:
         """``freeze 1``: pause the node's process."""

@@ -23,7 +23,9 @@ from twisted.logger import Logger
 
 from txvbcast.core.other_disks import OtherDisks
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.extension import Extension
 from txvbcast.node.absence.pause_history import STALLED_DISK
+from txvbcast.node.absence.policy import STALL
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.store.corrupt_files import SetAside, list_set_aside
@@ -124,7 +126,6 @@ class DiskMonitor:
         self._behind_ticks = 0
         self._stored = 0
         self._latency = OthersLatency()
-        self._extend_at_s = 0.0
         self._absence: Absence | None = None
         self._stopped = threading.Event()
         self._timer: Timer | None = None
@@ -182,7 +183,7 @@ class DiskMonitor:
                 text = "the disk of {data_dir} has stalled: a write has taken longer than a heartbeat timeout"
                 log.warn(text, data_dir=str(self._data_dir))
             if self._absence is not None and not self._absence.over:
-                self._extend_absence(self._absence)
+                self._absence.extend(Extension(self._stalled_s, lead_s=0.0, is_exact=True))
             elif self._stalled_s > ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s and self._driver.view.is_normal:
                 self._driver.pause_history.count(self._wall_s())
                 if self._is_left_behind(others):
@@ -208,17 +209,8 @@ class DiskMonitor:
 
     def _announce_absence(self) -> None:
         """Announce this node's absence. The stall is expected to continue for as long as it has already lasted."""
-        notice = Notice(
-            "storage", {}, STALLED_DISK, False, expected_s=self._stalled_s, keep_vote=True, stalled_disk=True
-        )
+        notice = Notice("storage", {}, STALLED_DISK, False, expected_s=self._stalled_s, policy=STALL)
         self._absence = self._driver.absences.hold(notice)
-        self._extend_at_s = self._clock.seconds() + self._stalled_s
-
-    def _extend_absence(self, absence: Absence) -> None:
-        # The absence expires by the clock, which runs faster than a busy node's ticks.
-        if self._clock.seconds() >= self._extend_at_s:
-            absence.update({}, self._stalled_s)
-            self._extend_at_s = self._clock.seconds() + self._stalled_s
 
     # --- free space and lost files ------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.compaction import ENTRY_BYTES
 from txvbcast.errors import Committed, Unsafe
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
@@ -137,7 +138,9 @@ class MemoryCluster(Generic[M]):
         """
         running = self._running(node)
         if announce:
-            notice = Notice("snapshot", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True)
+            notice = Notice(
+                "snapshot", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True, policy=OPERATOR
+            )
             change = running.driver.absences.hold(notice)
             if reason := self.wait(change.go).unsafe:
                 raise Unsafe(reason)

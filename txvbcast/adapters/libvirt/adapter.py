@@ -15,6 +15,7 @@ from txvbcast.adapters.libvirt.settings import LibvirtSettings, read_settings
 from txvbcast.adapters.libvirt.threads import EventQueue, Lane, event_thread
 from txvbcast.adapters.libvirt.tracker import ChangeTracker
 from txvbcast.adapters.libvirt.translation import HOTPLUG_KINDS, PAUSES
+from txvbcast.adapters.platform_adapter import GuessingAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
@@ -39,7 +40,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
 
 @implementer(IChangeAdapter)
-class LibvirtAdapter:
+class LibvirtAdapter(GuessingAdapter):
     """An adapter that reports the VM changes of one libvirt daemon's guests."""
 
     def __init__(self, settings: LibvirtSettings, reactor: Any) -> None:

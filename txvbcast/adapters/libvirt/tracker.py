@@ -285,7 +285,7 @@ class ChangeTracker:
         source_id, known = f"{kind} {uuid}", dict(facts or {})
         self._supersede(source_id)
         if source_id not in self._sink.in_progress():
-            self._sink.begin(kind, known, source_id, holdable=False, member=subject.member, keep_vote=True)
+            self._sink.begin(kind, known, source_id, holdable=False, member=subject.member)
         elif known and known != self._facts.get(source_id):
             self._sink.update(source_id, known)
         self._facts[source_id] = known

@@ -15,6 +15,7 @@ from twisted.internet.protocol import Factory
 from zope.interface import implementer
 
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.platform_adapter import GuessingAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.adapters.qmp.machine import (
     HOTPLUG_KINDS,
@@ -111,7 +112,7 @@ def _member(name: str, context: AdapterContext) -> int | None:
 
 
 @implementer(IChangeAdapter)
-class QmpAdapter:
+class QmpAdapter(GuessingAdapter):
     """An adapter that watches one QEMU virtual machine.
 
     VM changes are begun and ended as soon as the corresponding QMP event arrives. The adapter also polls QEMU's full
@@ -277,7 +278,6 @@ class QmpAdapter:
                     holdable=False,
                     sequence=self._next_sequence(at_us),
                     member=self._settings.member,
-                    keep_vote=True,
                 )
             elif change.facts != self._reported[name]:
                 self._sink.update(name, change.facts, self._next_sequence(at_us))

@@ -21,6 +21,7 @@ from txvbcast.config.names import NAME_CHARS_MAX, short_repr
 from txvbcast.core.vm_changes import owned_source
 from txvbcast.errors import CHANGE_ENDED, Forbidden, Unsafe
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import requested_policy
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import ANNOUNCE, ANY
@@ -86,14 +87,14 @@ class AbsenceRequests:
             hold_s=body.wait_ms / 1000,
             member=member,
             expected_s=expected_s,
-            keep_vote=body.keep_vote,
-            during_copies=body.during_copies,
+            policy=requested_policy(body.keep_vote, during_copies=body.during_copies),
             refusable=body.on_timeout == "refuse",
             owner=auth_of(request).user,
         )
         try:
             if body.dry_run:
-                return respond(request, _admission(self._node.absences.refusal(member, expected_s, body.keep_vote)))
+                refusal = self._node.absences.refusal(member, expected_s, policy=requested_policy(body.keep_vote))
+                return respond(request, _admission(refusal))
             absence = self._node.absences.hold(notice)
         except ValueError as error:
             raise Problem("bad-request", str(error)) from error

@@ -27,12 +27,13 @@ from txvbcast.cli.connection.failover import apis
 from txvbcast.cli.session import DURATION, NODE_VARIABLE, Duration, json_command, to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
+from txvbcast.node.absence.policy import HOOK
 from txvbcast.runtime.text import printable
 
 #: The source of the hook's absences, by which ``thaw`` finds them.
 SOURCE: Final = "freeze-hook"
 #: The fields of every hook's announcement: it takes no vote, and does not wait for guests that are only being copied.
-HOOK_FLAGS: Final = {"keep_vote": True, "during_copies": True}
+HOOK_FLAGS: Final = {"keep_vote": HOOK.keep_vote, "during_copies": HOOK.during_copies}
 #: The time that a node gets to respond, in addition to the wait for an absence slot. With the default wait, the total
 #: is below the 30 s that Velero and Azure Backup allow.
 RESPONSE_S: Final = 7.0

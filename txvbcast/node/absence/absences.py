@@ -28,6 +28,7 @@ from txvbcast.interfaces import Clearance
 from txvbcast.node.absence import slots
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, AbsenceState, Notice, check_outcome
+from txvbcast.node.absence.policy import OPERATOR, Policy
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
@@ -96,6 +97,11 @@ class Absences:
         """The interval in seconds at which a deferred VM change checks the absence slots."""
         return self._view.config.heartbeat.interval_s
 
+    @property
+    def max_s(self) -> float:
+        """The setting ``inactivity.max``, in seconds."""
+        return self._view.config.inactivity.max_s
+
     def stagger_s(self, member: int) -> float:
         """Return how long a queued absence of ``member`` leaves a free slot to the members that go before it.
 
@@ -131,10 +137,9 @@ class Absences:
         source: str = "operator",
         wait_s: float = WAIT_S,
         member: int | None = None,
-        keep_vote: bool = False,
-        copying: bool = False,
+        policy: Policy = OPERATOR,
     ) -> Deferred[Absence]:
-        """Announce a VM change without waiting for an absence slot. The arguments are those of :class:`Notice`.
+        """Announce a simulated VM change without waiting for a slot. The arguments are those of :class:`Notice`.
 
         :returns: a Deferred that fires after the cluster's response or after ``wait_s``. It fails with
             :class:`~txvbcast.errors.NoQuorum` if the node stops before it has announced the change.
@@ -142,7 +147,7 @@ class Absences:
         """
         if self._halted:
             return fail(errors.NoQuorum(errors.NODE_STOPPED))
-        notice = Notice(kind, facts or {}, source, holdable, wait_s, member, expected_s, keep_vote, copying)
+        notice = Notice(kind, facts or {}, source, holdable, wait_s, member, expected_s, policy=policy)
         absence = self._create(notice, arguments.seconds("the time to wait", wait_s), takes_turn=False)
         begun: Deferred[Absence] = Deferred()
         absence.on_clearance(
@@ -165,9 +170,9 @@ class Absences:
         """
         notice = absence.notice
         change = notice.kind, notice.expected_s, dict(absence.facts)
-        origin = notice.source, notice.keep_vote, notice.copying
+        origin = notice.source, notice.policy.keep_vote, notice.policy.copying
         if absence.member == self._view.node_id:
-            self.step(inputs.ChangeBegan(absence.change_id, *change, holdable, *origin, notice.stalled_disk))
+            self.step(inputs.ChangeBegan(absence.change_id, *change, holdable, *origin, notice.policy.stalled_disk))
         elif self._is_member(absence.member):
             self.step(inputs.MemberAbsent(absence.change_id, absence.member, *change, *origin))
         else:
@@ -248,13 +253,13 @@ class Absences:
 
     # --- admission ---------------------------------------------------------------------------
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False) -> str:
+    def refusal(self, member: int | None = None, expected_s: float | None = None, *, policy: Policy) -> str:
         """Return why the cluster cannot tolerate a member's absence now, or an empty string if it can.
 
         :param member: the member, or None for this node.
         :param expected_s: the expected duration of the absence in seconds.
         """
-        notice = Notice("", {}, "", holdable=True, expected_s=expected_s, keep_vote=keep_vote)
+        notice = Notice("", {}, "", holdable=True, expected_s=expected_s, policy=policy)
         return slots.refusal(self._view, self._known_member(member), notice)
 
     def blocked_reason(self, absence: Absence) -> str:
@@ -345,8 +350,11 @@ class Absences:
             self._remember(replace(absence.record, outcome=BEGUN))
 
     def _adopt(self, effect: effects.ChangeOpened) -> Absence:
-        """Create the absence for a change that another node has announced for this one. It has no requester here."""
-        notice = Notice(effect.kind, {}, effect.source, holdable=False, owner=owner_in(effect.source))
+        """Create the absence for a change that another node has announced for this one. It has no requester here.
+
+        Its policy is never used, because the core has taken the traits from the announcement.
+        """
+        notice = Notice(effect.kind, {}, effect.source, holdable=False, owner=owner_in(effect.source), policy=OPERATOR)
         absence = Absence(self, effect.change_id, notice, effect.member, self.clock.seconds(), takes_turn=False)
         self._unfinished[absence.change_id] = absence
         absence.machine.clear(Clearance(confirmed=False))
@@ -368,7 +376,7 @@ class Absences:
         """Record the cluster's response to an announcement, and pass it to the caller."""
         absence, record = self._announced(effect.change_id)
         absence.record = replace(record, confirmed=effect.confirmed, unsafe=effect.unsafe)
-        if not (effect.unsafe and absence.takes_turn and absence.notice.during_copies):  # see offer_turn
+        if not (effect.unsafe and absence.takes_turn and absence.notice.policy.during_copies):  # see offer_turn
             self._respond(absence, Clearance(effect.confirmed, effect.unsafe), record.announced_s)
 
     def _respond(self, absence: Absence, clearance: Clearance, announced_s: float) -> None:

@@ -17,6 +17,8 @@ from txvbcast.core.inputs import ChangeEnded, ChangeUpdated, Input, PastAbsence
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absence_records import past_absence_to_json
+from txvbcast.node.absence.extension import POLL_INTERVAL_S, Extension
+from txvbcast.node.absence.policy import Policy
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
 
@@ -34,12 +36,10 @@ class Notice:
     :ivar hold_s: the longest deferral. A negative value or NaN counts as 0.
     :ivar member: the affected member, or None for this node.
     :ivar expected_s: the duration that an operator gave, or None to use the estimator.
-    :ivar keep_vote: whether to ask that no member loses its vote while the change lasts.
-    :ivar copying: whether the guest is only being copied, and keeps running for all but a moment.
-    :ivar during_copies: whether responsive members that are only being copied occupy no slot for this change.
     :ivar refusable: whether the change ends, instead of proceeding, if its turn has not come by the deadline.
     :ivar owner: the user who has requested the change, or an empty string if no user has.
-    :ivar stalled_disk: whether the node itself reports that its disk has stalled. Such an absence suspends no lease.
+    :ivar policy: the rules for the change's votes, slot and leases.
+    :ivar holder: polled while the absence lasts. It returns None unless the estimate is to be extended.
     """
 
     kind: str
@@ -49,12 +49,10 @@ class Notice:
     hold_s: float | None = None
     member: int | None = None
     expected_s: float | None = None
-    keep_vote: bool = False
-    copying: bool = False
-    during_copies: bool = False
     refusable: bool = False
     owner: str = ""
-    stalled_disk: bool = False
+    policy: Policy = attrs.field(kw_only=True)
+    holder: Callable[[Absence], Extension | None] | None = attrs.field(default=None, kw_only=True)
 
 
 class Announcer(Protocol):
@@ -71,6 +69,10 @@ class Announcer(Protocol):
     @property
     def poll_s(self) -> float:
         """The interval in seconds at which a deferred VM change checks the absence slots."""
+
+    @property
+    def max_s(self) -> float:
+        """The setting ``inactivity.max``, in seconds."""
 
     def stagger_s(self, member: int, /) -> float:
         """Return how long a queued absence of ``member`` leaves a free slot to the members that go before it."""
@@ -155,6 +157,7 @@ class Absence:
     _waiting: list[Callable[[Clearance], object]] = attrs.field(factory=list)
     _deadline: Timer | None = None
     _next: Timer | None = None
+    _holder_poll: Timer | None = None
     _unsubscribe: Callable[[], None] = lambda: None
 
     def __attrs_post_init__(self) -> None:
@@ -164,6 +167,7 @@ class Absence:
     def start(self) -> None:
         """Announce the VM change now, or queue it until the cluster can tolerate another absence."""
         self._deadline = self.absences.clock.callLater(self.left_s, self._on_deadline)
+        self._poll_holder()
         if self.takes_turn:
             self._unsubscribe = self.absences.events.subscribe(lambda event: self._check_slot_in(0.0))
             self._check_slot()
@@ -184,6 +188,11 @@ class Absence:
     def left_s(self) -> float:
         """The time in seconds until the requester's deadline, or 0 after it."""
         return max(0.0, self.deadline_s - self.absences.clock.seconds())
+
+    @property
+    def age_s(self) -> float:
+        """The time in seconds since the latest announcement."""
+        return self.absences.clock.seconds() - self.began_s
 
     @property
     def announced_s(self) -> float:
@@ -232,6 +241,26 @@ class Absence:
         if self.state in (AbsenceState.ANNOUNCED, AbsenceState.CLEARED):
             self.absences.step(ChangeUpdated(self.change_id, expected_s, dict(facts)))
 
+    def extend(self, extension: Extension | None) -> None:
+        """Extend the estimate if that is due, because the holder still reports the operation."""
+        if extension is None or not self.is_in_effect or not extension.is_due(self.age_s, self.announced_s):
+            return
+        if extension.is_exact:
+            self.absences.step(ChangeUpdated(self.change_id, extension.step_s, {}))
+        else:
+            self.update({"expected_s": extension.step_s})
+
+    def job_extension(self) -> Extension | None:
+        """Return the extension for a running job, or None if the job still waits or its duration is explicit."""
+        if self.state is not AbsenceState.CLEARED or self.notice.expected_s is not None:
+            return None
+        return Extension.of_job(self.absences.max_s - self.age_s)
+
+    def _poll_holder(self) -> None:
+        if self.notice.holder is not None:
+            self._holder_poll = self.absences.clock.callLater(POLL_INTERVAL_S, self._poll_holder)
+            self.extend(self.notice.holder(self))
+
     def end(self, outcome: ChangeOutcome) -> None:
         """End the change with the outcome ``done``, ``cancelled`` or ``failed``.
 
@@ -242,6 +271,7 @@ class Absence:
 
     def stop(self) -> None:
         """Unblock the callers that are waiting for permission to proceed, because the node has halted."""
+        cancel(self._holder_poll)
         self.machine.clear(Clearance(confirmed=False, unsafe=errors.NODE_STOPPED))
 
     def to_json(self) -> dict[str, object]:
@@ -257,7 +287,7 @@ class Absence:
                 "wait_ms": round(self.left_s * 1000),
                 "reason": self.blocked_reason,
             }
-        elapsed_s = record.actual_s if record.outcome else self.absences.clock.seconds() - self.began_s
+        elapsed_s = record.actual_s if record.outcome else self.age_s
         document = {"change_id": self.change_id, **past_absence_to_json(record), "elapsed_ms": round(elapsed_s * 1000)}
         return document if record.outcome else document | {"outcome": None, "actual_ms": None}
 
@@ -315,6 +345,8 @@ class Absence:
         unsubscribe()
         cancel(self._deadline)
         cancel(self._next)
+        if self.over:
+            cancel(self._holder_poll)
         waiting, self._waiting = self._waiting, []
         for callback in waiting:
             callback(clearance)

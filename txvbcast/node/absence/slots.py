@@ -25,7 +25,7 @@ def refusal(view: ReplicaView, member: int, notice: Notice) -> str:
     if notice.expected_s is not None and notice.expected_s > max_s:
         expected, longest = format_duration(notice.expected_s), format_duration(max_s)
         return f"{expected} is longer than inactivity.max ({longest}), the limit for an absence"
-    unsafe = view.unsafe_without(member, notice.keep_vote)
+    unsafe = view.unsafe_without(member, notice.policy.keep_vote)
     if unsafe and not _others_can_commit(view, member, notice):
         return unsafe
     absent = [
@@ -55,13 +55,15 @@ def came_before(view: ReplicaView, member: int, notice: Notice, unsafe: str) -> 
 
 def has_turn(view: ReplicaView, member: int, notice: Notice) -> bool:
     """Return whether an announced change that was reported as unsafe, and need not be withdrawn, may proceed."""
-    is_recorded = view.is_absence_applied(member) and (notice.copying or not view.applied_table[member].is_copying)
+    is_recorded = view.is_absence_applied(member) and (
+        notice.policy.copying or not view.applied_table[member].is_copying
+    )
     return is_recorded and _is_usable_master(view, notice) and _others_can_commit(view, member, notice)
 
 
 def _is_usable_master(view: ReplicaView, notice: Notice) -> bool:
     if view.standing_of(view.master) is Standing.INACTIVE:
-        return notice.during_copies and view.table[view.master].is_copying
+        return notice.policy.during_copies and view.table[view.master].is_copying
     return bool(view.master)
 
 
@@ -70,12 +72,14 @@ def _others_can_commit(view: ReplicaView, member: int, notice: Notice, also: Ite
     table = view.table
     copying = [each.node_id for each in table.members if each.is_copying]
     running = {*table.normal, *copying, *also}.intersection(table.voters) - {member}
-    return notice.during_copies and bool(copying) and is_quorum(table.voters, running) and table.can_lead(running)
+    return (
+        notice.policy.during_copies and bool(copying) and is_quorum(table.voters, running) and table.can_lead(running)
+    )
 
 
 def _occupies_slot(other: Member, notice: Notice) -> bool:
-    if notice.during_copies and other.traits and other.traits.copying:
-        return notice.copying and other.traits.has_turn  # deferrable copies take turns among themselves
+    if notice.policy.during_copies and other.traits and other.traits.copying:
+        return notice.policy.copying and other.traits.has_turn  # deferrable copies take turns among themselves
     return True
 
 

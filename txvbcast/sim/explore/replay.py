@@ -17,6 +17,7 @@ from txvbcast.core.effects import Effect, Persist, ReadLog
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.errors import Aborted, Committed, NoQuorum, Overloaded, Unsafe
 from txvbcast.interfaces import IResourceManager, Refused, Tx
+from txvbcast.node.absence.policy import requested_policy
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
@@ -281,9 +282,8 @@ class ReplayNode:
 
     def on_leave(self, holdable: int) -> None:
         """Make this node announce an absence, as if a VM freeze were imminent."""
-        self.driver.absences.begin(
-            "freeze", FAR_S, holdable=bool(holdable), keep_vote=bool(self._copied), copying=self.node_id in self._copied
-        )
+        policy = requested_policy(bool(self._copied), self.node_id in self._copied)
+        self.driver.absences.begin("freeze", FAR_S, holdable=bool(holdable), policy=policy)
 
     def on_end(self, change_id: int) -> None:
         """End this node's announced absence."""

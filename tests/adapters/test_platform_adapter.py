@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+from twisted.internet import reactor
+
 from tests.adapters.recording_sink import adapter_context
-from tests.adapters.test_supervisor import FakeAdapter, wanted
+from tests.adapters.test_supervisor import wanted
 from tests.node.test_absences import AbsencesCase
-from txvbcast.adapters import renewing_sink
+from txvbcast.adapters import BUILT_IN, platform_adapter
 from txvbcast.adapters.supervisor import LoadedAdapter
 
 
-class RenewalTests(AbsencesCase):
-    def begin(self, plugin: str = "qmp", **facts: object) -> None:
+class ExtensionTests(AbsencesCase):
+    def begin(self, plugin: str = "aws", **facts: object) -> None:
         """Report a change whose estimate is 2 s."""
-        self.patch(renewing_sink, "RENEWAL_S", 2.0)
+        self.patch(platform_adapter, "STEP_S", 2.0)
         self.seconds = self.absences(2).clock.seconds
-        adapter = LoadedAdapter(
-            plugin, wanted(plugin, ("device", "migrate_out")), FakeAdapter({}, adapter_context(None))
-        )
+        made = BUILT_IN[plugin].make({"argv": ["true"]} if plugin == "command" else {}, adapter_context(reactor))
+        adapter = LoadedAdapter(plugin, wanted(plugin, ("device", "migrate_out")), made)
         self.sink = adapter.make_sink(self.world.nodes[2].driver, self.seconds)
         self.sink.connected("the platform")
         self.sink.begin("device", facts, "job", False)
@@ -40,7 +41,7 @@ class RenewalTests(AbsencesCase):
         self.assertEqual((self.sink.in_progress(), self.standing(1, 3)), (("migrate_out",), "inactive"))
 
     def test_absence_expires_after_the_limit(self) -> None:
-        self.patch(renewing_sink, "LIMIT_S", 4.0)
+        self.patch(platform_adapter, "LIMIT_S", 4.0)
         self.begin()
         self.assertEqual([self.standing_after(4) for _ in range(2)], ["inactive", "normal"])
 
@@ -61,3 +62,10 @@ class RenewalTests(AbsencesCase):
     def test_absence_of_another_adapter_is_not_extended(self) -> None:
         self.begin("command")
         self.assertEqual(self.standing_after(4), "normal")
+
+    def test_polled_operation_keeps_most_of_its_length_in_reserve(self) -> None:
+        self.begin("vmware", expected_s=60.0)
+        for _ in range(6):
+            self.world.run(5.0)
+            (absence,) = self.absences(2).in_progress()
+            self.assertGreater(absence["expected_ms"] - absence["elapsed_ms"], 47_000)

@@ -1,0 +1,42 @@
+"""The policies of absences: what each sort of announcer asks of the cluster."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+
+@attrs.frozen(kw_only=True)
+class Policy:
+    """The rules for an absence's votes, slot and leases. Use one of this module's constants.
+
+    :ivar keep_vote: whether to ask that no member loses its vote while the change lasts.
+    :ivar copying: whether the guest is only being copied, and keeps running for all but a moment.
+    :ivar during_copies: whether responsive members that are only being copied occupy no slot for this change.
+    :ivar stalled_disk: whether the node itself reports that its disk has stalled. Such an absence suspends no lease.
+    """
+
+    keep_vote: bool
+    copying: bool
+    during_copies: bool
+    stalled_disk: bool
+
+
+#: A caller that lets the quorum shrink.
+OPERATOR: Final = Policy(keep_vote=False, copying=False, during_copies=False, stalled_disk=False)
+#: A platform, which may operate on several members at once.
+PLATFORM: Final = attrs.evolve(OPERATOR, keep_vote=True)
+#: An operation that a management API reports.
+COPY: Final = attrs.evolve(PLATFORM, copying=True)
+#: A freeze hook or libvirt hook.
+HOOK: Final = attrs.evolve(PLATFORM, during_copies=True)
+#: A vMotion, which is a copy that can wait for its turn.
+VMOTION: Final = attrs.evolve(COPY, during_copies=True)
+#: The node's own stalled disk.
+STALL: Final = attrs.evolve(PLATFORM, stalled_disk=True)
+
+
+def requested_policy(keep_vote: bool, copying: bool = False, during_copies: bool = False) -> Policy:
+    """Translate the arguments of the Python, HTTP and adapter APIs to a policy."""
+    return attrs.evolve(OPERATOR, keep_vote=bool(keep_vote), copying=bool(copying), during_copies=bool(during_copies))
