@@ -1,4 +1,4 @@
-"""Transition tables of the core's state machines, covering every input in every state.
+"""Transition tables of a node's state machines, covering every input in every state.
 
 The tables are derived from the machines, for ``docs/design/state-machines.md`` and for the test that no combination of
 state and input is left undecided. Automat has no public introspection API, so this module uses its internals. Nothing
@@ -21,6 +21,7 @@ from txvbcast.core.flight_machines import CoordinatorInputs, CoordinatorMachine,
 from txvbcast.core.mastership import MastershipInputs, MastershipMachine
 from txvbcast.core.standing import OwnInputs, OwnMachine, PeerInputs, PeerMachine
 from txvbcast.core.states import CoordinatorPhase, MastershipRole, OwnState, ParticipantPhase
+from txvbcast.node.absence.deferrable_changes import AbsenceInputs, AbsenceMachine, AbsenceState
 
 #: Automat's name for the output of a transition declared with ``.returns(None)``, which does nothing.
 _NO_BEHAVIOUR = "returns(None)"
@@ -232,6 +233,14 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
             "This input completes a handover. It is not sent if the node has already left `handing_over`.",
         ),
     ),
+    "AbsenceMachine": (
+        Never(
+            ("announced", "cleared", "ended"),
+            ("announce",),
+            "Only a queued absence is announced: at its start, in its turn or at its deadline.",
+        ),
+        Never(("queued",), ("withdraw",), "Responses and the log order are checked only in `announced`."),
+    ),
 }
 
 # --- the machines ------------------------------------------------------------------------
@@ -299,6 +308,17 @@ STATE_TABLES: tuple[StateTable, ...] = (
         tuple(state.value for state in MastershipRole),
         FORBIDDEN["MastershipMachine"],
     ),
+    StateTable(
+        "AbsenceMachine",
+        "Absence",
+        "A node runs one of these machines, outside the core, for each VM change that is reported to it "
+        "(`txvbcast/node/absence/deferrable_changes.py`). The change waits for an absence slot in `queued`, and for "
+        "the cluster's response in `announced`. In `cleared`, it may proceed.",
+        AbsenceMachine,
+        AbsenceInputs,
+        tuple(state.value for state in AbsenceState),
+        FORBIDDEN["AbsenceMachine"],
+    ),
 )
 
 # --- the page ----------------------------------------------------------------------------
@@ -308,7 +328,7 @@ _HEAD = """\
 
 <!-- Generated from txvbcast/sim/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.sim.test_state_tables -->
 
-Five small state machines determine a node's behaviour. Each has a table below with a row for every input and a column
+Six small state machines determine a node's behaviour. Each has a table below with a row for every input and a column
 for every state. A cell contains one of the following:
 
 - **→ state**: the machine handles the input and moves to that state.
