@@ -39,7 +39,7 @@ class Markers:
         self.sink.connected(str(self.folder))
         began, ended, self.known = markers - self.known, self.known - markers, markers
         for path in began:
-            self.sink.begin("custom", {"expected_s": 60.0}, path.name, holdable=True).addCallback(self.allow, path)
+            self.sink.begin("custom", {"expected_s": 60}, path.name, True, keep_vote=True).addCallback(self.allow, path)
         for path in ended:
             path.with_suffix(".go").unlink(missing_ok=True)
             self.sink.end(path.name, "done")

@@ -25,8 +25,9 @@ def main(path: str = "/proc/meminfo") -> None:
         time.sleep(POLL_INTERVAL_S)
         now = total_bytes(path)
         if now != known:
-            event = {"event": "update"} if unchanged < SETTLED else {"event": "begin", "kind": "memory"}
-            number += event["event"] == "begin"
+            begin = {"event": "begin", "kind": "memory", "keep_vote": True}
+            event = {"event": "update"} if unchanged < SETTLED else begin
+            number += event is begin
             emit(number=number, facts={"memory_bytes": now, "memory_delta_bytes": now - known}, **event)
             known, unchanged = now, 0
         elif unchanged < SETTLED:

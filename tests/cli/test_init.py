@@ -20,6 +20,7 @@ from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.cli.hosts.init import init
 from txvbcast.config import Address, Config, KvConfig
 from txvbcast.config.file import load
+from txvbcast.config.shared import stated_defaults
 from txvbcast.deploy.init_files import (
     DEFAULT_PORT,
     NODES_MAX,
@@ -112,8 +113,22 @@ class WriteTests(unittest.TestCase):
         keys = re.sub(r"(?m)^ *# [^ ].*\n", "", path.read_text())
         text, shown = re.subn(r"(?m)^( *)#", r"\1", keys)
         self.assertGreater(shown, 20)
-        path.write_text(re.sub(r"estimates:\n(  .*\n)*", "", text))
+        path.write_text(text)
         self.assertEqual(load(path), config)
+
+    def test_uncommenting_any_one_default_changes_nothing(self) -> None:
+        config = self.write()[0]
+        path = self.directory / "node1.yaml"
+        text = re.sub(r"(?m)^ *# [^ ].*\n", "", path.read_text())
+        defaults = list(re.finditer(r"(?m)^ *# *(- .*\n(#    .*\n)*|\w+: .*\n)", text))
+        self.assertGreater(len(defaults), 20)
+        for default in defaults:
+            before, own = text[: default.start()], re.sub(r"(?m)^( *)#", r"\1", default[0])
+            if default[0].startswith("# "):  # its section is commented out too
+                before = re.sub(r"#(\w+:\n(# .*\n)*)\Z", r"\1", before)
+            path.write_text(before + own + text[default.end() :])
+            loaded = load(path)
+            self.assertEqual((loaded, stated_defaults(loaded)), (config, stated_defaults(config)), own)
 
     def test_same_ports_gives_every_host_the_ports_of_node_1(self) -> None:
         arguments = (DEFAULT_PORT, "rack", True)
@@ -142,12 +157,6 @@ class WriteTests(unittest.TestCase):
             cluster = joined_cluster(listed, node, "plain", limits_in_effect({"kv_stores": [kv.to_json()]}))
             (path,) = write_nodes(self.directory, [node], cluster, False, None)
             self.assertEqual(load(path).kv, limits)
-
-    def test_shown_estimates_can_be_used(self) -> None:
-        self.write()
-        path = self.directory / "node1.yaml"
-        path.write_text(path.read_text().replace("#estimates", "estimates").replace("#  migrate_out", "  migrate_out"))
-        self.assertEqual(load(path).protocol.estimates_s, {"migrate_out": 5.0})
 
     def refused(self, message: str, **given: object) -> None:
         error = self.assertRaises(ConfigError, self.write, **given)

@@ -10,12 +10,10 @@ from twisted.trial import unittest
 
 from txvbcast.config import KvConfig
 from txvbcast.config.comments import commented_settings
-from txvbcast.config.declaration import setting
+from txvbcast.config.declaration import Unconfigured, setting
 from txvbcast.config.file import parse_section
 from txvbcast.config.settings import CONFIG
-from txvbcast.config.units import parse_duration
 from txvbcast.config.value_types import DURATION, SIZE
-from txvbcast.core.estimator import FIXED_S
 from txvbcast.errors import ConfigError
 
 REQUIRED_KEYS = ("cluster", "node", "listen", "members", "data_dir", "security")
@@ -49,14 +47,10 @@ class CommentTests(unittest.SynchronousTestCase):
             name, _, inner = entry.key.partition(".")
             if name in REQUIRED_KEYS:
                 continue
-            if entry.setting.default is None:
+            if entry.setting.default is None or isinstance(entry.setting.default, Unconfigured):
                 self.assertIn(f"# {entry.key} (", self.text)
             else:
                 self.assertIn(inner or name, self.shown[name] if inner else self.shown)
-
-    def test_estimates_shown_are_those_that_the_estimator_uses(self) -> None:
-        shown = {kind: parse_duration(text) for kind, text in self.shown["estimates"].items()}
-        self.assertEqual(shown, {kind: FIXED_S[kind] for kind in ("migrate_out", "snapshot")})
 
     def test_only_values_that_differ_from_their_defaults_are_set(self) -> None:
         self.assertIsNone(yaml.safe_load(self.text))

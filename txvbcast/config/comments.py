@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import yaml
 
-from txvbcast.config.declaration import Section, Setting
+from txvbcast.config.declaration import Section, Setting, Unconfigured
 from txvbcast.config.settings import CONFIG
 
 _LINE_CHARS: Final = 120
@@ -47,6 +47,8 @@ def commented_settings(omitted: Collection[str], sections: Mapping[str, object])
 
 def _section(key: str, section: Section[Any], default: object, values: object) -> Iterator[str]:
     given = [(each, getattr(values, name, each.default)) for name, each in section.settings.items()]
+    # Stating such a default has an effect, so it is only described.
+    given = [(each, None if isinstance(value, Unconfigured) else value) for each, value in given]
     if any(value is not None for _, value in given):
         yield f"{'#' if values == default else ''}{key}:"
     for each, value in given:
@@ -61,12 +63,14 @@ def _section(key: str, section: Section[Any], default: object, values: object) -
 
 def _unset(key: str, each: Setting) -> list[str]:
     default = f" Default: {_plain(each.default_doc)}." if each.default_doc else ""
+    if each.default is not None:
+        default = f" Default: {each.type.to_yaml(each.default)}."
     return _wrapped(f"{key} ({each.type.describe()}) is not set. {_doc(each)}{default}")
 
 
 def _lines(each: Setting, value: object) -> list[str]:
     """Format a setting as YAML."""
-    plain = each.type.to_yaml(value if each.example is None or value != each.default else each.example)
+    plain = each.type.to_yaml(value)
     if isinstance(plain, str) and plain.isdecimal() and not isinstance(value, str):
         plain = int(plain)  # a size without a unit needs no quotes
     if isinstance(plain, Path):

@@ -42,7 +42,6 @@ class Setting:
     :ivar cluster_wide: whether a joining node copies the value, and ``vbcast doctor`` compares it between members.
     :ivar aliases: former names of the key, which are accepted but never suggested.
     :ivar default_doc: the reference's description of a default that is not a literal value.
-    :ivar example: the value that generated files show in place of the default.
     :ivar range_error: the error for a value outside the limits, if "expected at least ..." does not say enough. It may
         contain ``{minimum}``, ``{maximum}`` and ``{got}``.
     """
@@ -57,7 +56,6 @@ class Setting:
     cluster_wide: bool = attrs.field(default=False, kw_only=True)
     aliases: tuple[str, ...] = attrs.field(default=(), kw_only=True)
     default_doc: str = attrs.field(default="", kw_only=True)
-    example: Any = attrs.field(default=None, kw_only=True)
     range_error: str = attrs.field(default="", kw_only=True)
 
 

@@ -740,9 +740,8 @@ class ProtocolConfig:
         "estimates",
         MapOf(DURATION, "kind of change", CHANGE_KINDS),
         {},
-        "Expected duration of each kind of VM change when no better estimate exists.",
+        "Expected duration of each kind of VM change when no better estimate exists, such as `{snapshot: 30s}`.",
         default_doc="[depends on the kind](../adapters/estimates.md)",
-        example={kind: ESTIMATES_S[kind] for kind in ("migrate_out", "snapshot")},
         reloadable=True,
     )
     queue: QueueConfig = QueueConfig()
