@@ -101,6 +101,15 @@ class FakeAbsences:
             self.end(record["change_id"], outcome)
         return bool(found)
 
+    def key_of(self, absence: FakeHeld) -> None:
+        """Return no key, like a node of version 0.4.0."""
+
+    def renew(self, key: object, source: str) -> tuple[str, object]:
+        return "ended", key
+
+    def end_by(self, key: object, source: str, outcome: str) -> str:
+        return "ended"
+
     def documents(self) -> list[dict[str, Any]]:
         return self.records
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 from twisted.internet.defer import CancelledError
 
 from tests.node.test_absences import AbsencesCase
+from txvbcast.errors import CHANGE_ENDED
 from txvbcast.node.absence import absences
 from txvbcast.node.absence.deferrable_changes import Absence, AbsenceState, Notice
 from txvbcast.node.absence.policy import OPERATOR
@@ -47,6 +50,18 @@ class QueueTests(AbsencesCase):
     def test_queued_absence_is_ended_by_its_id(self) -> None:
         self.absences(3).end(self.hold(3).change_id)
         self.assertRaises(KeyError, self.absences(3).end, 1)
+        self.assert_nothing_else_is_announced()
+
+    def test_queued_absence_is_ended_through_any_node(self) -> None:
+        for holder, ender in product((1, 2, 3), repeat=2):
+            queued = self.hold(holder, member=3)
+            self.absences(ender).end_from(3, "other")
+            self.absences(ender).end_from(1, "test")
+            self.world.run(0.1)
+            self.assertFalse(queued.over)
+            self.absences(ender).end_from(3, "test")
+            self.world.run(0.1)
+            self.assertEqual(queued.unsafe, CHANGE_ENDED, (holder, ender))
         self.assert_nothing_else_is_announced()
 
     def test_cancelled_wait_leaves_the_queue_only_on_request(self) -> None:

@@ -365,10 +365,10 @@ class AzureAdapter(PlatformAdapter):
         lead_s = self._settings.lead_s
         free_s = 0.0 if not_before is None else max(0.0, not_before - time.time() - lead_s)
         if free_s and self._may_approve(change.event):
+            change.extended_until_s = self._reactor.seconds() + free_s + self._settings.start_within_s / 2
             facts = self._facts(change.event, 0.0)
             clearance = self._sink.begin(change.event.kind, facts, change.source_id, True, sequence, hold_s=free_s)
             clearance.addCallback(partial(self._on_clearance, change))
-            change.extended_until_s = self._reactor.seconds() + free_s + self._settings.start_within_s / 2
         self._timers.schedule(change.source_id, free_s, partial(self._begin, change, lead_s))
 
     def extension(self, source_id: str, notice: Notice, is_connected: bool) -> Extension | None:

@@ -35,6 +35,7 @@ from txvbcast.wire.messages import (
     AbsenceTraits,
     Confirmed,
     Decide,
+    EndChanges,
     Forward,
     ForwardCommitted,
     ForwardFailed,
@@ -158,6 +159,20 @@ class AnnouncementTests(ConformanceCase):
 
         cluster.adapter.begin()
         master.expect(Inactive, incarnation=incarnation, change_id=6, source="self")
+
+    @checks("ABS-29")
+    def test_end_changes_with_a_member_spares_the_receivers_announced_absence(self) -> None:
+        cluster = self.start_follower()
+        master = cluster.master
+        cluster.adapter.begin(expected_s=600, holdable=False)
+        own = master.expect(Inactive)
+
+        for member in (master.id, cluster.node_id):
+            master.send(EndChanges(own.incarnation, own.change_id + 1, "command", "withdrawn", member))
+        master.expect_none(Resumed, change_id=own.change_id)
+
+        cluster.adapter.end()
+        master.expect(Resumed, change_id=own.change_id)
 
     @checks("ABS-14")
     def test_heartbeat_that_marks_the_node_absent_is_answered_with_resumed_once_per_beat(self) -> None:

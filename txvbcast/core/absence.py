@@ -167,7 +167,7 @@ class AbsenceProtocol:
             self.changes.note_proxied(message.change_id, message.source or "")
             self._skip_to((message.incarnation, message.change_id))
 
-    def on_end_changes(self, peer: int, message: EndChanges) -> None:
+    def on_end_changes(self, message: EndChanges) -> None:
         """End this node's VM changes from one source, on the request of another node."""
         if message.incarnation != self.context.incarnation or message.outcome not in CHANGE_OUTCOMES:
             return

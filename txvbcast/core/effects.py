@@ -313,6 +313,13 @@ class ChangeClosed(msgspec.Struct, frozen=True):
     outcome: AbsenceOutcome
 
 
+class QueueWithdrawn(msgspec.Struct, frozen=True):
+    """End the absences of ``member`` from ``source`` that are waiting for a slot on this node."""
+
+    member: int
+    source: str
+
+
 class MoveAnswered(msgspec.Struct, frozen=True):
     """The response to ``MasterMoveRequested``, ``MemberChangeRequested`` or ``ReplaceRequested``.
 
@@ -361,5 +368,6 @@ Effect = Union[
     RetainSnapshot, Install, Prepare, Release, Apply, LevelReached, LeaseMessageReceived,
     ReplyCommitted, ReplyForwarded, ReplyAborted, ReplyUnknown, ReplyOverloaded, SubmitForwarded, ForgetResults,
     ReadReady, ReadFailed, ChangeOpened, ChangeEstimated, ChangeAnswered, ChangeClosed, MoveAnswered, StopAllowed,
+    QueueWithdrawn,
     Notify,
 ]  # fmt: skip

@@ -299,6 +299,21 @@ class MemberChangesEnded(msgspec.Struct, frozen=True):
     outcome: ChangeOutcome
 
 
+class MemberChangesWithdrawn(msgspec.Struct, frozen=True):
+    """The other nodes are to drop what they have queued, or announced as proxies, for ``member`` from ``source``."""
+
+    member: int
+    source: str
+
+
+class ProxyEnded(msgspec.Struct, frozen=True):
+    """A proxy announcement has ended that another node, or an earlier process of this one, has made."""
+
+    member: int
+    key: tuple[int, int]
+    source: str
+
+
 class PauseSeen(msgspec.Struct, frozen=True):
     """An external detector found that this node had an unannounced pause of about ``pause_s`` seconds.
 
@@ -356,7 +371,7 @@ Input = Union[
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
     SnapshotCorrupt, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
-    MemberChangesEnded, LinkStalled, LinkRecovered,
+    MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
     WasBusy, MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 

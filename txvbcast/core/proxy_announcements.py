@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated, ChangeOpened
-from txvbcast.core.inputs import ChangeUpdated, MemberAbsent, MemberChangesEnded
+from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated, ChangeOpened, QueueWithdrawn
+from txvbcast.core.inputs import ChangeUpdated, MemberAbsent, MemberChangesEnded, MemberChangesWithdrawn
 from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.standing import Peer
@@ -36,6 +36,9 @@ from txvbcast.wire.messages import (
 
 #: The ``revision`` of a proxy announcement. A member's own revisions start at 1, so they take precedence.
 REVISION = 0
+
+#: The ``outcome`` of an END_CHANGES with ``member``. Nodes that do not know that field ignore this outcome.
+WITHDRAWN = "withdrawn"
 
 #: The maximum number of requests to end VM changes that are kept for repetition, per member.
 END_REQUESTS_MAX = 16
@@ -143,6 +146,8 @@ class ProxyAnnouncements:
         if not is_explicit and not outlasts:
             return
         old_key, key = announcement.key, self._next_key(announcement.member)
+        if key[0] != old_key[0] and announcement.answered:
+            return  # the member has restarted, which ends the absence
         announcement.key, announcement.is_logged = key, False
         announcement.overdue_s = context.now_s + found.expected_s * context.config.inactivity.margin
         announcement.message = replace(
@@ -150,7 +155,7 @@ class ProxyAnnouncements:
         )
         context.out.append(ChangeEstimated(event.change_id, found.expected_s, found.basis))
         context.send_all(announcement.message)
-        self._send_over(announcement.member, old_key, announcement.message.source)
+        self.send_over(announcement.member, old_key, announcement.message.source)
 
     def _next_key(self, node_id: int) -> tuple[int, int]:
         """Return the (incarnation, absence number) pair that the member is expected to use for its next absence."""
@@ -166,9 +171,10 @@ class ProxyAnnouncements:
         announcement = self.announcements.get(change_id)
         if announcement is not None:
             self._close(announcement, outcome)
-            self._send_over(announcement.member, announcement.key, announcement.message.source)
+            self.send_over(announcement.member, announcement.key, announcement.message.source)
 
-    def _send_over(self, member: int, key: tuple[int, int], source: str) -> None:
+    def send_over(self, member: int, key: tuple[int, int], source: str) -> None:
+        """Notify all members of the end of a proxy announcement."""
         over = AbsenceOver(member, *key, source if self._can_overlap else UNSET)
         self._keep(member, over)
         self.context.send_all(over)
@@ -188,7 +194,22 @@ class ProxyAnnouncements:
             self.context.send(member, request)
         for key, source in core.overlapping or [(core.absence, core.source)]:
             if source != SELF and is_from(source, event.source):
-                self._send_over(member, key, source)
+                self.send_over(member, key, source)
+
+    def withdraw(self, event: MemberChangesWithdrawn) -> None:
+        """Ask the other nodes to drop what they hold for a member from one source. Only they know their queues."""
+        if self.journal.committed_table.level >= SAFEGUARDS_LEVEL and event.member in self.peers:
+            incarnation, number = self.peers[event.member].core.absence
+            self.context.send_others(EndChanges(max(incarnation, 1), number + 1, event.source, WITHDRAWN, event.member))
+
+    def on_end_changes(self, message: EndChanges) -> None:
+        """Drop the queued absences that another node has ended, and the announcements, so that none is extended."""
+        assert message.member is not UNSET
+        self.context.out.append(QueueWithdrawn(message.member, message.source))
+        for each in tuple(self.announcements.values()):
+            is_meant = each.member == message.member and is_from(each.message.source, message.source)
+            if is_meant and each.key < (message.incarnation, message.change_id):
+                self._close(each, "done")
 
     def on_link(self, peer: int) -> None:
         """Repeat the announcements that the peer may lack, and the ends of its own VM changes, over a new link."""

@@ -209,6 +209,8 @@ class Replica:
             inputs.ChangeEnded: self._on_change_ended,
             inputs.MemberAbsent: self.proxy.begin,
             inputs.MemberChangesEnded: self.proxy.end_for,
+            inputs.MemberChangesWithdrawn: self.proxy.withdraw,
+            inputs.ProxyEnded: lambda event: self.proxy.send_over(event.member, event.key, event.source),
             inputs.WasBusy: lambda event: None,  # step() has handled the delay
             inputs.PauseSeen: self._on_pause_seen,
             inputs.DiskUntrusted: lambda event: self._on_disk_untrusted(event.evidence),
@@ -260,7 +262,7 @@ class Replica:
             messages.Resumed: self.members.on_resumed,
             messages.Normal: self.members.on_normal,
             messages.AbsenceOver: lambda peer, message: self.members.on_absence_over(message),
-            messages.EndChanges: self.absence.on_end_changes,
+            messages.EndChanges: lambda peer, end: (self.proxy if end.member else self.absence).on_end_changes(end),
             messages.Heartbeat: self.heartbeats.on_heartbeat,
             messages.HeartbeatReply: self.heartbeats.on_reply,
             messages.QuorumCheck: self.heartbeats.on_quorum_check,

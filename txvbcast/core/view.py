@@ -269,6 +269,15 @@ class ReplicaView:
         """Return the source of a member's latest absence: ``self``, or that of a proxy announcement."""
         return self._replica.peers[member].core.source
 
+    def absence_key_of(self, member: int) -> tuple[int, int]:
+        """Return the incarnation and the number of a member's latest absence."""
+        return self._replica.peers[member].core.absence
+
+    def proxy_key(self, change_id: int) -> tuple[int, int]:
+        """Return the key of a proxy announcement that this node has in effect, or (0, 0)."""
+        announcement = self._replica.proxy.announcements.get(change_id)
+        return announcement.key if announcement else (0, 0)
+
     def absence_of(self, member: int) -> str:
         """Return the ID of a member's latest absence, or an empty string."""
         return absence_of(self._replica, member)

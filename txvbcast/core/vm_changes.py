@@ -124,9 +124,9 @@ class VmChanges:
         return bool(self.in_progress)
 
     def next_id(self) -> int:
-        """Allocate the ID of a new VM change, from a range that belongs to this start of the node."""
+        """Allocate the ID of a new VM change, from a range that belongs to this incarnation of the node."""
         self.id_count += 1
-        disks, starts = divmod(self.context.stored.incarnation - 1, 1 << INCARNATION_BITS)
+        disks, starts = divmod(self.context.incarnation - 1, 1 << INCARNATION_BITS)
         return (disks * STARTS_PER_DISK + starts) % ID_RANGES * IDS_PER_START + self.id_count
 
     def begin(self, began: ChangeBegan, proxy_number: int | None = None) -> VmChange:

@@ -258,6 +258,7 @@ class Driver:
             effects.ChangeOpened: self.absences.on_opened,
             effects.ChangeEstimated: self.absences.on_estimated,
             effects.ChangeAnswered: self.absences.on_answered,
+            effects.QueueWithdrawn: self.absences.on_queue_withdrawn,
             effects.ChangeClosed: self.absences.on_closed,
             effects.MoveAnswered: self.admin.on_answered,
             effects.StopAllowed: self._stop_allowed,

@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.data_node import DataNode
 from txvbcast.events import ChangeOutcome
+from txvbcast.node.absence.absence_key import AbsenceKey, KeyState
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import Policy
 from txvbcast.node.metrics import NodeMetrics
@@ -29,6 +30,15 @@ class AbsenceControl(Protocol):
 
     def end_from(self, member: int | None, source: str, outcome: ChangeOutcome, /) -> bool | None:
         """End a member's absences from ``source``. Return whether there were any, or None if only the member knows."""
+
+    def key_of(self, absence: Absence, /) -> AbsenceKey | None:
+        """Return the cluster-wide key of an absence, or None if it was never announced."""
+
+    def renew(self, key: AbsenceKey, source: str, /) -> tuple[KeyState, AbsenceKey]:
+        """Extend the absence of a job that still runs. Return its state and its current key."""
+
+    def end_by(self, key: AbsenceKey, source: str, outcome: ChangeOutcome, /) -> KeyState:
+        """End the absence with this key and source, and return its prior state."""
 
     def find(self, change_id: int, /) -> Absence:
         """Return an absence that is queued or in progress."""

@@ -1126,13 +1126,16 @@ class EndChanges(msgspec.Struct, frozen=True):
     :ivar incarnation: the receiver's incarnation.
     :ivar change_id: the number of the receiver's latest absence that the sender knows. Later VM changes continue.
     :ivar source: the source, as it was given to the node that announced the change.
-    :ivar outcome: ``done``, ``cancelled`` or ``failed``.
+    :ivar outcome: ``done``, ``cancelled`` or ``failed``; with ``member``, always ``withdrawn``.
+    :ivar member: if present, the receiver instead drops what it has queued or announced as a proxy for this member.
+        The key is then that of the member's next absence.
     """
 
     incarnation: Positive
     change_id: Positive
     source: str
     outcome: str
+    member: NodeId | UnsetType = UNSET
 
 
 class Normal(msgspec.Struct, frozen=True):

@@ -55,6 +55,8 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/v1/inactive"): ("/v1/inactive", None),
     ("POST", "/v1/inactive"): ("/v1/inactive", {"kind": "freeze"}),
     ("DELETE", "/v1/inactive"): ("/v1/inactive?source=backup", None),
+    ("PATCH", "/v1/inactive/keys/<key>"): ("/v1/inactive/keys/1.1.1.1.0.0", None),
+    ("DELETE", "/v1/inactive/keys/<key>"): ("/v1/inactive/keys/1.1.1.1.0.0", None),
     ("GET", "/v1/inactive/history"): ("/v1/inactive/history", None),
     ("PATCH", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", {"expected_ms": 5}),
     ("DELETE", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", None),

@@ -6,6 +6,8 @@ source, as in ``backup [eve]``, so that every node knows their owner.
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
 from typing import Any
 
 from twisted.web.server import Request
@@ -20,6 +22,7 @@ from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.config.names import NAME_CHARS_MAX, short_repr
 from txvbcast.core.vm_changes import owned_source
 from txvbcast.errors import CHANGE_ENDED, Forbidden, Unsafe
+from txvbcast.node.absence.absence_key import AbsenceKey
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import requested_policy
 from txvbcast.node.interfaces import AdminNode
@@ -74,7 +77,8 @@ class AbsenceRequests:
     async def announce(self, request: Request) -> bytes:
         """Announce an absence and wait for the cluster's response, or only check whether it would be safe."""
         read_query(request.uri)
-        body = read_body(body_of(request), parsing.InactiveBody)
+        content = body_of(request)
+        body = read_body(content, parsing.InactiveBody)
         expected_s = None if body.expected_ms is None else body.expected_ms / 1000
         member, source = self._permitted_member(request, body.member), self._source(request, body.source)
         if body.on_timeout is not None:
@@ -103,7 +107,7 @@ class AbsenceRequests:
         may_proceed = clearance.confirmed or clearance.has_turn
         if notice.refusable and not may_proceed:
             absence.end("cancelled")
-        document = {
+        document: dict[str, object] = {
             "change_id": absence.change_id,
             "member": absence.member,
             "confirmed": clearance.confirmed,
@@ -113,6 +117,11 @@ class AbsenceRequests:
             document["has_turn"] = True
         if not may_proceed and (notice.refusable or clearance.unsafe == CHANGE_ENDED):
             document["refused"] = True
+            if _is_from_old_command(request, content):
+                detail = f"absence {absence.change_id} was ended while it was waiting; nothing was done"
+                raise Problem("aborted", detail, {**document, "unsafe": clearance.unsafe})
+        elif body.on_timeout is not None and (key := self._node.absences.key_of(absence)):
+            document["key"] = str(key)
         return respond(request, {**document, **({"unsafe": clearance.unsafe} if clearance.unsafe else {})})
 
     @route("GET", "/v1/inactive/history", ANY)
@@ -152,9 +161,7 @@ class AbsenceRequests:
         """End a member's absences from one source, whichever node has announced them. There need not be any."""
         query = read_query(request.uri, "member", "source", "outcome")
         outcome = parsing.choice("outcome", query.get("outcome", "done"), CHANGE_OUTCOMES)
-        given = query.get("source", "operator")
-        if not 1 <= len(given) <= parsing.SOURCE_CHARS_MAX + NAME_CHARS_MAX + len(" []"):
-            raise bad_field("source", f"expected the source of an absence, got {short_repr(given)}")
+        given = _given_source(query)
         member, source = self._permitted_member(request, query.get("member")), self._source(request, given)
         try:
             ended = self._node.absences.end_from(member, source, outcome)
@@ -164,6 +171,48 @@ class AbsenceRequests:
             raise Problem("aborted", str(error)) from error
         document = {"member": member or self._node.view.node_id, "source": source, "outcome": outcome, "ended": ended}
         return respond(request, document)
+
+    @route("PATCH", "/v1/inactive/keys/<key>", ANNOUNCE)
+    def renew(self, request: Request, key: str) -> bytes:
+        """Report that the job of an absence still runs, so that its estimate is extended."""
+        state, current = self._node.absences.renew(*self._keyed(request, key, read_query(request.uri, "source")))
+        return respond(request, {"key": str(current), "state": state})
+
+    @route("DELETE", "/v1/inactive/keys/<key>", ANNOUNCE)
+    def end_by(self, request: Request, key: str) -> bytes:
+        """End the absence of a job, even if the node that announced it has restarted."""
+        query = read_query(request.uri, "source", "outcome")
+        outcome = parsing.choice("outcome", query.get("outcome", "done"), CHANGE_OUTCOMES)
+        parsed, source = self._keyed(request, key, query)
+        try:
+            return respond(request, {"key": key, "state": self._node.absences.end_by(parsed, source, outcome)})
+        except KeyError:
+            raise Problem("not-found", f"only node {parsed.announcer} knows this absence; end it there") from None
+
+    def _keyed(self, request: Request, key: str, query: Mapping[str, str]) -> tuple[AbsenceKey, str]:
+        """Return the key and the source of an absence that the caller may change."""
+        try:
+            parsed = AbsenceKey.parse(key)
+        except ValueError as error:
+            raise bad_field("key", str(error)) from error
+        self._permitted_member(request, parsed.member)
+        return parsed, self._source(request, _given_source(query))
+
+
+def _given_source(query: Mapping[str, str]) -> str:
+    given = query.get("source", "operator")
+    if not 1 <= len(given) <= parsing.SOURCE_CHARS_MAX + NAME_CHARS_MAX + len(" []"):
+        raise bad_field("source", f"expected the source of an absence, got {short_repr(given)}")
+    return given
+
+
+def _is_from_old_command(request: Request, content: bytes) -> bool:
+    """Return whether an announcement has the form that ``vbcast`` sent up to version 0.3.0.
+
+    With ``--force``, that command proceeds after any status 200, on which later clients rely for a refusal.
+    """
+    fields = json.loads(content).keys() - {"expected_ms", "member", "source"}
+    return fields == {"kind", "facts", "wait_ms"} and request.getHeader("User-Agent") is None
 
 
 def _admission(unsafe_reason: str) -> dict[str, Any]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode, Interrupted
+from txvbcast.cli.absences.job_absence import JobAbsence
 from txvbcast.cli.child.command_run import CommandRun
 from txvbcast.cli.session import CommandSession
 from txvbcast.events import ChangeOutcome
@@ -27,37 +29,67 @@ def end_change(session: CommandSession, change_id: int, outcome: ChangeOutcome) 
     return session.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": outcome}).to_json()
 
 
-def run_command(session: CommandSession, change_id: int, command: Sequence[str], grace_s: float) -> int:
+def run_command(
+    session: CommandSession,
+    request: Mapping[str, Any],
+    change: Mapping[str, Any],
+    command: Sequence[str],
+    grace_s: float,
+) -> int:
     """Run ``command``, end the announced VM change, and return the command's exit code (128 + N if signal N killed it).
 
     The change is ended even after a terminating signal: it goes to the command, and this process waits for that.
+
+    :param request: the body of the announcement.
+    :param change: the node's response to it. Nodes up to version 0.4.0 return no key, and extend nothing.
     """
-    code = CommandRun(command, session.json, grace_s=grace_s).run()
-    _report_end(session, change_id, "done" if code == 0 else "failed")
+    job = JobAbsence(session, request, change) if "key" in change else None
+    outcome: ChangeOutcome = "cancelled"
+    try:
+        with job.held() if job else nullcontext():
+            code = CommandRun(command, session.json, grace_s=grace_s).run()
+            outcome = "done" if code == 0 else "failed"
+    finally:
+        _report_end(session, change["change_id"], outcome, job)
+    if job.has_expired if job else _has_expired(session, change["change_id"]):
+        remedy = "give a longer --expect, up to inactivity.max"
+        _warn(f"warning: absence {change['change_id']} expired before the command finished; {remedy}")
     return code
 
 
-def _report_end(session: CommandSession, change_id: int, outcome: ChangeOutcome) -> None:
+def _report_end(session: CommandSession, change_id: int, outcome: ChangeOutcome, job: JobAbsence | None = None) -> None:
     """Report the end of an announced VM change, with retries. If that fails, print the command that ends it by hand."""
     try:
-        _end_with_retries(session, change_id, outcome)
+        _with_retries(lambda: job.end(outcome) if job else end_change(session, change_id, outcome))
     except (CommandError, KeyboardInterrupt) as error:
+        if isinstance(error, CommandError) and error.kind == "not-found":
+            return  # the change has already timed out, or the node has ended it
         why = error.message if isinstance(error, CommandError) else "interrupted"
-        hint = f"end it with: vbcast inactive end {change_id} --outcome {outcome}"
-        click.echo(f"vbcast: cannot report the end of the change to the node: {why}; {hint}", err=True)
+        hint = f"end it with: vbcast inactive end {job.selector if job else change_id} --outcome {outcome}"
+        _warn(f"cannot report the end of the change to the node: {why}; {hint}")
 
 
-def _end_with_retries(session: CommandSession, change_id: int, outcome: ChangeOutcome) -> None:
+def _has_expired(session: CommandSession, change_id: int) -> bool:
+    """Return whether a node that returns no keys lists an absence as overdue."""
+    with suppress(CommandError):
+        changes = session.api.get("/v1/inactive").objects("changes")
+        return any((each.get("change_id"), each.get("outcome")) == (change_id, "overdue") for each in changes)
+    return False
+
+
+def _warn(text: str) -> None:
+    click.echo(f"vbcast: {text}", err=True)
+
+
+def _with_retries(request: Callable[[], object]) -> None:
     give_up_at = time.monotonic() + REPORT_TIMEOUT_S
     while True:
         try:
-            end_change(session, change_id, outcome)
+            request()
             return
         except Interrupted:
             raise
         except CommandError as failed:
-            if failed.kind == "not-found":
-                return  # the change has already timed out, or the node has ended it
             if failed.code not in (ExitCode.UNREACHABLE, ExitCode.UNKNOWN) or time.monotonic() > give_up_at:
                 raise
         time.sleep(RETRY_PAUSE_S)

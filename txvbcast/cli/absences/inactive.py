@@ -97,7 +97,7 @@ def begin(
     if dry_run:
         _dry_run(session, kind, expect, member, keep_vote)
         return
-    change = announce(session, kind, expect, facts, wait, force, member, source, keep_vote)
+    change = announce(session, _request(kind, expect, facts, wait, force, member, source, keep_vote))
     expected = format_duration(change["expected_ms"] / 1000)
     verdict = "confirmed" if change["confirmed"] else "NOT confirmed"
     who = "" if member is None else f" of node {change.get('member', member)}"
@@ -133,7 +133,7 @@ def end(
     node, whose = f"node {document.get('member')}", f"from {document.get('source')}"
     texts = {
         True: f"the absence of {node} {whose} ended: {outcome}",
-        False: f"{node} has no absence {whose}",
+        False: f"{node} has no absence {whose} in progress; the other nodes are asked to drop any queued one",
         None: f"{node} is asked to end any absence {whose}",
     }
     session.emit(document, printable(texts[document.get("ended")]))
@@ -222,37 +222,42 @@ def run(
 ) -> int:
     """Run CMD during an announced absence.
 
-    Announces the absence, waits for the cluster to confirm it, runs CMD, and ends the absence.
+    Announces the absence, waits for the cluster to confirm it, runs CMD, and ends the absence. Without --expect, the
+    absence is extended while CMD runs, up to inactivity.max.
 
     Exits with CMD's exit code if CMD ran. Without --force, CMD is not run if the absence is unsafe (exit code 1) or the
     cluster does not respond (3). With --json, CMD's output goes to stderr.
     """
-    change = announce(session, kind, expect, facts, wait, force, member, source, keep_vote)
-    code = run_command(session, change["change_id"], command, kill_after)
+    request = _request(kind, expect, facts, wait, force, member, source, keep_vote)
+    change = announce(session, request)
+    code = run_command(session, request, change, command, kill_after)
     if session.json:
         session.emit({**change, "command": list(command), "exit_code": code}, "")
     return code
 
 
-def announce(
-    session: CommandSession,
+def _request(
     kind: str,
     expect_s: float | None,
     facts: Iterable[str],
     wait_s: float,
     force: bool,
-    member: int | str | None = None,
-    source: str | None = None,
-    keep_vote: bool = False,
+    member: int | str | None,
+    source: str | None,
+    keep_vote: bool,
 ) -> dict[str, Any]:
-    """Announce a VM change. Unless ``force`` is set, the node refuses it if the cluster does not confirm it.
-
-    :returns: the node's full response, with ``change_id``, ``confirmed``, ``expected_ms`` and possibly ``unsafe``.
-    :raises CommandError: if the absence is unsafe, or not confirmed within ``wait_s``.
-    """
     body: dict[str, Any] = {"kind": kind, "facts": dict(map(_fact, facts)), "wait_ms": max(to_ms(wait_s), 1)}
     body |= _optional_fields(expect_s, member) | ({} if source is None else {"source": source})
-    body |= {"keep_vote": keep_vote, "on_timeout": "announce" if force else "refuse"}
+    return body | {"keep_vote": keep_vote, "on_timeout": "announce" if force else "refuse"}
+
+
+def announce(session: CommandSession, body: dict[str, Any]) -> dict[str, Any]:
+    """Announce a VM change. Unless it is forced, the node refuses it if the cluster does not confirm it.
+
+    :returns: the node's full response, with ``change_id``, ``confirmed``, ``expected_ms`` and possibly ``unsafe``.
+    :raises CommandError: if the absence is unsafe, or not confirmed in time.
+    """
+    wait_s, force = body["wait_ms"] / 1000, body["on_timeout"] == "announce"
     try:
         response = post_announcement(session.api, body, wait_s + RESPONSE_S)
     except CommandError as failed:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, fail, succeed
@@ -21,11 +22,13 @@ from txvbcast.core import effects, inputs
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
+from txvbcast.core.states import OwnState
 from txvbcast.core.view import ReplicaView
-from txvbcast.core.vm_changes import is_from, owner_in
+from txvbcast.core.vm_changes import is_from, owner_in, proxy_source
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence import slots
+from txvbcast.node.absence.absence_key import AbsenceKey, KeyState
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, AbsenceState, Notice, check_outcome
 from txvbcast.node.absence.policy import OPERATOR, Policy
@@ -220,6 +223,7 @@ class Absences:
         matching = [each for each in of_member if is_from(each.notice.source, source)]
         for absence in matching:
             absence.end(outcome)
+        self.step(inputs.MemberChangesWithdrawn(node, source))
         if node == view.node_id or view.standing_of(node) is not Standing.INACTIVE:
             return bool(matching)
         announced = view.absence_source_of(node)
@@ -232,6 +236,15 @@ class Absences:
             )
         self.step(inputs.MemberChangesEnded(node, source, outcome))
         return bool(matching) or is_known or None
+
+    def on_queue_withdrawn(self, effect: effects.QueueWithdrawn) -> None:
+        """End the queued absences that a caller has ended through another node."""
+        for each in tuple(self._unfinished.values()):
+            if each.state is AbsenceState.QUEUED and (each.member, each.notice.source) == (
+                effect.member,
+                effect.source,
+            ):
+                each.end("cancelled")
 
     def _check(self, kind: str, expected_s: float | None, source: str) -> None:
         arguments.text("source", source)
@@ -250,6 +263,57 @@ class Absences:
         if member not in ids:
             raise ValueError(f"node {member} is not a member; the members are: {', '.join(map(str, ids))}")
         return member
+
+    # --- jobs --------------------------------------------------------------------------------
+
+    def key_of(self, absence: Absence) -> AbsenceKey | None:
+        """Return the cluster-wide key of an absence, or None if it was never announced."""
+        if absence.record is None:
+            return None
+        view, began_us = self._view, round(absence.record.began_unix_s * 1e6)
+        return AbsenceKey(view.node_id, absence.change_id, began_us, absence.member, *view.proxy_key(absence.change_id))
+
+    def renew(self, key: AbsenceKey, source: str) -> tuple[KeyState, AbsenceKey]:
+        """Extend the absence of a job that still runs, if that is due. Return its state and its current key.
+
+        :raises NoQuorum: another node has announced the absence, and this one has no master.
+        """
+        absence = self._find_by(key, source)
+        if absence is None:
+            return self._foreign_state(key), key
+        absence.extend(absence.job_extension())
+        return _state_of(absence), self.key_of(absence) or key
+
+    def end_by(self, key: AbsenceKey, source: str, outcome: ChangeOutcome) -> KeyState:
+        """End exactly one absence, even if this node has not announced it or has forgotten it. Return its prior state.
+
+        :raises KeyError: another member has announced its own absence, which only it can tell from its others.
+        :raises NoQuorum: as for :meth:`renew`.
+        """
+        absence = self._find_by(key, source)
+        state = self._foreign_state(key) if absence is None else _state_of(absence)
+        if absence is not None:
+            absence.end(outcome)
+        elif state == "orphaned":
+            if not (key.incarnation and key.number):
+                raise KeyError(key)
+            # A made-up key would use up the member's future absence numbers.
+            if (key.incarnation, key.number) > self._view.absence_key_of(key.member):
+                raise errors.NoQuorum(f"this node has not yet learned of that absence of node {key.member}")
+            self.step(inputs.ProxyEnded(key.member, (key.incarnation, key.number), proxy_source(key.announcer, source)))
+        return state
+
+    def _find_by(self, key: AbsenceKey, source: str) -> Absence | None:
+        same_id = (each for each in chain(self._unfinished.values(), self._finished) if each.change_id == key.change_id)
+        return next((each for each in same_id if self.key_of(each) == key and each.notice.source == source), None)
+
+    def _foreign_state(self, key: AbsenceKey) -> KeyState:
+        view = self._view
+        if key.member == key.announcer == view.node_id or not self._is_member(key.member):
+            return "ended"  # a node's own absences end with its process
+        if not view.master or view.state in (OwnState.RETURNING, OwnState.CATCHING_UP):
+            raise errors.NoQuorum("this node has no master or is catching up, so it cannot look up the absence")
+        return "orphaned" if self.is_announced(key.member) else "ended"
 
     # --- admission ---------------------------------------------------------------------------
 
@@ -456,6 +520,12 @@ class Absences:
         self._halted = True
         for absence in tuple(self._unfinished.values()):
             absence.stop()
+
+
+def _state_of(absence: Absence) -> KeyState:
+    if not absence.over:
+        return "held"
+    return "expired" if absence.record and absence.record.outcome == "overdue" else "ended"
 
 
 def _at_least_0(seconds: float) -> float:

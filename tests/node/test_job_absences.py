@@ -1,0 +1,111 @@
+"""Tests of the lifetime and the key of a job's absence, in a simulated cluster."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import attrs
+
+from tests.node.test_absences import AbsencesCase
+from txvbcast.config import InactivityConfig, ProtocolConfig
+from txvbcast.errors import NoQuorum
+from txvbcast.node.absence import extension
+from txvbcast.node.absence.absence_key import AbsenceKey
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import PLATFORM
+
+
+class JobCase(AbsencesCase):
+    """Jobs for node 3, whose estimates and steps are 2 s."""
+
+    config = ProtocolConfig(1, (), inactivity=InactivityConfig(max_s=15.0))
+
+    def begin(self, through: int, expected_s: float | None = None, source: str = "job") -> AbsenceKey:
+        self.patch(extension, "JOB_STEP_S", 2.0)
+        absence = self.absences(through).hold(Notice("device", {}, source, True, 5.0, 3, expected_s, policy=PLATFORM))
+        self.until(lambda: absence.confirmed, "the confirmation")
+        return self.absences(through).key_of(absence)
+
+    def report(self, key: AbsenceKey, seconds: float) -> str:
+        """Keep reporting the job, and return the last state."""
+        for _ in range(round(seconds / 0.25)):
+            self.world.run(0.25)
+            state, key = self.absences(key.announcer).renew(key, "job")
+        return state
+
+    def restart(self, node_id: int) -> None:
+        self.world.crash(node_id)
+        self.world.restart(node_id)
+        self.until(lambda: self.world.nodes[node_id].driver.view.is_normal, "the restart")
+
+
+class LifetimeTests(JobCase):
+    def test_absence_lasts_while_it_is_reported_and_then_expires_within_a_step(self) -> None:
+        for through in (2, 3):
+            key = self.begin(through)
+            self.assertEqual((self.report(key, 8), self.standing(1, 3)), ("held", "inactive"))
+            self.world.run(3.25)
+            self.assertEqual((self.report(key, 0.25), self.standing(1, 3)), ("expired", "normal"))
+
+    def test_absence_expires_at_the_maximum(self) -> None:
+        key = self.begin(3)
+        self.assertEqual([self.report(key, 14.5), self.report(key, 2)], ["held", "expired"])
+
+    def test_explicit_duration_is_not_extended(self) -> None:
+        self.assertEqual(self.report(self.begin(3, 2.0), 3.25), "expired")
+        key = self.begin(3)
+        self.absences(3).update(key.change_id, 2.0)
+        self.assertEqual(self.report(key, 3.25), "expired")
+
+    def test_absence_outlasts_a_pause_of_many_steps(self) -> None:
+        for loses_packets in (False, True):
+            key = self.begin(2)
+            self.world.freeze(3, loses_packets)
+            self.assertEqual((self.report(key, 8), self.standing(1, 3)), ("held", "inactive"))
+            self.world.thaw(3)
+            if not loses_packets:  # a member that has missed the extensions may return at once (ABS-18)
+                self.assertEqual((self.report(key, 4), self.standing(1, 3)), ("held", "inactive"))
+            self.absences(2).end_by(key, "job", "done")
+            self.world.run_until(lambda: self.standing(1, 3) == "normal", 2.0 if loses_packets else 1.0, "the return")
+
+    def test_report_does_not_revive_an_absence_that_was_ended_through_another_node(self) -> None:
+        self.begin(3, 15.0, "other")
+        for ender in (1, 3):
+            key = self.begin(2)
+            self.absences(ender).end_from(3, "job")
+            self.assertEqual(self.report(key, 2), "ended")
+            self.assertEqual([each["source"] for each in self.absences(3).in_progress()], ["other"])
+
+
+class KeyTests(JobCase):
+    def test_key_ends_only_its_own_absence_through_any_node_after_a_restart(self) -> None:
+        for ender, order in product((1, 2, 3), (1, -1)):
+            first, second = [self.begin(2, 15.0), self.begin(2, 15.0)][::order]
+            self.restart(2)
+            for key, source, left in ((first, "job [eve]", 2), (first, "job", 1), (second, "job", 0)):
+                self.assertEqual(self.absences(ender).end_by(key, source, "done"), "orphaned")
+                self.world.run(0.3)
+                self.assertEqual(len(self.absences(3).in_progress()), left)
+            self.assertEqual(self.standing(1, 3), "normal")
+
+    def test_key_from_before_a_revert_spares_the_absence_that_repeats_its_id(self) -> None:
+        stale = self.begin(3)
+        self.absences(3).end(stale.change_id)
+        self.world.nodes[3].driver.replica.changes.id_count = 0
+        self.assertEqual(self.begin(3).change_id, stale.change_id)
+        self.absences(3).end_by(stale, "job", "done")
+        self.assertEqual(len(self.absences(3).in_progress()), 1)
+
+    def test_own_absence_is_ended_only_by_its_node_or_its_restart(self) -> None:
+        key = self.begin(3)
+        self.assertRaises(KeyError, self.absences(1).end_by, key, "job", "done")
+        self.restart(3)
+        self.assertEqual(self.report(key, 0.25), "ended")
+
+    def test_key_of_a_future_absence_is_rejected(self) -> None:
+        key = attrs.evolve(self.begin(2), number=10**17)
+        self.assertRaises(NoQuorum, self.absences(1).end_by, key, "job", "done")
+
+    def test_malformed_key_is_rejected(self) -> None:
+        for text in ("", "1.2.3", "1.1.1.1.1.-1", "1.1.1.1.1.1.1", "1.1.1.1.1." + "9" * 19):
+            self.assertRaises(ValueError, AbsenceKey.parse, text)
