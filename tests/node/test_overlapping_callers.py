@@ -61,6 +61,7 @@ class OverlappingCallerTests(AbsencesCase):
         self.world.run(3.0)
         self.assert_holds(own)
         self.assertTrue(self.world.nodes[1].driver.view.table[3].voter)
+        self.assertTrue(self.world.nodes[1].driver.view.absence_traits_of(3).keeps_votes)
         self.assertEqual(self.world.nodes[1].driver.view.table[3].expected_ms, 500)
 
     def test_announcement_during_a_pause_holds_after_it(self) -> None:

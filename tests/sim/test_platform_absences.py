@@ -195,6 +195,13 @@ class TurnTests(PlatformCase):
             absences[node_id].end("done")
         return masters
 
+    def test_hook_is_not_announced_if_the_quorum_needs_its_own_member(self):
+        world = self.start()
+        self.begin(COPY, 1)
+        world.crash(3)
+        world.run(3.0)
+        self.assertIsNone(self.begin(HOOK, 2, gap_s=3.0)[2].record)
+
     def test_hooks_take_turns_during_copies_and_none_pauses_the_master(self):
         for seed, copied in enumerate(((1, 2, 3), (3, 2, 1), (2, 3), (2,), ())):
             for gap_s in (0.0, 0.2):

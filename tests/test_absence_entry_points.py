@@ -1,0 +1,143 @@
+"""Tests that every way to announce an absence brings its policy to the master, on three embedded nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+import sys
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from twisted.internet.defer import maybeDeferred
+from twisted.internet.threads import deferToThread
+from twisted.internet.utils import getProcessOutputAndValue
+
+from tests.adapters.recording_sink import adapter_context
+from tests.test_service import EmbeddedCase, reactor
+from tests.tiers import extended
+from txvbcast import Unsafe
+from txvbcast.adapters import BUILT_IN
+from txvbcast.adapters.supervisor import LoadedAdapter
+from txvbcast.admin_client.http_client import Api
+from txvbcast.config import CHANGE_KINDS, PluginConfig
+from txvbcast.node.absence import extension
+from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, PLATFORM, VMOTION
+
+#: The time for which each member waits. The first gets the slot, and the second is forced or refused.
+WAIT_S = {2: 30.0, 3: 0.1}
+MAIN = "from txvbcast.cli.main import main; main()"
+_API = {"url": "https://127.0.0.1:1", "vm": "vm-1"}
+#: The policy and options of each platform's adapter. None of them is started.
+ADAPTERS = {
+    "aws": (PLATFORM, {}),
+    "azure": (PLATFORM, {}),
+    "gce": (PLATFORM, {}),
+    "logind": (PLATFORM, {}),
+    "libvirt": (PLATFORM, {}),
+    "cgroup": (PLATFORM, {"path": "/nonexistent"}),
+    "qmp": (PLATFORM, {"socket": "unix:/nonexistent"}),
+    "vmware": (VMOTION, {}),
+    "proxmox": (COPY, {**_API, "vm": 100, "token_file": "/nonexistent"}),
+    "vcenter": (COPY, {**_API, "user": "u", "password_file": "/nonexistent"}),
+    "kubevirt": (COPY, {**_API, "namespace": "vms", "token_file": "/nonexistent"}),
+}
+
+
+class EntryPointTests(EmbeddedCase):
+    timeout = 240
+
+    async def begin_change(self, k: int, **flags: bool) -> None:
+        await self.services[k - 1].begin_change("snapshot", 600.0, wait=WAIT_S[k], **flags)
+
+    async def block(self, k: int, **flags: bool) -> None:
+        with contextlib.suppress(Unsafe):
+            await self.stack.enter_async_context(self.services[k - 1].inactive("snapshot", wait=WAIT_S[k], **flags))
+
+    async def post(self, k: int, **flags: bool) -> None:
+        body = {"kind": "snapshot", "expected_ms": 600_000, "wait_ms": round(WAIT_S[k] * 1000), **flags}
+        api = Api(f"http://{self.configs[k - 1].listen.http}")
+        await deferToThread(api.send, "POST", "/v1/inactive", body=body, wait_s=60)
+
+    async def vbcast(self, words: str, k: int) -> None:
+        """Start a command, and wait for its announcement. ``{file}`` exists until the votes have been counted."""
+        file = Path(self.mktemp()).absolute()
+        file.touch()
+        arguments = ["-c", MAIN, "--node", str(self.configs[k - 1].listen.http)]
+        arguments += shlex.split(words.format(wait=f"{WAIT_S[k]}s", file=file))
+        exited = getProcessOutputAndValue(sys.executable, arguments, os.environ, stdinBytes=b"<domain/>")
+        self.stack.push_async_callback(lambda: exited)
+        self.stack.callback(file.unlink)
+        await self.until(lambda: exited.called or self.services[k - 1].driver.absences.in_progress())
+
+    def sink(self, k: int, plugin: str, options: dict[str, Any]) -> tuple[Any, Any]:
+        adapter = BUILT_IN[plugin].make(options, adapter_context(reactor))
+        loaded = LoadedAdapter(plugin, PluginConfig(plugin, plugin, kinds=CHANGE_KINDS), adapter)
+        return adapter, loaded.make_sink(self.services[k - 1].driver, reactor.seconds)
+
+    async def platform(self, plugin: str, k: int) -> None:
+        _, sink = self.sink(k, plugin, ADAPTERS[plugin][1])
+        await sink.begin("snapshot", {"expected_s": 600}, "job", False)
+
+    async def command_adapter(self, k: int, **flags: bool) -> None:
+        line = json.dumps({"event": "begin", "id": "job", "kind": "snapshot", "facts": {"expected_s": 600}, **flags})
+        adapter, sink = self.sink(k, "command", {"argv": ["sh", "-c", 'echo "$0"; exec cat >&2', line]})
+        adapter.start(sink)
+        self.stack.push_async_callback(maybeDeferred, adapter.stop)
+        await self.until(sink.in_progress)
+
+    async def check(self, *rows: tuple[Any, Any]) -> None:
+        """Announce nodes 2 and 3 through each entry point, and count the voters."""
+        await self.start()
+        master, second, third = (service.driver for service in self.services)
+        for announce, policy in rows:
+            async with contextlib.AsyncExitStack() as self.stack:
+                await announce(2)
+                (first,) = second.absences.in_progress()
+                absence = second.absences.find(first["change_id"])
+                await absence.go
+                await announce(3)
+                # The master's verdict follows any loss of a vote, also where the entry point has refused node 3.
+                await self.services[2].begin_change("custom", 600.0, holdable=False)
+                await self.until(lambda: len(master.view.table.normal) == 1)
+                voters = len(master.view.table.voters)
+            self.assertEqual((voters, absence.notice.policy), (1 if policy is OPERATOR else 3, policy), announce)
+            for driver in (second, third):
+                for each in driver.absences.in_progress():
+                    driver.absences.end(each["change_id"])
+            await self.until(self.settled)
+
+    async def test_apis_take_votes_unless_asked_to_keep_them(self) -> None:
+        ways = self.begin_change, self.block, self.post, self.command_adapter
+        await self.check(
+            *((way, OPERATOR) for way in ways), *((partial(way, keep_vote=True), PLATFORM) for way in ways)
+        )
+
+    @extended
+    async def test_platform_adapters_keep_votes(self) -> None:
+        self.assertEqual(ADAPTERS.keys(), BUILT_IN.keys() - {"command", "pause"})
+        installed = [name for name in ADAPTERS if name != "libvirt" or find_spec("libvirt")]
+        await self.check(*((partial(self.platform, name), ADAPTERS[name][0]) for name in installed))
+
+    @extended
+    async def test_hooks_keep_votes_and_commands_do_on_request(self) -> None:
+        options = "--kind snapshot --expect 10m --wait {wait} --force"
+        job = "-- sh -c 'while [ -e {file} ]; do sleep 0.1; done'"
+        rows = (
+            ("hook freeze --wait {wait}", HOOK),
+            ("hook libvirt --bound 3s --expect 10m --state {file}.d guest migrate begin -", HOOK),
+            (f"inactive begin {options}", OPERATOR),
+            (f"inactive begin {options} --keep-vote", PLATFORM),
+            (f"inactive run {options} {job}", OPERATOR),
+            (f"inactive run {options} --keep-vote {job}", PLATFORM),
+        )
+        await self.check(*((partial(self.vbcast, words), policy) for words, policy in rows))
+
+    async def test_block_extends_its_estimate(self) -> None:
+        await self.start()
+        async with self.services[1].inactive("snapshot") as absence:
+            await self.until(lambda: absence.over or absence.announced_s >= extension.JOB_STEP_S)
+            self.assertFalse(absence.over)
