@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import random
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar, Final, Self
 
 from tests.blackbox.disturbance import SoleFault, Violation
-from tests.blackbox.lab import RECOVERY_S, Lab
+from tests.blackbox.lab import RECOVERY_S, Lab, LabNode, endpoint, vbcast
 from tests.blackbox.partitions import Filters
 from tests.blackbox.ports import eventually
 from tests.blackbox.processes import Freeze
 from tests.blackbox.workloads.progress import await_commits
 from txvbcast.admin_client.http_client import Api
+from txvbcast.deploy.init_files import CERTS
 
 #: The announced duration, and the time for which a request may be queued. A passing session reaches neither.
 _LONG_S: Final = 180
@@ -141,6 +144,50 @@ class CrossedAbsences(_Absences):
         filters.remove(lab)
         time.sleep(heartbeat_timeout_s / 3)
         stall.heal(lab)
+
+
+class WrappedJobs(_Absences):
+    """One ``vbcast inactive run`` outlasts its estimate, and a second is ended through another node while it waits."""
+
+    def request(self, lab: Lab, hypervisor: Hypervisor, heartbeat_timeout_s: float) -> None:
+        member, proxy = lab[self.nodes[0]], lab[self.nodes[1]]
+
+        def run(absent: LabNode, flag: Path) -> dict[str, Any]:
+            words = f"--json --node {endpoint(proxy.node_id, 'http')} inactive run --member {absent.node_id}".split()
+            words += f"--kind snapshot --fact expected_s=8 --keep-vote --force --wait {_LONG_S}s".split()
+            words += ["sh", "-c", 'touch "$0"; while [ -e "$0" ]; do sleep 0.1; done', str(flag)]
+
+            def attempt() -> Any:
+                # A burst of clients can make its connection time out.
+                result = vbcast("--cert", lab.directory / CERTS / "admin.pem", *words)
+                return not result.get("type", "").endswith("unreachable") and result
+
+            return eventually(lab, "the job reaches its node", attempt)
+
+        def listed(name: str) -> list[dict[str, Any]]:
+            return proxy.api.get("/v1/inactive").objects(name)
+
+        def has_outlasted_its_estimate() -> bool:
+            change = listed("changes")[-1]
+            if change["outcome"]:
+                raise Violation(f"an absence ended before its job: {change}")
+            return change["elapsed_ms"] > 1.6 * change["announced_ms"]
+
+        with ThreadPoolExecutor() as pool, tempfile.TemporaryDirectory() as folder:
+            first, second = Path(folder, "first"), Path(folder, "second")
+            running = pool.submit(run, member, first)
+            lab.wait("the first job runs", lambda: running.done() or first.exists(), RECOVERY_S)
+            if running.done():
+                raise Violation(f"a job did not run in a healthy cluster: {running.result()}")
+            queued = pool.submit(run, proxy, second)
+            eventually(lab, "the second job is queued", lambda: bool(listed("queued")))
+            member.api.send("DELETE", "/v1/inactive", {"member": proxy.node_id})
+            lab.wait("the second job has left the queue", lambda: queued.done() or second.exists(), RECOVERY_S)
+            if second.exists():
+                raise Violation("a job ran although its queued absence was ended")
+            await_commits(lab, "during a job")
+            eventually(lab, "the estimate has passed", has_outlasted_its_estimate)
+        running.result()
 
 
 class Evacuation(SoleFault):

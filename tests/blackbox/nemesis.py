@@ -15,6 +15,7 @@ from tests.blackbox.absences import (
     PlatformEvacuation,
     QueuedAbsences,
     SimultaneousAbsences,
+    WrappedJobs,
 )
 from tests.blackbox.clocks import StepClock
 from tests.blackbox.data_loss import CorruptDisk, Diverge, LoseDisk, RollBackDisk
@@ -37,7 +38,7 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
 #: The faults that only a session of the whole product injects.
 SOLE_KINDS: Final[tuple[type[Disturbance], ...]] = (
     QueuedAbsences, SimultaneousAbsences, CrossedAbsences, Evacuation, PlatformEvacuation, FailMaster, FreezeLockWaiter,
-    CorruptDisk, LoseDisk, RollBackDisk, Diverge, Join, AddStore, SlowMachines,
+    CorruptDisk, LoseDisk, RollBackDisk, Diverge, Join, AddStore, SlowMachines, WrappedJobs,
 )  # fmt: skip
 
 #: The range of fault durations: from too short to be noticed, to several heartbeat timeouts.

@@ -136,6 +136,7 @@ class WholeProductTests(SessionCase):
             "CrossedAbsences",
             "Evacuation",
             "PlatformEvacuation",
+            "WrappedJobs",
             "FailMaster",
             "FreezeLockWaiter",
             "CorruptDisk",
