@@ -16,7 +16,7 @@ from txvbcast.cli.session import CommandSession
 from txvbcast.events import ChangeOutcome
 
 #: The interval between reports that the command still runs. The node decides when to extend the estimate.
-REPORT_INTERVAL_S: Final = 1.0
+REPORT_INTERVAL_S: Final = 3.0
 #: The time for which a replacement of the announcement may wait for its confirmation.
 REPLACE_WAIT_S: Final = 5.0
 
