@@ -22,6 +22,7 @@ from txvbcast.kv.service import KeyValueService
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.absence.absence_records import past_absence_to_json
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import Policy
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Users
@@ -100,6 +101,15 @@ class FakeAbsences:
             self.end(record["change_id"], outcome)
         return bool(found)
 
+    def key_of(self, absence: FakeHeld) -> None:
+        """Return no key, like a node of version 0.4.0."""
+
+    def renew(self, key: object, source: str) -> tuple[str, object]:
+        return "ended", key
+
+    def end_by(self, key: object, source: str, outcome: str) -> str:
+        return "ended"
+
     def documents(self) -> list[dict[str, Any]]:
         return self.records
 
@@ -109,7 +119,7 @@ class FakeAbsences:
     def queued(self) -> list[dict[str, Any]]:
         return []
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False) -> str:
+    def refusal(self, member: int | None = None, expected_s: float | None = None, *, policy: Policy) -> str:
         self.known(member)
         return "" if self.node.answer == "confirmed" else self.node.answer
 

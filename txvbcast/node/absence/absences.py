@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, fail, succeed
@@ -21,13 +22,16 @@ from txvbcast.core import effects, inputs
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
+from txvbcast.core.states import OwnState
 from txvbcast.core.view import ReplicaView
-from txvbcast.core.vm_changes import is_from, owner_in
+from txvbcast.core.vm_changes import is_from, owner_in, proxy_source
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence import slots
+from txvbcast.node.absence.absence_key import AbsenceKey, KeyState
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, AbsenceState, Notice, check_outcome
+from txvbcast.node.absence.policy import OPERATOR, Policy
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
@@ -96,6 +100,11 @@ class Absences:
         """The interval in seconds at which a deferred VM change checks the absence slots."""
         return self._view.config.heartbeat.interval_s
 
+    @property
+    def max_s(self) -> float:
+        """The setting ``inactivity.max``, in seconds."""
+        return self._view.config.inactivity.max_s
+
     def stagger_s(self, member: int) -> float:
         """Return how long a queued absence of ``member`` leaves a free slot to the members that go before it.
 
@@ -131,10 +140,9 @@ class Absences:
         source: str = "operator",
         wait_s: float = WAIT_S,
         member: int | None = None,
-        keep_vote: bool = False,
-        copying: bool = False,
+        policy: Policy = OPERATOR,
     ) -> Deferred[Absence]:
-        """Announce a VM change without waiting for an absence slot. The arguments are those of :class:`Notice`.
+        """Announce a simulated VM change without waiting for a slot. The arguments are those of :class:`Notice`.
 
         :returns: a Deferred that fires after the cluster's response or after ``wait_s``. It fails with
             :class:`~txvbcast.errors.NoQuorum` if the node stops before it has announced the change.
@@ -142,7 +150,7 @@ class Absences:
         """
         if self._halted:
             return fail(errors.NoQuorum(errors.NODE_STOPPED))
-        notice = Notice(kind, facts or {}, source, holdable, wait_s, member, expected_s, keep_vote, copying)
+        notice = Notice(kind, facts or {}, source, holdable, wait_s, member, expected_s, policy=policy)
         absence = self._create(notice, arguments.seconds("the time to wait", wait_s), takes_turn=False)
         begun: Deferred[Absence] = Deferred()
         absence.on_clearance(
@@ -165,9 +173,9 @@ class Absences:
         """
         notice = absence.notice
         change = notice.kind, notice.expected_s, dict(absence.facts)
-        origin = notice.source, notice.keep_vote, notice.copying
+        origin = notice.source, notice.policy.keep_vote, notice.policy.copying
         if absence.member == self._view.node_id:
-            self.step(inputs.ChangeBegan(absence.change_id, *change, holdable, *origin, notice.stalled_disk))
+            self.step(inputs.ChangeBegan(absence.change_id, *change, holdable, *origin, notice.policy.stalled_disk))
         elif self._is_member(absence.member):
             self.step(inputs.MemberAbsent(absence.change_id, absence.member, *change, *origin))
         else:
@@ -215,6 +223,7 @@ class Absences:
         matching = [each for each in of_member if is_from(each.notice.source, source)]
         for absence in matching:
             absence.end(outcome)
+        self.step(inputs.MemberChangesWithdrawn(node, source))
         if node == view.node_id or view.standing_of(node) is not Standing.INACTIVE:
             return bool(matching)
         announced = view.absence_source_of(node)
@@ -227,6 +236,15 @@ class Absences:
             )
         self.step(inputs.MemberChangesEnded(node, source, outcome))
         return bool(matching) or is_known or None
+
+    def on_queue_withdrawn(self, effect: effects.QueueWithdrawn) -> None:
+        """End the queued absences that a caller has ended through another node."""
+        for each in tuple(self._unfinished.values()):
+            if each.state is AbsenceState.QUEUED and (each.member, each.notice.source) == (
+                effect.member,
+                effect.source,
+            ):
+                each.end("cancelled")
 
     def _check(self, kind: str, expected_s: float | None, source: str) -> None:
         arguments.text("source", source)
@@ -246,15 +264,66 @@ class Absences:
             raise ValueError(f"node {member} is not a member; the members are: {', '.join(map(str, ids))}")
         return member
 
+    # --- jobs --------------------------------------------------------------------------------
+
+    def key_of(self, absence: Absence) -> AbsenceKey | None:
+        """Return the cluster-wide key of an absence, or None if it was never announced."""
+        if absence.record is None:
+            return None
+        view, began_us = self._view, round(absence.record.began_unix_s * 1e6)
+        return AbsenceKey(view.node_id, absence.change_id, began_us, absence.member, *view.proxy_key(absence.change_id))
+
+    def renew(self, key: AbsenceKey, source: str) -> tuple[KeyState, AbsenceKey]:
+        """Extend the absence of a job that still runs, if that is due. Return its state and its current key.
+
+        :raises NoQuorum: another node has announced the absence, and this one has no master.
+        """
+        absence = self._find_by(key, source)
+        if absence is None:
+            return self._foreign_state(key), key
+        absence.extend(absence.job_extension())
+        return _state_of(absence), self.key_of(absence) or key
+
+    def end_by(self, key: AbsenceKey, source: str, outcome: ChangeOutcome) -> KeyState:
+        """End exactly one absence, even if this node has not announced it or has forgotten it. Return its prior state.
+
+        :raises KeyError: another member has announced its own absence, which only it can tell from its others.
+        :raises NoQuorum: as for :meth:`renew`.
+        """
+        absence = self._find_by(key, source)
+        state = self._foreign_state(key) if absence is None else _state_of(absence)
+        if absence is not None:
+            absence.end(outcome)
+        elif state == "orphaned":
+            if not (key.incarnation and key.number):
+                raise KeyError(key)
+            # A made-up key would use up the member's future absence numbers.
+            if (key.incarnation, key.number) > self._view.absence_key_of(key.member):
+                raise errors.NoQuorum(f"this node has not yet learned of that absence of node {key.member}")
+            self.step(inputs.ProxyEnded(key.member, (key.incarnation, key.number), proxy_source(key.announcer, source)))
+        return state
+
+    def _find_by(self, key: AbsenceKey, source: str) -> Absence | None:
+        same_id = (each for each in chain(self._unfinished.values(), self._finished) if each.change_id == key.change_id)
+        return next((each for each in same_id if self.key_of(each) == key and each.notice.source == source), None)
+
+    def _foreign_state(self, key: AbsenceKey) -> KeyState:
+        view = self._view
+        if key.member == key.announcer == view.node_id or not self._is_member(key.member):
+            return "ended"  # a node's own absences end with its process
+        if not view.master or view.state in (OwnState.RETURNING, OwnState.CATCHING_UP):
+            raise errors.NoQuorum("this node has no master or is catching up, so it cannot look up the absence")
+        return "orphaned" if self.is_announced(key.member) else "ended"
+
     # --- admission ---------------------------------------------------------------------------
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False) -> str:
+    def refusal(self, member: int | None = None, expected_s: float | None = None, *, policy: Policy) -> str:
         """Return why the cluster cannot tolerate a member's absence now, or an empty string if it can.
 
         :param member: the member, or None for this node.
         :param expected_s: the expected duration of the absence in seconds.
         """
-        notice = Notice("", {}, "", holdable=True, expected_s=expected_s, keep_vote=keep_vote)
+        notice = Notice("", {}, "", holdable=True, expected_s=expected_s, policy=policy)
         return slots.refusal(self._view, self._known_member(member), notice)
 
     def blocked_reason(self, absence: Absence) -> str:
@@ -345,8 +414,11 @@ class Absences:
             self._remember(replace(absence.record, outcome=BEGUN))
 
     def _adopt(self, effect: effects.ChangeOpened) -> Absence:
-        """Create the absence for a change that another node has announced for this one. It has no requester here."""
-        notice = Notice(effect.kind, {}, effect.source, holdable=False, owner=owner_in(effect.source))
+        """Create the absence for a change that another node has announced for this one. It has no requester here.
+
+        Its policy is never used, because the core has taken the traits from the announcement.
+        """
+        notice = Notice(effect.kind, {}, effect.source, holdable=False, owner=owner_in(effect.source), policy=OPERATOR)
         absence = Absence(self, effect.change_id, notice, effect.member, self.clock.seconds(), takes_turn=False)
         self._unfinished[absence.change_id] = absence
         absence.machine.clear(Clearance(confirmed=False))
@@ -368,7 +440,7 @@ class Absences:
         """Record the cluster's response to an announcement, and pass it to the caller."""
         absence, record = self._announced(effect.change_id)
         absence.record = replace(record, confirmed=effect.confirmed, unsafe=effect.unsafe)
-        if not (effect.unsafe and absence.takes_turn and absence.notice.during_copies):  # see offer_turn
+        if not (effect.unsafe and absence.takes_turn and absence.notice.policy.during_copies):  # see offer_turn
             self._respond(absence, Clearance(effect.confirmed, effect.unsafe), record.announced_s)
 
     def _respond(self, absence: Absence, clearance: Clearance, announced_s: float) -> None:
@@ -448,6 +520,12 @@ class Absences:
         self._halted = True
         for absence in tuple(self._unfinished.values()):
             absence.stop()
+
+
+def _state_of(absence: Absence) -> KeyState:
+    if not absence.over:
+        return "held"
+    return "expired" if absence.record and absence.record.outcome == "overdue" else "ended"
 
 
 def _at_least_0(seconds: float) -> float:
