@@ -11,7 +11,7 @@ from txvbcast.sim.checks.reverts import IntactDisks
 from txvbcast.sim.reverts import Generations
 from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import GrantLease, encode_command
-from txvbcast.wire.messages import Mode
+from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
 
 
 def announce(world, node_id=3):
@@ -199,6 +199,27 @@ class GenerationTests(RevertCase):
         world.run_until(lambda: core.term, 5, "the bootstrap")
         self.assertEqual(core.term.epoch, epoch)
 
+    def test_learner_stays_one_when_the_restored_voters_bootstrap(self):
+        for voters in (1, 3):
+            world, learner = self.start(voters), voters + 1
+            world.change_member(1, ChangeMember(MemberChange.ADD, learner, "learner", "127.0.0.1:8499", Role.LEARNER))
+            world.run_until(lambda world=world, k=learner: k in world.nodes and world.settled(), 10, "the join", 0.05)
+            for node_id in range(1, learner):
+                Generations.report(world.nodes[node_id])
+            self.assert_readmitted(1)
+            member = world.nodes[1].driver.view.table[learner]
+            self.assertEqual((member.role, member.voter), (Role.LEARNER, False))
+
+    def test_blocked_reason_names_a_member_whose_readmission_lacks_a_quorum(self):
+        world = self.start()
+        world.crash(2)
+        world.run(1.0)
+        Generations.report(world.nodes[3])
+        world.run(2.0)
+        for node_id in (1, 3):
+            reason = world.nodes[node_id].driver.status()["quorum"]["hindrance"]
+            self.assertIn("node 2 is not connected; node 3 has a copied or rolled-back disk", reason)
+
     def test_operator_can_give_up_the_missing_member(self):
         world = self.restore_while_the_master_is_paused()
         world.crash(1)
@@ -220,9 +241,10 @@ class AbsenceTests(RevertCase):
     def test_node_whose_image_is_inactive_regains_its_vote_during_that_absence(self):
         world = self.start(before_snapshot=announce)
         self.write(1)
-        world.disk_factor[3] = 30.0
+        world.disk_factor[3] = 100.0  # its announcement reaches the master before its acknowledgements do
         self.revert(3)
         self.assert_readmitted(3)
+        self.assertTrue(any(entry.members and "regained" in entry.members.reason for entry in world.applied))
         world.crash(2)
         self.assertEqual(self.write(1).kind, "committed")
 

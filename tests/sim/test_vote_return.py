@@ -6,10 +6,11 @@ from twisted.trial import unittest
 
 from tests.tiers import extended
 from txvbcast.config import ProtocolConfig
+from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.world import World
 
-OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0)
+OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)
 
 
 class VoteReturnTests(unittest.SynchronousTestCase):

@@ -19,6 +19,7 @@ from txvbcast.core.membership_table import NO_DISK, RESTORED, Member, is_same_di
 from txvbcast.wire.messages import (
     INTEGRITY_LEVEL,
     MEMBERS_LEVEL,
+    REVERTS_LEVEL,
     SAFEGUARDS_LEVEL,
     Entry,
     MemberRow,
@@ -39,6 +40,8 @@ def bootstrap_entry(disks: DiskRegistry, bootstrap_members: Mapping[int, Identit
             _with_role(with_configured_address(disks, row), bootstrap_members.get(row.node_id)) for row in rows
         )
         rows = tuple(with_current_addresses(disks, row, level) for row in rows)
+    if level >= REVERTS_LEVEL and not disks.lost and not disks.journal.table.is_restored:
+        rows = tuple(_keeping_learner(disks, row) for row in rows)
     entry = MembersEntry(rows, founding=True, reason="all members are present")
     if level < INTEGRITY_LEVEL:
         return entry
@@ -57,6 +60,12 @@ def bootstrap_entry(disks: DiskRegistry, bootstrap_members: Mapping[int, Identit
 def _with_role(row: MemberRow, identity: Identity | None) -> MemberRow:
     """Set the member's role in ``row`` for a bootstrap. A learner that takes part becomes a full member."""
     return row if identity is None else msgspec.structs.replace(row, role=configured_role(identity, Role.MEMBER))
+
+
+def _keeping_learner(disks: DiskRegistry, row: MemberRow) -> MemberRow:
+    """Undo a learner's promotion, which a bootstrap does not need while all voters still have their data."""
+    is_learner = disks.journal.table[row.node_id].role is Role.LEARNER and row.node_id != disks.context.me
+    return msgspec.structs.replace(row, role=Role.LEARNER, voter=False) if is_learner else row
 
 
 def _bootstrap_row(disks: DiskRegistry, member: Member, identity: Identity | None) -> MemberRow:

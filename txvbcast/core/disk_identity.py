@@ -25,6 +25,7 @@ from txvbcast.wire.messages import (
     Doubt,
     Grant,
     MemberRow,
+    Role,
 )
 
 #: The evidence of a revert that a node finds in the log by itself.
@@ -93,12 +94,18 @@ class DiskRegistry:
         """Whether this node may start an election.
 
         A witness never may. Any other node may if it is a voter with its registered disk, or if no quorum is reachable,
-        in which case the cluster may need to bootstrap.
+        in which case the cluster may need to bootstrap. A learner leaves that to a full member, because it would
+        become one itself.
         """
         if self.context.config.witness:
             return False
         if self.journal.table[self.context.me].voter and self.is_registered(self.context.me):
             return True
+        table = self.journal.table
+        if table[self.context.me].role is Role.LEARNER and not self.lost and not table.is_restored:
+            linked = (member for member in table.members if member.node_id in self.context.links)
+            if any(member.role is Role.MEMBER for member in linked):
+                return False
         return not ElectionQuorum.of_log(self.journal).has_quorum(self._present_grantors(self.context.links))
 
     def start_of(self, peer: int) -> int:

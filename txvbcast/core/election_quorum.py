@@ -125,6 +125,7 @@ class ElectionQuorum:
         present, missing = sorted(members & grantors.keys()), sorted(members - grantors.keys())
         new = [each for each in present if not self.may_bootstrap(each, grantors[each])]
         copied = [each for each in present if each not in new and not self.is_registered(each, grantors[each])]
+        copied += [each for each in sorted(grantors.keys() - members) if grantors[each].was]  # being re-admitted
         details = [f"{_nodes(missing)} not connected"] if missing else []
         details += [f"{_nodes(new, 'has', 'have')} a new disk"] if new else []
         details += [f"{_nodes(copied, 'has', 'have')} a copied or rolled-back disk"] if copied else []

@@ -89,7 +89,7 @@ class MemberMonitor:
         self._return_vote(term)
 
     def _return_vote(self, term: MasterTerm) -> None:
-        if not self.journal.table.has_taken_votes or self.journal.open_standings or self._is_taking_vote(term):
+        if not self.journal.table.lacks_votes or self.journal.open_standings or self._is_taking_vote(term):
             term.absences.vote_roll_call = None
             return
         me, others = self.context.me, self.context.others

@@ -246,9 +246,9 @@ class MembershipTable:
         return min(member.level for member in self.members)
 
     @cached_property
-    def has_taken_votes(self) -> bool:
-        """Whether any member lacks its vote only because an absence took it."""
-        return any(member.vote_taken for member in self.members)
+    def lacks_votes(self) -> bool:
+        """Whether any member other than a learner is no voter."""
+        return any(not member.voter and member.role is not Role.LEARNER for member in self.members)
 
     @cached_property
     def is_pair(self) -> bool:

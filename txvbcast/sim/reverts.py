@@ -204,8 +204,15 @@ class Reverts(LastingFaults):
         world = self._world
         if self._snapshots.keys() == world.nodes.keys() and is_detected:
             world.forget_history(min(snapshot.taken_s for snapshot in self._snapshots.values()))
-        elif not any(disk.entries[: len(world.applied)] == world.applied for disk in world.disks.values()):
+        elif not any(map(self._has_committed_log, world.nodes)):
             self._has_lost_all_copies = True
+
+    def _has_committed_log(self, node_id: int) -> bool:
+        """Return whether a disk keeps the committed log. A reverted master drops what it has not committed."""
+        world, count = self._world, len(self._world.applied)
+        is_image = node_id in self._snapshots and world.nodes[node_id].running
+        drops_some = is_image and count in world.nodes[node_id].driver.replica.journal.tentative
+        return world.disks[node_id].entries[:count] == world.applied and not drops_some
 
     def _repeat_request(self, node: SimNode) -> None:
         """Send the same request after the VM snapshot and after each revert, as a client inside that VM would."""
