@@ -69,6 +69,17 @@ class JobTests(ClusterCase):
         self.finish(job)
         self.assertEqual(self.events(1, "node_failed"), [])
 
+    def test_replacement_is_extended_before_its_short_estimate_expires(self) -> None:
+        job = self.running((2, 1), "--fact", "expected_s=1.8")
+        self.cluster[2].kill()
+        self.restart(2)
+
+        def is_extended(k: int) -> bool:
+            return self.cluster[k].status() is not None and any(each["expected_ms"] >= 20_000 for each in self.held(k))
+
+        self.wait_until("the replacement", lambda: is_extended(1) or is_extended(2))
+        self.assertEqual((job.communicate(timeout=60), job.returncode), (("", ""), 0))
+
     def test_explicit_duration_expires_with_a_warning(self) -> None:
         job = self.running((3,), "--expect", "1s", "--force")
         self.wait_until("the expiry", lambda: not self.held(3))

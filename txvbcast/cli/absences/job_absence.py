@@ -70,14 +70,18 @@ class JobAbsence:
             thread.join()
 
     def _report(self) -> None:
-        current = self._current
         with suppress(CommandError):  # the next report tries again
-            response = self._send("PATCH", current)
-            current.key = response.get("key", current.key)
-            # Once the absence is over, an inactive member is somebody else's business.
-            self._is_over |= response.get("state") not in ("held", "orphaned")
-            if response.get("state") == "orphaned" and "expected_ms" not in self._request:
+            if self._renew() == "orphaned" and "expected_ms" not in self._request:
                 self._replace(self._nodes.api)
+                self._renew()  # a short estimate would expire before the next report
+
+    def _renew(self) -> str | None:
+        """Extend the latest announcement if that is due, and return its state."""
+        response = self._send("PATCH", self._current)
+        self._current.key = response.get("key", self._current.key)
+        # Once the absence is over, an inactive member is somebody else's business.
+        self._is_over |= response.get("state") not in ("held", "orphaned")
+        return response.get("state")
 
     def _replace(self, api: Api) -> None:
         body = {**self._request, "wait_ms": round(REPLACE_WAIT_S * 1000)}
