@@ -57,6 +57,13 @@ class LifetimeTests(JobCase):
         self.absences(3).update(key.change_id, 2.0)
         self.assertEqual(self.report(key, 3.25), "expired")
 
+    def test_facts_still_change_an_estimate_that_was_extended(self) -> None:
+        key = self.begin(3)
+        self.report(key, 2)
+        self.absences(3).find(key.change_id).update({"expected_s": 10.0})
+        self.world.run(10)
+        self.assertEqual((self.report(key, 0.25), self.standing(1, 3)), ("held", "inactive"))
+
     def test_absence_outlasts_a_pause_of_many_steps(self) -> None:
         for loses_packets in (False, True):
             key = self.begin(2)

@@ -310,11 +310,13 @@ class ChangeUpdated(msgspec.Struct, frozen=True):
     """An adapter or operator has reported new details or a new duration estimate for a VM change in progress.
 
     :ivar expected_s: the expected remaining duration, or None to estimate it from all details reported so far.
+    :ivar is_extension: whether ``expected_s`` is only a step, which later details of this node's own change replace.
     """
 
     change_id: int
     expected_s: float | None
     facts: Mapping[str, object]
+    is_extension: bool = False
 
 
 class ChangeEnded(msgspec.Struct, frozen=True):

@@ -193,15 +193,16 @@ class VmChanges:
         if change is None:
             return False
         change.facts.update(updated.facts)
-        if updated.expected_s is None and change.explicit:
+        is_given = updated.expected_s is not None
+        if change.explicit and not is_given:
             return False
-        change.explicit = updated.expected_s is not None
+        change.explicit |= is_given and not updated.is_extension
         now_s, before_s = self.context.now_s, change.ends_s
         found = self._estimate(change, updated.expected_s)
-        if not change.explicit and found.basis not in FROM_NOW_ON:
+        if not is_given and found.basis not in FROM_NOW_ON:
             return False  # this estimate does not reflect the change's progress
         moved_s = abs(now_s + found.expected_s - before_s)
-        if not change.explicit and moved_s < REFINE_RATIO * max(before_s - now_s, self.config.heartbeat.interval_s):
+        if not is_given and moved_s < REFINE_RATIO * max(before_s - now_s, self.config.heartbeat.interval_s):
             return False
         self._expect(change, found.expected_s)
         self.revision += 1

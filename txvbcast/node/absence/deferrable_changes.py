@@ -246,7 +246,7 @@ class Absence:
         if extension is None or not self.is_in_effect or not extension.is_due(self.age_s, self.announced_s):
             return
         if extension.is_exact:
-            self.absences.step(ChangeUpdated(self.change_id, extension.step_s, {}))
+            self.absences.step(ChangeUpdated(self.change_id, extension.step_s, {}, is_extension=True))
         else:
             self.update({"expected_s": extension.step_s})
 
