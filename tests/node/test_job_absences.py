@@ -57,6 +57,12 @@ class LifetimeTests(JobCase):
         self.absences(3).update(key.change_id, 2.0)
         self.assertEqual(self.report(key, 3.25), "expired")
 
+    def test_proxy_reports_the_expiry_even_if_the_member_returns_before_its_next_tick(self) -> None:
+        for shift_s in (0.007 * each for each in range(8)):
+            self.restart(3)
+            self.world.run(2 + shift_s)
+            self.assertEqual(self.report(self.begin(1, 1 + shift_s), 2.5), "expired")
+
     def test_facts_still_change_an_estimate_that_was_extended(self) -> None:
         key = self.begin(3)
         self.report(key, 2)

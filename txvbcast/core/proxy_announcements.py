@@ -251,7 +251,7 @@ class ProxyAnnouncements:
                 self._answer(announcement)
             elif entry.standing is not Standing.FAILED:
                 self.context.reach(CoverageProbe.PROXY_ENDED_BY_MEMBER)
-                self._close(announcement, "done")
+                self._close(announcement, "overdue" if announcement.overdue_s <= self.context.now_s else "done")
 
     def _answer(self, announcement: ProxyAnnouncement) -> None:
         if announcement.answered or not announcement.is_logged:
