@@ -33,6 +33,7 @@ BASICS = {
     "txvbcast.config.units",
     "txvbcast.runtime",
     "txvbcast.runtime.moved_modules",
+    "txvbcast.runtime.randomness",
     "txvbcast.runtime.text",
     "txvbcast.runtime.version",
     "txvbcast.wire",

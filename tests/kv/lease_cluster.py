@@ -37,7 +37,9 @@ class Node:
         self.kv, self.events = KeyValueManager(), EventLog()
         self.kv.on_level(level, 1)
         self.applied, self.resumes_s = 0, 0.0
-        self.view: Any = SimpleNamespace(term=None, master=0, promised=0, config=cluster.config, request_base=0)
+        self.view: Any = SimpleNamespace(
+            term=None, master=0, promised=0, config=cluster.config, request_base=0, disk_id=""
+        )
         self.view.live_master = 0
         self.links: dict[int, object] = {}
         self.view.link_of = self.links.get

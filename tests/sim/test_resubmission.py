@@ -30,6 +30,7 @@ class ResubmissionTests(StandInCase):
             self.assertCountEqual(node.recorder.applied, [(each.answer.seq, each.payload) for each in outcomes])
 
     def test_lost_response_is_replaced_by_the_original_result(self) -> None:
+        self.patch(forward_session, "GAP_MAX", 1)
         world = self.start()
         self.announce(3)
         for mode in Mode:
@@ -65,6 +66,7 @@ class ResubmissionTests(StandInCase):
             self.assert_all_applied_once()
 
     def test_restarted_process_does_not_repeat_an_identity(self) -> None:
+        self.patch(forward_session, "GAP_MAX", 1)
         world = self.start()
         world.crash(3)
         for _ in range(2):
@@ -89,6 +91,7 @@ class ResubmissionTests(StandInCase):
             self.assertEqual(outcome.kind, "OutcomeUnknown")
 
     def test_received_results_are_acknowledged(self) -> None:
+        self.patch(forward_session, "GAP_MAX", 1)
         self.start()
         self.announce(3)
         self.assert_serves(3)
