@@ -7,6 +7,7 @@ from itertools import product
 import attrs
 
 from tests.node.test_absences import AbsencesCase
+from tests.tiers import extended
 from txvbcast.config import InactivityConfig, ProtocolConfig
 from txvbcast.errors import NoQuorum
 from txvbcast.node.absence import extension
@@ -19,10 +20,12 @@ class JobCase(AbsencesCase):
     """Jobs for node 3, whose estimates and steps are 2 s."""
 
     config = ProtocolConfig(1, (), inactivity=InactivityConfig(max_s=15.0))
+    member = 3
 
     def begin(self, through: int, expected_s: float | None = None, source: str = "job") -> AbsenceKey:
         self.patch(extension, "JOB_STEP_S", 2.0)
-        absence = self.absences(through).hold(Notice("device", {}, source, True, 5.0, 3, expected_s, policy=PLATFORM))
+        notice = Notice("device", {}, source, True, 5.0, self.member, expected_s, policy=PLATFORM)
+        absence = self.absences(through).hold(notice)
         self.until(lambda: absence.confirmed, "the confirmation")
         return self.absences(through).key_of(absence)
 
@@ -76,8 +79,7 @@ class LifetimeTests(JobCase):
             self.world.freeze(3, loses_packets)
             self.assertEqual((self.report(key, 8), self.standing(1, 3)), ("held", "inactive"))
             self.world.thaw(3)
-            if not loses_packets:  # a member that has missed the extensions may return at once (ABS-18)
-                self.assertEqual((self.report(key, 4), self.standing(1, 3)), ("held", "inactive"))
+            self.assertEqual((self.report(key, 4), self.standing(1, 3)), ("held", "inactive"))
             self.absences(2).end_by(key, "job", "done")
             self.world.run_until(lambda: self.standing(1, 3) == "normal", 2.0 if loses_packets else 1.0, "the return")
 
@@ -88,6 +90,88 @@ class LifetimeTests(JobCase):
             self.absences(ender).end_from(3, "job")
             self.assertEqual(self.report(key, 2), "ended")
             self.assertEqual([each["source"] for each in self.absences(3).in_progress()], ["other"])
+
+
+@extended
+class PauseTests(JobCase):
+    """Jobs for node 1, the preferred master, whose pause outlasts a step and costs it its links."""
+
+    config = ProtocolConfig(1, (), inactivity=InactivityConfig(max_s=40.0))
+    member = 1
+
+    def pause(self, through: int, seconds: float = 12.0, loses_packets: bool = True) -> AbsenceKey:
+        self.until(self.world.quiet, "everything is settled")
+        key = self.begin(through)
+        self.report(key, 0.5)
+        self.world.freeze(1, loses_packets)
+        if through == 1:
+            self.world.run(seconds)
+        else:
+            self.report(key, seconds)
+        return key
+
+    def assert_stays_absent(self, key: AbsenceKey) -> None:
+        self.world.thaw(1)
+        for _ in range(20):
+            self.assertEqual(self.report(key, 0.25), "held")
+            self.assertNotEqual(self.world.nodes[3].driver.view.master, 1)
+        self.assertEqual((self.standing(3, 1), self.absences(1).is_announced(1)), ("inactive", True))
+
+    def assert_returns(self, key: AbsenceKey, state: str) -> None:
+        self.assertEqual((self.report(key, 5), self.standing(3, 1)), (state, "normal"))
+
+    def test_resumed_member_stays_absent_until_an_operator_ends_the_absence_by_its_id(self) -> None:
+        for through, loses_packets in product((2, 3, 1), (False, True)):
+            key = self.pause(through, loses_packets=loses_packets)
+            self.assert_stays_absent(key)
+            self.world.run(0.1)
+            (change,) = self.absences(1).in_progress()
+            self.absences(1).end(change["change_id"])
+            self.assert_returns(key, "ended")
+
+    def test_member_that_was_paused_before_the_announcement_stays_absent(self) -> None:
+        for through in (2, 3):
+            self.world.freeze(1, True)
+            self.world.run(3)
+            key = self.begin(through)
+            self.report(key, 12)
+            self.assert_stays_absent(key)
+            self.absences(through).end_by(key, "job", "done")
+            self.assert_returns(key, "ended")
+
+    def test_absence_that_was_ended_during_the_pause_stays_ended(self) -> None:
+        for through, before_s, after_s in ((2, 12.0, 0.1), (1, 0.5, 12.0)):
+            key = self.pause(through, before_s)
+            self.world.run(0.1)
+            self.absences(3).end_from(1, "job")
+            self.world.run(after_s)
+            self.world.thaw(1)
+            self.assert_returns(key, "ended")
+
+    def test_absence_that_was_ended_by_its_key_through_a_third_node_is_not_repeated(self) -> None:
+        _, key = self.absences(2).renew(self.pause(2), "job")
+        self.world.run(0.1)
+        self.absences(3).end_by(key, "job", "done")
+        self.world.thaw(1)
+        self.assert_returns(key, "ended")
+
+    def test_absence_of_a_killed_job_expires_within_a_step_of_the_pause(self) -> None:
+        for through in (2, 1):
+            key = self.pause(through)
+            self.world.thaw(1)
+            self.world.run(3.25)
+            self.assert_returns(key, "expired")
+
+    def test_pause_beyond_the_maximum_ends_the_absence(self) -> None:
+        for through in (2, 1):
+            key = self.pause(through, 42.0)
+            self.world.thaw(1)
+            self.assertEqual(self.report(key, 0.25), "expired")
+
+    def test_restart_of_the_member_ends_the_absence(self) -> None:
+        key = self.pause(2)
+        self.restart(1)
+        self.assert_returns(key, "ended")
 
 
 class KeyTests(JobCase):

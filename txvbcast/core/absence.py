@@ -118,6 +118,13 @@ class AbsenceProtocol:
             self.context.reach(CoverageProbe.NEW_ESTIMATE_ANNOUNCED)
             self._announce()
 
+    def on_woke(self) -> None:
+        """Continue the VM changes of jobs, which could not extend them while this node was paused."""
+        if self.changes.extend_jobs() and self.own.core.announced:
+            # The log may list this node as failed by now. An announcement with a new number is repeated on new links.
+            self.changes.skip_to(self.changes.last_number + 1)
+            self._announce()
+
     # --- proxy announcements about this node -------------------------------------------
 
     def on_short_pause(self) -> None:

@@ -319,6 +319,18 @@ class ChangeUpdated(msgspec.Struct, frozen=True):
     is_extension: bool = False
 
 
+class JobReported(msgspec.Struct, frozen=True):
+    """The job that holds a VM change still runs, so a pause of the member must not end the change.
+
+    :ivar step_s: the estimate with which this node's own change continues after such a pause.
+    :ivar allowed_s: the time until the job reaches ``inactivity.max``.
+    """
+
+    change_id: int
+    step_s: float
+    allowed_s: float
+
+
 class ChangeEnded(msgspec.Struct, frozen=True):
     """A VM change has ended. ``outcome`` is ``done``, ``cancelled`` or ``failed``."""
 
@@ -406,7 +418,7 @@ Input = Union[
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
     SnapshotCorrupt, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
-    MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
+    JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
     WasBusy, MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 

@@ -139,6 +139,8 @@ class MemberEvents:
             return
         deadline_s = self.context.now_s + silence_timeout_s(self.context.config, message.expected_ms / 1000)
         self.peers[message.member].on_announcement(message, deadline_s)
+        if not proxy:
+            self.proxy.on_member_announced(message)
         if self.mastership.core.term is not None:
             self.reconcile()
             if not proxy:
@@ -150,6 +152,7 @@ class MemberEvents:
             self.absence.on_over(message)
         elif self.context.is_member(message.member):
             self.peers[message.member].on_over(message)
+            self.proxy.on_over(message)
 
     def on_peer_changed(self, signal: signals.PeerChanged) -> None:
         """Emit an event for a member's new status, and start or stop waiting for its votes on transactions."""

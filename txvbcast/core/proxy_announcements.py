@@ -20,7 +20,7 @@ from txvbcast.core.inputs import ChangeUpdated, MemberAbsent, MemberChangesEnded
 from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.standing import Peer
-from txvbcast.core.vm_changes import FROM_NOW_ON, estimate_of, is_from, proxy_source
+from txvbcast.core.vm_changes import FROM_NOW_ON, estimate_of, is_ended_by, is_from, proxy_source
 from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.messages import (
     PROGRESS_LEVEL,
@@ -47,6 +47,11 @@ END_REQUESTS_MAX = 16
 #: master has marked those without a working link failed, and the rest are only slow.
 STORED_TIMEOUTS = 6
 
+#: A job's announcement is repeated at most this often per estimate, because a member need not adopt it (ABS-18).
+REPEATS_MAX = 3
+#: A member that has also missed a repetition gets this many heartbeat intervals to learn that it is normal.
+REPEAT_AFTER_INTERVALS = 2
+
 
 @attrs.define(eq=False)
 class ProxyAnnouncement:
@@ -57,6 +62,10 @@ class ProxyAnnouncement:
     :ivar request: the caller's request, with its latest facts and duration.
     :ivar stored_by_s: when the confirmation stops waiting for all normal members.
     :ivar is_logged: whether this node has applied the entry that records the absence.
+    :ivar is_job: whether a job holds the absence, which then continues if the member returns without knowing of it.
+    :ivar is_adopted: whether the member's own announcement has covered ``key``, so that its return is deliberate.
+    :ivar repeats: how often the latest estimate was announced again.
+    :ivar repeat_s: when it is next announced again, or None.
     """
 
     change_id: int
@@ -69,6 +78,10 @@ class ProxyAnnouncement:
     stored_by_s: float = 0.0
     is_logged: bool = False
     answered: bool = False
+    is_job: bool = False
+    is_adopted: bool = False
+    repeats: int = 0
+    repeat_s: float | None = None
 
 
 @attrs.define(eq=False)
@@ -145,17 +158,42 @@ class ProxyAnnouncements:
         outlasts = found.basis in FROM_NOW_ON and context.now_s + found.expected_s > announcement.overdue_s
         if not is_explicit and not outlasts:
             return
-        old_key, key = announcement.key, self._next_key(announcement.member)
-        if key[0] != old_key[0] and announcement.answered:
-            return  # the member has restarted, which ends the absence
-        announcement.key, announcement.is_logged = key, False
+        announcement.is_job &= event.is_extension or not is_explicit
+        if self._has_restarted(announcement) and announcement.answered:
+            return  # the restart ends the absence
         announcement.overdue_s = context.now_s + found.expected_s * context.config.inactivity.margin
-        announcement.message = replace(
-            announcement.message, incarnation=key[0], change_id=key[1], expected_ms=round(found.expected_s * 1000)
-        )
+        announcement.repeats = 0
         context.out.append(ChangeEstimated(event.change_id, found.expected_s, found.basis))
-        context.send_all(announcement.message)
+        self._replace(announcement, found.expected_s)
+
+    def _has_restarted(self, announcement: ProxyAnnouncement) -> bool:
+        return self._next_key(announcement.member)[0] != announcement.key[0]
+
+    def _replace(self, announcement: ProxyAnnouncement, expected_s: float) -> None:
+        old_key, key = announcement.key, self._next_key(announcement.member)
+        announcement.key, announcement.repeat_s = key, None
+        announcement.is_logged = announcement.is_adopted = False
+        announcement.message = replace(
+            announcement.message, incarnation=key[0], change_id=key[1], expected_ms=round(expected_s * 1000)
+        )
+        self.context.send_all(announcement.message)
         self.send_over(announcement.member, old_key, announcement.message.source)
+
+    def on_job_reported(self, change_id: int) -> None:
+        """Record that a job holds an announcement."""
+        self.announcements[change_id].is_job = self._can_overlap
+
+    def on_member_announced(self, message: Inactive) -> None:
+        """Record which announcements a member's own one covers."""
+        for each in self.announcements.values():
+            each.is_adopted |= each.member == message.member and (message.incarnation, message.change_id) >= each.key
+
+    def on_over(self, message: AbsenceOver) -> None:
+        """Close a job's announcement that another node has ended, so that it is not repeated."""
+        for each in tuple(self.announcements.values()):
+            is_meant = (each.member, *each.key) == (message.member, message.incarnation, message.change_id)
+            if each.is_job and is_meant and is_ended_by(each.message.source, message):
+                self._close(each, "done")
 
     def _next_key(self, node_id: int) -> tuple[int, int]:
         """Return the (incarnation, absence number) pair that the member is expected to use for its next absence."""
@@ -218,10 +256,11 @@ class ProxyAnnouncements:
             if not is_logged or (announcement.member == peer and self._can_overlap):
                 self.context.send(peer, announcement.message)
         core = self.peers[peer].core
-        if core.standing is not Standing.INACTIVE:
-            return
         for request in self.end_requests.get(peer, ()):
-            if (request.incarnation, request.change_id) > core.over:
+            # A member that has failed during a pause may still continue the VM change of its own job.
+            may_continue = core.standing is Standing.FAILED and isinstance(request, EndChanges)
+            is_absent = core.standing is Standing.INACTIVE or may_continue
+            if is_absent and (request.incarnation, request.change_id) > core.over:
                 self.context.send(peer, request)
 
     def on_tick(self) -> None:
@@ -230,6 +269,8 @@ class ProxyAnnouncements:
             if announcement.overdue_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.PROXY_OVERDUE)
                 self._close(announcement, "overdue")
+            elif announcement.repeat_s is not None and announcement.repeat_s <= self.context.now_s:
+                self._repeat(announcement)
             else:
                 self._answer(announcement)
 
@@ -250,8 +291,30 @@ class ProxyAnnouncements:
                 announcement.stored_by_s = self.context.now_s + STORED_TIMEOUTS * timeout_s
                 self._answer(announcement)
             elif entry.standing is not Standing.FAILED:
-                self.context.reach(CoverageProbe.PROXY_ENDED_BY_MEMBER)
-                self._close(announcement, "overdue" if announcement.overdue_s <= self.context.now_s else "done")
+                self._on_returned(announcement, entry.standing)
+
+    def _on_returned(self, announcement: ProxyAnnouncement, standing: Standing) -> None:
+        """Close an announcement whose member is back, unless it is a job's and the member has missed it."""
+        context = self.context
+        is_overdue = announcement.overdue_s <= context.now_s
+        if is_overdue or not announcement.is_job or announcement.is_adopted:
+            context.reach(CoverageProbe.PROXY_ENDED_BY_MEMBER)
+            self._close(announcement, "overdue" if is_overdue else "done")
+        elif not announcement.repeats:
+            self._repeat(announcement)
+        elif standing is Standing.NORMAL:  # a member adopts nothing while it returns from an unannounced pause
+            announcement.repeat_s = context.now_s + REPEAT_AFTER_INTERVALS * context.config.heartbeat.interval_s
+
+    def _repeat(self, announcement: ProxyAnnouncement) -> None:
+        """Announce a job's absence again, with a new key and the same deadline."""
+        context = self.context
+        if self.journal.table.get(announcement.member) is None or self._has_restarted(announcement):
+            self._close(announcement, "done")
+        elif announcement.repeats >= REPEATS_MAX:
+            self._close(announcement, "overdue")  # so that the job warns
+        else:
+            announcement.repeats += 1
+            self._replace(announcement, (announcement.overdue_s - context.now_s) / context.config.inactivity.margin)
 
     def _answer(self, announcement: ProxyAnnouncement) -> None:
         if announcement.answered or not announcement.is_logged:

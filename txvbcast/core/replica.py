@@ -195,6 +195,7 @@ class Replica:
             inputs.ReadRequested: self.reads.on_request,
             inputs.ChangeBegan: self.absence.on_change_began,
             inputs.ChangeUpdated: self._on_change_updated,
+            inputs.JobReported: self._on_job_reported,
             inputs.ChangeEnded: self._on_change_ended,
             inputs.MemberAbsent: self.proxy.begin,
             inputs.MemberChangesEnded: self.proxy.end_for,
@@ -573,6 +574,7 @@ class Replica:
         if not is_short:
             self.context.out.append(DropDatagrams())
         self.context.notify({"kind": "own_standing", "reason": reason})
+        self.absence.on_woke()
         has_backed_off = late_s > self.context.config.heartbeat.timeout_s
         if is_short:
             if not self.liveness.is_throttled:
@@ -905,6 +907,12 @@ class Replica:
             self.proxy.update(event)
         else:
             self.absence.on_change_updated(event)
+
+    def _on_job_reported(self, event: inputs.JobReported) -> None:
+        if event.change_id in self.proxy.announcements:
+            self.proxy.on_job_reported(event.change_id)
+        else:
+            self.changes.on_job_reported(event)
 
     def _on_change_ended(self, event: inputs.ChangeEnded) -> None:
         if event.change_id in self.proxy.announcements:

@@ -14,7 +14,7 @@ from txvbcast.config import ProtocolConfig
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated, ChangeOpened
 from txvbcast.core.estimator import Estimate, estimate
-from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
+from txvbcast.core.inputs import ChangeBegan, ChangeUpdated, JobReported
 from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.messages import SELF, AbsenceOver, AbsenceTraits
@@ -77,6 +77,8 @@ class VmChange:
     :ivar proxy: whether the change came from another node's proxy announcement.
     :ivar ends_s: when the change is expected to end.
     :ivar overdue_s: when the change times out.
+    :ivar job_step_s: the step that the change may take after a pause. It is 0 until a job reports, and once it is used.
+    :ivar job_limit_s: when that job reaches ``inactivity.max``.
     """
 
     change_id: int
@@ -94,6 +96,8 @@ class VmChange:
     ends_s: float = 0.0
     overdue_s: float = 0.0
     answered: bool = False
+    job_step_s: float = 0.0
+    job_limit_s: float = 0.0
 
 
 @attrs.define(eq=False)
@@ -196,7 +200,8 @@ class VmChanges:
         is_given = updated.expected_s is not None
         if change.explicit and not is_given:
             return False
-        change.explicit |= is_given and not updated.is_extension
+        if is_given and not updated.is_extension:
+            change.explicit, change.job_step_s = True, 0.0
         now_s, before_s = self.context.now_s, change.ends_s
         found = self._estimate(change, updated.expected_s)
         if not is_given and found.basis not in FROM_NOW_ON:
@@ -208,6 +213,21 @@ class VmChanges:
         self.revision += 1
         self.context.out.append(ChangeEstimated(change.change_id, found.expected_s, found.basis))
         return True
+
+    def on_job_reported(self, report: JobReported) -> None:
+        """Allow a job's VM change one step after a pause of this node."""
+        if change := self.in_progress.get(report.change_id):
+            change.job_step_s, change.job_limit_s = report.step_s, self.context.now_s + report.allowed_s
+
+    def extend_jobs(self) -> bool:
+        """Extend the jobs' changes whose estimates have passed during a pause. Return whether there were any."""
+        now_s, is_extended = self.context.now_s, False
+        for change in self.in_progress.values():
+            step_s = min(change.job_step_s, change.job_limit_s - now_s)
+            if step_s > 0 and change.ends_s <= now_s:
+                change.job_step_s = 0.0
+                is_extended |= self.update(ChangeUpdated(change.change_id, step_s, {}, is_extension=True))
+        return is_extended
 
     def _estimate(self, change: VmChange, explicit_s: float | None) -> Estimate:
         elapsed_s = self.context.now_s - change.began_s

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 
 from txvbcast import errors
 from txvbcast.config import CHANGE_OUTCOMES
-from txvbcast.core.inputs import ChangeEnded, ChangeUpdated, Input, PastAbsence
+from txvbcast.core.inputs import ChangeEnded, ChangeUpdated, Input, JobReported, PastAbsence
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absence_records import past_absence_to_json
@@ -243,7 +243,11 @@ class Absence:
 
     def extend(self, extension: Extension | None) -> None:
         """Extend the estimate if that is due, because the holder still reports the operation."""
-        if extension is None or not self.is_in_effect or not extension.is_due(self.age_s, self.announced_s):
+        if extension is None or not self.is_in_effect:
+            return
+        if extension.job_allowed_s is not None:
+            self.absences.step(JobReported(self.change_id, extension.step_s, extension.job_allowed_s))
+        if not extension.is_due(self.age_s, self.announced_s):
             return
         if extension.is_exact:
             self.absences.step(ChangeUpdated(self.change_id, extension.step_s, {}, is_extension=True))

@@ -24,12 +24,14 @@ class Extension:
     :ivar lead_s: the rest of the current estimate at which the step is due.
     :ivar limit_s: the age after which the absence gets no more steps.
     :ivar is_exact: whether the step replaces the estimator, instead of being a fact for it.
+    :ivar job_allowed_s: the time until a job reaches ``inactivity.max``, or None if the holder is not a job.
     """
 
     step_s: float
     lead_s: float
     limit_s: float = inf
     is_exact: bool = False
+    job_allowed_s: float | None = None
 
     @classmethod
     def ahead(cls, step_s: float) -> Extension:
@@ -40,7 +42,7 @@ class Extension:
     def of_job(cls, allowed_s: float) -> Extension:
         """Return the extension of a job whose absence reaches ``inactivity.max`` in ``allowed_s``."""
         step_s = min(JOB_STEP_S, allowed_s)
-        return cls(step_s, lead_s=step_s / 2, is_exact=True)
+        return cls(step_s, lead_s=step_s / 2, is_exact=True, job_allowed_s=allowed_s)
 
     def is_due(self, age_s: float, expected_s: float) -> bool:
         """Return whether to extend an absence that has lasted ``age_s`` of its estimated ``expected_s``."""
