@@ -104,7 +104,7 @@ class FakeAbsences:
     def key_of(self, absence: FakeHeld) -> None:
         """Return no key, like a node of version 0.4.0."""
 
-    def renew(self, key: object, source: str) -> tuple[str, object]:
+    def renew(self, key: object, source: str, elapsed_s: float = 0.0) -> tuple[str, object]:
         return "ended", key
 
     def end_by(self, key: object, source: str, outcome: str) -> str:

@@ -54,6 +54,13 @@ class LifetimeTests(JobCase):
         key = self.begin(3)
         self.assertEqual([self.report(key, 14.5), self.report(key, 2)], ["held", "expired"])
 
+    def test_maximum_of_a_replacement_counts_from_the_start_of_the_job(self) -> None:
+        key, states = self.begin(2), []
+        for quarter in range(1, 29):
+            self.world.run(0.25)
+            states.append(self.absences(2).renew(key, "job", elapsed_s=10 + quarter / 4)[0])
+        self.assertEqual((states[17], states[-1]), ("held", "expired"))
+
     def test_explicit_duration_is_not_extended(self) -> None:
         self.assertEqual(self.report(self.begin(3, 2.0), 3.25), "expired")
         key = self.begin(3)

@@ -34,7 +34,7 @@ class AbsenceControl(Protocol):
     def key_of(self, absence: Absence, /) -> AbsenceKey | None:
         """Return the cluster-wide key of an absence, or None if it was never announced."""
 
-    def renew(self, key: AbsenceKey, source: str, /) -> tuple[KeyState, AbsenceKey]:
+    def renew(self, key: AbsenceKey, source: str, elapsed_s: float = 0.0, /) -> tuple[KeyState, AbsenceKey]:
         """Extend the absence of a job that still runs. Return its state and its current key."""
 
     def end_by(self, key: AbsenceKey, source: str, outcome: ChangeOutcome, /) -> KeyState:

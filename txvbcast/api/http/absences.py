@@ -20,6 +20,7 @@ from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.config.names import NAME_CHARS_MAX, short_repr
+from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.core.vm_changes import owned_source
 from txvbcast.errors import CHANGE_ENDED, Forbidden, Unsafe
 from txvbcast.node.absence.absence_key import AbsenceKey
@@ -175,7 +176,9 @@ class AbsenceRequests:
     @route("PATCH", "/v1/inactive/keys/<key>", ANNOUNCE)
     def renew(self, request: Request, key: str) -> bytes:
         """Report that the job of an absence still runs, so that its estimate is extended."""
-        state, current = self._node.absences.renew(*self._keyed(request, key, read_query(request.uri, "source")))
+        query = read_query(request.uri, "source", "elapsed_ms")
+        elapsed_ms = parsing.number(query, "elapsed_ms", 0, round(DURATION_S_MAX * 1000)) or 0
+        state, current = self._node.absences.renew(*self._keyed(request, key, query), elapsed_ms / 1000)
         return respond(request, {"key": str(current), "state": state})
 
     @route("DELETE", "/v1/inactive/keys/<key>", ANNOUNCE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -40,6 +41,7 @@ class JobAbsence:
     def __init__(self, session: CommandSession, request: Mapping[str, Any], change: Mapping[str, Any]) -> None:
         self.has_expired = False
         self._is_over = False
+        self._began_s = time.monotonic()
         self._nodes = session.nodes
         self._source = request.get("source", "operator")
         self._request = {**request, "member": change["member"]}
@@ -77,7 +79,8 @@ class JobAbsence:
 
     def _renew(self) -> str | None:
         """Extend the latest announcement if that is due, and return its state."""
-        response = self._send("PATCH", self._current)
+        elapsed_ms = round((time.monotonic() - self._began_s) * 1000)
+        response = self._send("PATCH", self._current, elapsed_ms=str(elapsed_ms))
         self._current.key = response.get("key", self._current.key)
         # Once the absence is over, an inactive member is somebody else's business.
         self._is_over |= response.get("state") not in ("held", "orphaned")

@@ -273,15 +273,16 @@ class Absences:
         view, began_us = self._view, round(absence.record.began_unix_s * 1e6)
         return AbsenceKey(view.node_id, absence.change_id, began_us, absence.member, *view.proxy_key(absence.change_id))
 
-    def renew(self, key: AbsenceKey, source: str) -> tuple[KeyState, AbsenceKey]:
+    def renew(self, key: AbsenceKey, source: str, elapsed_s: float = 0.0) -> tuple[KeyState, AbsenceKey]:
         """Extend the absence of a job that still runs, if that is due. Return its state and its current key.
 
+        :param elapsed_s: how long the job has run, possibly under earlier announcements.
         :raises NoQuorum: another node has announced the absence, and this one has no master.
         """
         absence = self._find_by(key, source)
         if absence is None:
             return self._foreign_state(key), key
-        absence.extend(absence.job_extension())
+        absence.extend(absence.job_extension(elapsed_s))
         return _state_of(absence), self.key_of(absence) or key
 
     def end_by(self, key: AbsenceKey, source: str, outcome: ChangeOutcome) -> KeyState:

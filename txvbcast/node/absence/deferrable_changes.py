@@ -254,11 +254,14 @@ class Absence:
         else:
             self.update({"expected_s": extension.step_s})
 
-    def job_extension(self) -> Extension | None:
-        """Return the extension for a running job, or None if the job still waits or its duration is explicit."""
+    def job_extension(self, elapsed_s: float = 0.0) -> Extension | None:
+        """Return the extension for a running job, or None if the job still waits or its duration is explicit.
+
+        :param elapsed_s: how long the job has run, possibly under earlier announcements.
+        """
         if self.state is not AbsenceState.CLEARED or self.notice.expected_s is not None:
             return None
-        return Extension.of_job(self.absences.max_s - self.age_s)
+        return Extension.of_job(self.absences.max_s - max(self.age_s, elapsed_s))
 
     def _poll_holder(self) -> None:
         if self.notice.holder is not None:
