@@ -139,5 +139,8 @@ class EntryPointTests(EmbeddedCase):
     async def test_block_extends_its_estimate(self) -> None:
         await self.start()
         async with self.services[1].inactive("snapshot") as absence:
+            at_entry_s = absence.announced_s
+            self.assertGreaterEqual(at_entry_s, extension.JOB_STEP_S)
+            self.patch(extension, "JOB_STEP_S", 3 * at_entry_s)
             await self.until(lambda: absence.over or absence.announced_s >= extension.JOB_STEP_S)
             self.assertFalse(absence.over)

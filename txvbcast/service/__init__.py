@@ -332,6 +332,7 @@ class Service(TwistedService):
             raise errors.Unsafe(change.unsafe)
         outcome: ChangeOutcome = "failed"
         try:
+            change.extend(change.job_extension())  # the block may pause this node at once
             yield change
             outcome = "done"
         finally:
