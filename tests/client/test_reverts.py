@@ -9,6 +9,7 @@ from tests.client.test_session import SessionCase
 from txvbcast.client.session_driver import _new_name, new_lease_id
 from txvbcast.errors import Aborted, OutcomeUnknown
 from txvbcast.wire.client_messages import Committed, Failed, FailureKind, Submit
+from txvbcast.wire.labels import ID_REUSED
 
 FORGOTTEN = "this request is a duplicate, and the original's result is no longer kept"
 
@@ -67,6 +68,23 @@ class SessionTests(SessionCase):
         self.receive(1, Committed(1, 0, 5, 0, (b"",)))
         self.forget(1, 1)
         self.assertEqual(self.session.name, "s")
+
+    def test_evicted_result_of_a_resent_transaction_fails_only_that_transaction(self) -> None:
+        one, two = self.connect(new_name=lambda: "t")
+        self.submit(2, timeout_s=2.0)
+        ((_, resent),) = self.sent(Submit, self.lose(one))
+        self.forget(two, resent.batch)
+        self.assertEqual(self.session.name, "s")
+        self.receive(two, Committed(resent.batch, 1, 9, 0, (b"r",)))
+        self.wait(2.5)
+        self.assertEqual((self.reported.names, self.reported.committed), ({(1, 0): "s#1"}, {(1, 1): (9, 0, b"r")}))
+
+    def test_resent_number_of_another_transaction_ends_the_session(self) -> None:
+        one, two = self.connect(new_name=lambda: "t")
+        self.submit()
+        ((_, resent),) = self.sent(Submit, self.lose(one))
+        self.receive(two, Failed(resent.batch, (0,), FailureKind.ABORTED, ID_REUSED))
+        self.assertEqual(self.session.name, "t")
 
     def test_generated_ids_differ_although_the_kernel_repeats_its_random_bytes(self) -> None:
         with mock.patch("os.urandom", bytes), mock.patch("random._urandom", bytes):

@@ -81,9 +81,9 @@ class Batch:
         self.payload_bytes -= size
         return size
 
-    def may_commit(self, offset: int) -> bool:
-        """Return whether an earlier attempt may still commit the transaction at ``offset``."""
-        return bool(self.doubts[offset]) or any(attempt.waits(offset) for attempt in self.attempts)
+    def may_commit(self, offset: int, besides: Attempt | None = None) -> bool:
+        """Return whether an attempt other than ``besides`` may still commit the transaction at ``offset``."""
+        return bool(self.doubts[offset]) or any(each.waits(offset) for each in self.attempts if each is not besides)
 
     @property
     def first_unreported(self) -> int:

@@ -276,8 +276,13 @@ class Transactions:
             return False
         if RESULT_DROPPED not in message.reason and ID_REUSED not in message.reason:
             return False
-        states = attempt.batch.states[attempt.start : attempt.end]
-        return any(states[place] != REPORTED for place in message.places if place < len(states))
+        batch = attempt.batch
+        offsets = (attempt.start + place for place in message.places if place < len(attempt.waiting))
+        unreported = [offset for offset in offsets if batch.states[offset] != REPORTED]
+        if ID_REUSED in message.reason:
+            return bool(unreported)
+        # A dropped result is no evidence if another attempt may have committed it: the nodes may have evicted it.
+        return any(not batch.may_commit(offset, besides=attempt) for offset in unreported)
 
     def rename(self, session: str, reason: str) -> None:
         """Begin a new session, and fail the numbered transactions of the old one with OutcomeUnknown.
