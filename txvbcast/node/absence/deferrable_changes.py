@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 
 from txvbcast import errors
 from txvbcast.config import CHANGE_OUTCOMES
-from txvbcast.core.inputs import ChangeEnded, ChangeUpdated, Input, PastAbsence
+from txvbcast.core.inputs import ChangeEnded, ChangeUpdated, Input, JobReported, PastAbsence
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absence_records import past_absence_to_json
@@ -243,18 +243,25 @@ class Absence:
 
     def extend(self, extension: Extension | None) -> None:
         """Extend the estimate if that is due, because the holder still reports the operation."""
-        if extension is None or not self.is_in_effect or not extension.is_due(self.age_s, self.announced_s):
+        if extension is None or not self.is_in_effect:
+            return
+        if extension.job_allowed_s is not None:
+            self.absences.step(JobReported(self.change_id, extension.step_s, extension.job_allowed_s))
+        if not extension.is_due(self.age_s, self.announced_s):
             return
         if extension.is_exact:
             self.absences.step(ChangeUpdated(self.change_id, extension.step_s, {}, is_extension=True))
         else:
             self.update({"expected_s": extension.step_s})
 
-    def job_extension(self) -> Extension | None:
-        """Return the extension for a running job, or None if the job still waits or its duration is explicit."""
+    def job_extension(self, elapsed_s: float = 0.0) -> Extension | None:
+        """Return the extension for a running job, or None if the job still waits or its duration is explicit.
+
+        :param elapsed_s: how long the job has run, possibly under earlier announcements.
+        """
         if self.state is not AbsenceState.CLEARED or self.notice.expected_s is not None:
             return None
-        return Extension.of_job(self.absences.max_s - self.age_s)
+        return Extension.of_job(self.absences.max_s - max(self.age_s, elapsed_s))
 
     def _poll_holder(self) -> None:
         if self.notice.holder is not None:
