@@ -14,6 +14,7 @@ import yaml
 from tests.cluster.running import LONG_TIMEOUT_S, ClusterCase
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import LocalNode
+from txvbcast.runtime.files import replace_file
 
 TIMEOUT_S = 30.0
 
@@ -130,7 +131,7 @@ class QueuedAbsenceTests(AdaptersCase):
 @extended
 class GenerationTests(AdaptersCase):
     def test_all_nodes_continue_after_a_generation_change(self) -> None:
-        """When a whole host is resumed from a saved image, each node checks its state with the others."""
+        """When a whole host is resumed from a saved image, only the writes of that moment have no known outcome."""
         self.make()
         generation = self.cluster.directory / "generation"
         generation.write_text("one\n")
@@ -142,10 +143,11 @@ class GenerationTests(AdaptersCase):
         processes = [node.process for node in nodes]
         with self.load(2, 3) as load:
             load.wait_committed(20)
-            generation.write_text("two\n")
+            replace_file(generation, b"two\n", 0o644)
             for node in nodes:
                 self.wait_until("the change is logged", lambda node=node: "the content of" in node.log.read_text())
             self.wait_home()
             load.wait_committed(50)
-        self.assert_all_committed(load)
+        self.assertEqual([str(each) for each in load.failed() if "may have been rolled back" not in str(each)], [])
+        self.assertLessEqual({each.kind for each in load.failed()}, {"outcome-unknown"})
         self.assertEqual([node.process for node in nodes], processes)

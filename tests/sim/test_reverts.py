@@ -118,6 +118,18 @@ class DetectionTests(RevertCase):
             self.assertEqual({outcome.kind for outcome in outcomes}, {"OutcomeUnknown"})
             self.assertEqual(world.nodes[1].recorder.applied, world.nodes[2].recorder.applied)
 
+    def test_reverted_master_notices_its_fork_after_the_others_have_taken_snapshots(self):
+        world = self.start()
+        self.write(1, b"k=before")
+        world.crash(1)
+        for _ in range(3):
+            self.write(2)
+            for node_id in (2, 3):
+                world.nodes[node_id].driver.replica.journal.mark()
+        self.revert(1)
+        self.assertEqual(self.write(1, b"k=after").kind, "OutcomeUnknown")
+        self.assert_readmitted(1)
+
 
 class IdentityTests(RevertCase):
     def test_equal_request_does_not_receive_the_earlier_result(self):
@@ -198,6 +210,12 @@ class GenerationTests(RevertCase):
         world.nodes[1].reset_links("its new disk ID is durable")
         world.run_until(lambda: core.term, 5, "the bootstrap")
         self.assertEqual(core.term.epoch, epoch)
+
+    def test_nodes_that_are_all_restored_do_not_wait_for_a_better_candidate(self):
+        for node in self.start().nodes.values():
+            Generations.report(node)
+        self.world.run(2 * self.world.config.heartbeat.timeout_s)
+        self.assertTrue(self.world.settled())
 
     def test_learner_stays_one_when_the_restored_voters_bootstrap(self):
         for voters in (1, 3):

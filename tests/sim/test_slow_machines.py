@@ -202,6 +202,13 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.world.run(1.5)
         self.assertEqual(self.world.master(), 3)
 
+    def test_third_member_does_not_depose_a_successor_that_is_still_writing(self):
+        self.start()
+        self.impair([2], sync_s=0.04)
+        self.announce(1)
+        self.world.run(2)
+        self.assertEqual((self.world.master(), self.count("role", "claiming")), (2, 1))
+
     def test_shared_stall_is_announced_only_to_an_older_master(self):
         self.start()
         links = self.world.nodes[3].driver.replica.context.links

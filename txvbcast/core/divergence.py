@@ -18,9 +18,6 @@ from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import REVERTS_LEVEL, ChainPoint, LogSummary
 
-#: A Hello has the hashes at the end of this many earlier epochs, from which a former master learns of its revert.
-EPOCH_ENDS = 4
-
 _ADVICE = "keep this data directory, because it may hold writes that the cluster lacks"
 
 
@@ -56,8 +53,7 @@ class Divergence:
         is_restored = journal.table.is_restored
         points = {self._point(journal.committed), self._point(journal.tail), journal.chain.origin}
         if journal.table.level >= REVERTS_LEVEL:
-            ends = (run.first - 1 for run in journal.runs()[1][1:][-EPOCH_ENDS:])
-            points.update(self._point(seq) for seq in ends if journal.chain.at(seq))
+            points.update(self._point(seq) for seq in journal.epoch_ends if journal.chain.at(seq))
         return LogSummary(
             committed=journal.committed,
             points=() if is_restored else tuple(sorted(point for point in points if point is not None)),

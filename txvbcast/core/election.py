@@ -245,6 +245,7 @@ class Election:
         stagger_s = self.context.config.heartbeat.interval_s * claim_rank(table, me, without=master)
         is_behind = (self.journal.log_epoch, self.journal.stored) < core.lost_by
         is_stranger = self.journal.tail > 0 and not self.disks.is_registered(me) and not self.disks.lost
+        is_stranger = is_stranger and table.can_lead(filter(self.disks.is_registered, self.context.others))
         candidates = self._normal_candidates(master)
         if is_behind or is_stranger:
             # Another member is the better master, and each of this node's claims would delay that member's.
@@ -317,10 +318,21 @@ class Election:
 
     def _answer_probe(self, peer: int, nonce: int) -> None:
         lost = not self.hears_master() and not self._takes_over and not self._awaits_claim
+        lost = lost and not self._awaits_successor(peer)
         if not lost:
             self._asked[peer] = nonce
         blocked_reason = self.disks.blocked_reason(self.context.links) if lost and self.journal.tail else ""
         self.context.send(peer, ProbeReply(self.journal.promised, nonce, lost, blocked_reason or UNSET))
+
+    def _awaits_successor(self, asker: int) -> bool:
+        """Return whether this node has just handed over to a linked member other than ``asker``.
+
+        If HANDOFF completes that member's quorum, the others hear nothing from it until it repeats its claim.
+        """
+        successor = epochs.master_of(self.journal.promised)
+        is_recent = self.context.now_s - self.mastership.core.quiet_since_s < self.liveness.timeout_s / 2
+        is_other = successor != asker and successor in self.context.links
+        return self.follower.master == self.context.me and is_recent and is_other
 
     @property
     def _takes_over(self) -> bool:

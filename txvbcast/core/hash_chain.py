@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from array import array
+from collections.abc import Iterable
 from hashlib import blake2b
 
 import attrs
@@ -45,6 +46,7 @@ class Chain:
     origin: ChainPoint | None = None
     _first: int = 0
     _hashes: array[int] = attrs.field(factory=lambda: array("Q", [NO_HASH]))
+    _kept: dict[int, int] = attrs.field(factory=dict)
 
     @property
     def last(self) -> int:
@@ -57,7 +59,7 @@ class Chain:
             return self._hashes[seq - self._first] if seq - self._first < len(self._hashes) else None
         if self.origin is None or seq < self.origin.seq:
             return NO_HASH
-        return self.origin.hash if seq == self.origin.seq else None
+        return self.origin.hash if seq == self.origin.seq else self._kept.get(seq)
 
     def head_at(self, seq: int) -> ChainHead | None:
         """Return the hash chain state to store in a snapshot at ``seq``, or None if the chain starts after ``seq``."""
@@ -66,7 +68,7 @@ class Chain:
 
     def reset(self, seq: int, head: ChainHead | None) -> None:
         """Reset the hash chain to the state stored in a snapshot at ``seq``."""
-        self.origin = None if head is None else head.origin
+        self.origin, self._kept = None if head is None else head.origin, {}
         self._first, self._hashes = seq, array("Q", [NO_HASH if head is None else head.hash])
 
     def add(self, entry: Entry) -> None:
@@ -81,7 +83,8 @@ class Chain:
         if self.origin is not None and self.origin.seq >= first:
             self.origin = None
 
-    def forget_before(self, seq: int) -> None:
-        """Free the hashes of the entries before ``seq``."""
+    def forget_before(self, seq: int, kept: Iterable[int] = ()) -> None:
+        """Free the hashes of the entries before ``seq``, except those at the seqs in ``kept``."""
+        self._kept = {each: value for each in kept if each < seq and (value := self.at(each))}
         del self._hashes[: seq - self._first]
         self._first = seq

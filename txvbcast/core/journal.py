@@ -27,6 +27,8 @@ from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine,
 
 #: Maximum number of epoch runs (ranges of entries from one epoch) that describe a log in a START or GRANT message.
 RUNS_MAX = 64
+#: The hashes at the end of this many earlier epochs are kept, so that a former master learns of its revert from them.
+EPOCH_ENDS = 4
 #: When a member gets a new disk, its incarnation number jumps to the next multiple of 2**INCARNATION_BITS. Restarts
 #: with the previous disk can never count that high.
 INCARNATION_BITS = 32
@@ -244,6 +246,11 @@ class Journal:
     def last_of(self, epoch: int) -> int:
         """Return the last seq in this log that was ordered in ``epoch``, or 0."""
         return next((self._run_at(run.first)[1] for run in reversed(self._runs) if run.epoch == epoch), 0)
+
+    @property
+    def epoch_ends(self) -> list[int]:
+        """The last seq of each of the ``EPOCH_ENDS`` epochs before that of the last entry."""
+        return [run.first - 1 for run in self._runs[-EPOCH_ENDS - 1 :][1:]]
 
     def runs(self) -> tuple[int, tuple[Run, ...]]:
         """Describe the log by the first seq of each of its latest ``RUNS_MAX`` epochs.
@@ -504,7 +511,7 @@ class Journal:
         before = self.marks[-1].seq if self.marks else 0
         if before > self._first:
             del self._bytes[: before - self._first]
-            self.chain.forget_before(before)
+            self.chain.forget_before(before, self.epoch_ends)
             self._first = before
         self.marks.append(CompactionPoint(self.applied, self.payload_bytes, self._context.now_s))
 
