@@ -243,10 +243,6 @@ class Journal:
         after = bisect_right(self._runs, seq, key=lambda run: run.first)
         return self._runs[after - 1].epoch, self._runs[after].first - 1 if after < len(self._runs) else self.tail
 
-    def last_of(self, epoch: int) -> int:
-        """Return the last seq in this log that was ordered in ``epoch``, or 0."""
-        return next((self._run_at(run.first)[1] for run in reversed(self._runs) if run.epoch == epoch), 0)
-
     @property
     def epoch_ends(self) -> list[int]:
         """The last seq of each of the ``EPOCH_ENDS`` epochs before that of the last entry."""
