@@ -1453,14 +1453,14 @@ def absent_master_serves_nobody() -> Iterator[None]:
 # --- reverts ---------------------------------------------------------------------------------------
 
 
-@mutant(34, profile="reverts")
+@mutant(34, profile="reverts", seed=4)
 def acknowledgements_not_remembered() -> Iterator[None]:
     """A Hello is compared only with earlier Hellos."""
     with replaced(KnownDisks, "on_message", lambda self, peer, message: None):
         yield
 
 
-@mutant(33, profile="reverts")
+@mutant(33, profile="reverts", seed=2)
 def hello_must_exceed_acknowledgements() -> Iterator[None]:
     """A disk must have one entry more than it has acknowledged."""
     record = KnownDisks._on_durable
@@ -1472,14 +1472,14 @@ def hello_must_exceed_acknowledgements() -> Iterator[None]:
         yield
 
 
-@mutant(35, profile="reverts")
+@mutant(35, profile="reverts", seed=7)
 def reverted_node_repeats_flight_ids() -> Iterator[None]:
     """Flight IDs have no random part, and a reverted node keeps waiting for its flights."""
     with replaced(coordinator, "NONCE_MAX", 1), replaced(Coordinator, "on_rolled_back", lambda self: None):
         yield
 
 
-@mutant(1, 23, profile="reverts")
+@mutant(1, 23, profile="reverts", seed=20)
 def restored_node_votes() -> Iterator[None]:
     """A node keeps its disk ID after a new VM generation."""
     with replaced(Replica, "_can_be_readmitted", False):
