@@ -14,7 +14,7 @@ from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
-from txvbcast.wire.messages import Inactive, Standing, StandingEntry
+from txvbcast.wire.messages import AbsenceOver, Inactive, Standing, StandingEntry
 
 NORMAL, INACTIVE = Standing.NORMAL, Standing.INACTIVE
 CATCHING_UP, FAILED = Standing.CATCHING_UP, Standing.FAILED
@@ -346,3 +346,15 @@ class OwnStandingTests(unittest.TestCase):
             if (cell.state, name) == ("leaving", "changes_over"):
                 to = "returning" if announced else "normal"
             self.assertEqual(self.go(name), to)
+
+
+class UnloggedProxyAnnouncementTests(unittest.SynchronousTestCase):
+    def test_announcement_expires_after_a_late_entry_about_the_members_own_earlier_absence(self) -> None:
+        peer = Peer.make(context(), 3)
+        peer.on_announcement(Inactive(3, 1, 7, 0, "snapshot", 1000, 0, 0, "node 2"), 1.0)
+        peer.on_over(AbsenceOver(3, 1, 7))
+        for to in (Standing.INACTIVE, Standing.NORMAL):
+            peer.on_entry(StandingEntry(3, to, True, 1, 6, source="self"), 1.0)
+        peer.core.context.now_s = 2.0
+        peer.on_tick(Standing.NORMAL)
+        self.assertIs(peer.core.standing, Standing.NORMAL)

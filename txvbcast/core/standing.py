@@ -290,7 +290,7 @@ class Peer:
     @property
     def _is_proxy_announced(self) -> bool:
         """Whether the member's latest absence was announced by another node, and not by the member itself."""
-        return self.core.revision <= 0 and self.core.source != SELF
+        return self.core.revision == 0 or (self.core.revision < 0 and self.core.source != SELF)
 
     def on_entry(self, entry: StandingEntry, deadline_s: float, seq: int = 0) -> None:
         """Update the member's standing from a log entry, unless the member has since announced a newer absence."""
