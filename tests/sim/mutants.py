@@ -951,7 +951,7 @@ def reads_without_a_quorum() -> Iterator[None]:
         yield
 
 
-@mutant(16, profile="quiet", seed=1)
+@mutant(16, profile="quiet", seed=8)
 def reads_served_from_local_state() -> Iterator[None]:
     """A node serves a linearizable read from its local state."""
 
@@ -1187,7 +1187,7 @@ def new_disk_votes_at_once() -> Iterator[None]:
         yield
 
 
-@mutant(5, 15, 18, 21, profile="disks")
+@mutant(5, 15, 18, 21, 33, profile="disks")
 def new_disk_continues_old_incarnations() -> Iterator[None]:
     """A new disk continues the old disk's incarnations, which a restart of the old disk can reuse."""
 
@@ -1259,7 +1259,7 @@ def chain_not_compared_in_hello() -> Iterator[None]:
         yield
 
 
-@mutant(0, 23, profile="elections", seed=5)
+@mutant(0, 23, profile="elections", seed=20)
 def uncommitted_entries_taken_for_divergence() -> Iterator[None]:
     """Nodes reject each other because of entries that one of them has not committed."""
     differs = Divergence._differs
@@ -1277,7 +1277,7 @@ def chain_left_out_of_the_snapshot() -> Iterator[None]:
 # --- progress during absences -----------------------------------------------------------------
 
 
-@mutant(24, profile="queued absences", seed=14)
+@mutant(24, profile="queued absences", seed=17)
 def inactive_node_stays_master() -> Iterator[None]:
     """A node that becomes master while it is inactive confirms its predecessor's absence, and stays master."""
     continue_leaving, check_slot = AbsenceProtocol.continue_leaving, Absence._check_slot
