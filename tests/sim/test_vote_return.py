@@ -35,7 +35,7 @@ class VoteReturnTests(unittest.SynchronousTestCase):
         return self.world.nodes[self.world.master()].driver.view.table.voters
 
     def returns(self):
-        return [entry for entry in self.world.performed if entry.members and "regained" in entry.members.reason]
+        return [entry for entry in self.world.applied if entry.members and "regained" in entry.members.reason]
 
     def test_running_majority_commits_after_an_overlap_has_ended(self):
         world = self.start(3, 2, 3)
@@ -45,7 +45,7 @@ class VoteReturnTests(unittest.SynchronousTestCase):
         world.freeze(3)
         world.submit(1, b"k=v")
         world.run(2.0)
-        self.assertTrue(any(entry.flight for entry in world.performed))
+        self.assertTrue(any(entry.flight for entry in world.applied))
 
     def test_no_vote_returns_between_the_steps_of_a_departure(self):
         for absent, voters in (((2, 3), (1,)), ((3, 1), (2,))):

@@ -327,7 +327,7 @@ class Election:
     def _awaits_successor(self, asker: int) -> bool:
         """Return whether this node has just handed over to a linked member other than ``asker``.
 
-        If HANDOFF completes that member's quorum, the others hear nothing from it until it repeats its claim.
+        If HANDOFF completes that member's quorum, the others receive nothing from it until it repeats its claim.
         """
         successor = epochs.master_of(self.journal.promised)
         is_recent = self.context.now_s - self.mastership.core.quiet_since_s < self.liveness.timeout_s / 2

@@ -143,7 +143,7 @@ class Machines:
             self._world.stalled_disks.add(node_id)
         else:
             self._world.stalled_disks.discard(node_id)
-            if self.faults[node_id].process != "suspended":  # its clock is set back when it resumes
+            if self.faults[node_id].process != "suspended":  # its clock is rolled back when it resumes
                 self._world.nodes[node_id].disk_clock.resume()
 
     def _stall_links(self, node_id: int, is_stopped: bool) -> None:

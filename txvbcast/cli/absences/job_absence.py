@@ -82,7 +82,7 @@ class JobAbsence:
         elapsed_ms = round((time.monotonic() - self._began_s) * 1000)
         response = self._send("PATCH", self._current, elapsed_ms=str(elapsed_ms))
         self._current.key = response.get("key", self._current.key)
-        # Once the absence is over, an inactive member is somebody else's business.
+        # Once the absence is over, the member can be inactive only for another caller.
         self._is_over |= response.get("state") not in ("held", "orphaned")
         return response.get("state")
 
