@@ -13,8 +13,8 @@ from txvbcast.core.inputs import (
     Received,
     Restored,
     SnapshotChunkStored,
-    SnapshotCorrupt,
     SnapshotRetained,
+    SnapshotWanted,
 )
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import FetchSnapshot, SnapshotChunk, Start
@@ -67,7 +67,7 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
         self.replica.witness_snapshots.is_wanted = False
         self.replica.context.take_effects()
         self.assertEqual(self.asked(60.0), [])
-        self.replica.step(0.0, SnapshotCorrupt())
+        self.replica.step(0.0, SnapshotWanted())
         self.assertEqual(self.asked(60.0), [1])
         self.assertEqual(len(self.offer(15)), 1)
 

@@ -14,10 +14,10 @@ from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
 from txvbcast.core.effects import ReadSnapshot
 from txvbcast.core.inputs import (
     SnapshotChunkStored,
-    SnapshotCorrupt,
     SnapshotRead,
     SnapshotRetained,
     SnapshotUnreadable,
+    SnapshotWanted,
 )
 from txvbcast.errors import CorruptStore
 from txvbcast.interfaces import IIncrementalResourceManager
@@ -103,7 +103,7 @@ class CorruptSnapshotTests(SnapshotCase):
     def assert_replaced(self, seq: int) -> None:
         """Take the snapshot that the core would ask for: it alone restores everything, and deltas can follow it."""
         node = self.node
-        self.assertIn(SnapshotCorrupt(), node.inputs)
+        self.assertIn(SnapshotWanted(), node.inputs)
         node.snapshotter.take_snapshot(prefix(seq))
         node.settle()
         self.assertEqual(node.inputs[-1], SnapshotRetained(seq))
@@ -134,7 +134,7 @@ class CorruptSnapshotTests(SnapshotCase):
         self.assertTrue(
             b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * snapshot_transfer.CHUNK_BYTES]
         )
-        self.assertEqual(self.node.inputs, [SnapshotCorrupt(), SnapshotUnreadable(7)])
+        self.assertEqual(self.node.inputs, [SnapshotWanted(), SnapshotUnreadable(7)])
         self.assertEqual(self.send(), [])
         self.assert_replaced(42)
 
@@ -181,7 +181,7 @@ class CorruptSnapshotTests(SnapshotCase):
         self.node.snapshotter.take_snapshot(prefix(42))
         self.node.settle()
         inputs = [type(each) for each in self.node.inputs if not isinstance(each, SnapshotUnreadable)]
-        self.assertEqual(inputs, [SnapshotCorrupt, SnapshotRetained, SnapshotCorrupt])
+        self.assertEqual(inputs, [SnapshotWanted, SnapshotRetained, SnapshotWanted])
         self.assert_replaced(42)
 
     def test_backup_that_finds_corruption_has_the_snapshot_replaced(self) -> None:

@@ -161,7 +161,7 @@ CORRUPTIONS: dict[str, Callable[[Managers], object]] = {
     "create revision": lambda each: _replace_value(each, created=1),
     "lease of a key": lambda each: _replace_value(each, lease=7),
     "lost key": lambda each: each.kv.store.values.pop("cold"),
-    "history": lambda each: each.kv.store.history.parts[0].names.reverse(),
+    "history": lambda each: each.kv.store.history.latest.names.__setitem__(-1, "other"),
     "lease": lambda each: each.kv.store.leases.now.update({"7": 1}),
     "counter": lambda each: each.kv.store.compact(10**6),
     "user": lambda each: each.users.put("admin", User(("admin",), b"password")),

@@ -58,8 +58,8 @@ class Compaction:
             self.journal.mark()
             self._take_snapshot()
 
-    def on_snapshot_corrupt(self) -> None:
-        """Replace this node's corrupt snapshot by taking a new one or, on a witness, by copying another member's."""
+    def on_snapshot_wanted(self) -> None:
+        """Replace this node's snapshot by taking a new one or, on a witness, by copying another member's."""
         if self.journal.is_bootstrapped:
             self._take_snapshot()
 

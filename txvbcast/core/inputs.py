@@ -220,8 +220,8 @@ class SnapshotChunkStored(msgspec.Struct, frozen=True):
     unusable: str = ""
 
 
-class SnapshotCorrupt(msgspec.Struct, frozen=True):
-    """The snapshot on this node's disk is corrupt, and a new one must replace it."""
+class SnapshotWanted(msgspec.Struct, frozen=True):
+    """The node needs a new snapshot, because the one on its disk is corrupt or is to be rewritten."""
 
 
 class SnapshotUnreadable(msgspec.Struct, frozen=True):
@@ -416,7 +416,7 @@ class StopRequested(msgspec.Struct, frozen=True):
 Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
-    SnapshotCorrupt, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
+    SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
     WasBusy, MemberChangeRequested, MasterMoveRequested, StopRequested,

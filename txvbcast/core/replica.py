@@ -186,7 +186,7 @@ class Replica:
             inputs.Checksummed: lambda event: self.checksums.checks.on_own(event.state_sum),
             inputs.SnapshotRead: self.server.on_snapshot_read,
             inputs.SnapshotChunkStored: self._on_snapshot_chunk_stored,
-            inputs.SnapshotCorrupt: lambda event: self.compaction.on_snapshot_corrupt(),
+            inputs.SnapshotWanted: lambda event: self.compaction.on_snapshot_wanted(),
             inputs.SnapshotUnreadable: lambda event: self.server.on_snapshot_unreadable(event.token),
             inputs.SnapshotImpossible: lambda event: self.recovery.on_snapshot_impossible(),
             inputs.EntriesCorrupt: self.recovery.on_corrupt,

@@ -1,7 +1,8 @@
 """The key history: the latest key events of a key-value store, each with the key's previous value.
 
 It lets watches start in the past and reads use an earlier revision. Its length depends only on the log, so it is the
-same on every node.
+same on every node. A compaction removes events from this replicated history at once, but the node can still read them
+until it releases them; see :mod:`txvbcast.kv.retention`.
 """
 
 from __future__ import annotations
@@ -95,6 +96,17 @@ class HistoryPart(msgspec.Struct, array_like=True):
         end = position - self.first
         return OpenPart(self.first, [*self.names[:end]], [*self.after[:end]], [*self.before[:end]], self.size_bytes)
 
+    def between(self, begin: int, end: int, oldest: int = 0) -> HistoryPart:
+        """Return this part's events between two positions, with their exact size.
+
+        :param oldest: omit the previous values that were written before this revision.
+        """
+        part = self._slice(max(0, begin - self.first), end - self.first, 0)
+        part.before = tuple([value if value and value.modified >= oldest else None for value in part.before])
+        value_bytes = sum([len(value.value) for value in chain(part.after, part.before) if value])
+        part.size_bytes = CHANGE_BYTES * len(part.names) + sum(map(len, part.names)) + value_bytes
+        return part
+
     def since(self, position: int) -> Iterator[KeyEvent]:
         """Return this part's events from ``position`` on."""
         begin = max(0, position - self.first)
@@ -152,6 +164,8 @@ class KeyHistory:
 
     Events are numbered from 0: an event's **position** is the number of events before it.
 
+    :ivar parts: the events that this node can read, including compacted ones that it has not released.
+    :ivar released_end: the position before which a compaction has removed the previous values from ``parts``.
     :ivar is_brief: whether snapshots may omit an event's new value, which can be derived from later events or the
         current data.
     :ivar origin: the position at which the history was last restarted, or 0.
@@ -171,8 +185,10 @@ class KeyHistory:
     cache: PastCache = attrs.field(factory=PastCache)
     index: EventIndex = attrs.field(factory=EventIndex)
     restored: dict[str, msgspec.Raw] | None = None
+    released_end: int = 0
+    _head: Sequence[HistoryPart] = ()  # the replicated events of the compaction revision, until they are in ``parts``
     _changed: dict[str, HistoryPart | None] = attrs.field(factory=dict)
-    _size_bytes: int = 0  # of all but the latest part
+    _size_bytes: int = 0  # of the replicated parts but the latest
     _garbage: deque[HistoryPart] = attrs.field(factory=deque)  # dropped parts that are not freed yet
 
     @property
@@ -189,11 +205,27 @@ class KeyHistory:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all retained events, as counted towards the history's size limit."""
+        """The size of the replicated events, as counted towards the history's size limit."""
         return self._size_bytes + self.latest.size_bytes
+
+    @property
+    def unreleased_end(self) -> int:
+        """The position after the compacted events that this node has not released, or 0 if there are none."""
+        return self._head[-1].end if self._head else 0
+
+    def _replicated(self) -> list[HistoryPart]:
+        """Return the parts that are the same on every node, and that snapshots hold."""
+        return [*self._head, *self.parts[self._index_of(self.unreleased_end) :]] if self._head else self.parts
+
+    def _index_of(self, position: int) -> int:
+        return max(0, bisect_right(self.parts, position, key=_first) - 1)
 
     def begin_part(self) -> Steps[None]:
         """Finish the latest part and start a new one. Call this only after an entry has been applied completely."""
+        yield from self._finish_latest()
+        self.trim()
+
+    def _finish_latest(self) -> Steps[None]:
         latest = self.latest
         parts: list[HistoryPart] = []
         for part in latest.split():
@@ -205,35 +237,92 @@ class KeyHistory:
         self._changed.update({str(part.first): part for part in parts})
         self.parts[-1:] = [*parts, OpenPart(latest.end)]
         self._size_bytes += sum([part.size_bytes for part in parts])
-        self.trim()
+
+    def compact(self, revision: int) -> Steps[bool]:
+        """Drop the events before ``revision`` from the replicated history. Return False if it lacks that revision.
+
+        The events of ``revision`` stay, because a watch may start there, but they lose the values that they replaced.
+        """
+        begin, end = self.position_after(revision - 1), self.position_after(revision)
+        if begin == end:
+            return False
+        if end > self.latest.first:
+            yield from self._finish_latest()
+        head: list[HistoryPart] = []
+        for part in self.parts[self._index_of(begin) : self._index_of(end - 1) + 1]:
+            head.append(part.between(begin, end, oldest=revision))
+            if not len(head) % STEP_PARTS:
+                yield
+        self._changed.update({str(part.first): None for part in self._replicated() if part.first < end})
+        self._changed.update({str(part.first): part for part in [*head, *self._split_at(end)]})
+        # Even an empty latest part must be stored, because the one before it may not look finished any more.
+        self._changed[str(self.latest.first)] = self.latest.copy()
+        self._head = head
+        self._size_bytes = _finished_bytes(self._replicated())
+        self._limit_unreleased()
+        return True
+
+    def _split_at(self, position: int) -> Sequence[HistoryPart]:
+        """Let a part begin at ``position``. Return it if it is new."""
+        index = self._index_of(position)
+        part = self.parts[index]
+        if part.first == position:
+            return ()
+        rest = part.between(position, part.end)
+        self.parts[index : index + 1] = part.between(part.first, position), rest
+        return (rest,)
+
+    def release(self, position: int) -> None:
+        """Stop keeping the compacted events before ``position``, which must be between two revisions."""
+        if self._head and position > self._head[0].first:
+            self.released_end = self.unreleased_end
+            self._drop(self._index_of(self.released_end), self._head)
+            self._head = ()
+        elif self._head:
+            self._drop(self._index_of(position))
 
     def trim(self) -> None:
-        """Drop the events of the oldest log entries while the history exceeds its limits.
+        """Drop the events of the oldest log entries while the history exceeds its limits."""
+        if gone := self._excess(self._replicated(), self._size_bytes):
+            self.release(self.end)
+            self._size_bytes -= sum([part.size_bytes for part in self.parts[:gone]])
+            self._changed.update(dict.fromkeys([str(part.first) for part in self.parts[:gone]]))
+            self._drop(gone)
+        self._limit_unreleased()
+
+    def _limit_unreleased(self) -> None:
+        if self._head:
+            self.release(self.parts[self._excess(self.parts, _finished_bytes(self.parts))].first)
+
+    def _excess(self, parts: Sequence[HistoryPart], size_bytes: int) -> int:
+        """Return how many of the first ``parts`` exceed the limits, given the size of the finished ones.
 
         The newest finished part is always kept, because the last dropped revision is derived from the first retained
         event.
         """
-        changes, bytes_max = self.changes or CHANGES, self.bytes_max or BYTES_MAX
-        size_bytes, gone = self._size_bytes, 0
-        for position, (part, following) in enumerate(pairwise(islice(self.parts, len(self.parts) - 1)), 1):
+        changes, bytes_max, gone = self.changes or CHANGES, self.bytes_max or BYTES_MAX, 0
+        for count, (part, following) in enumerate(pairwise(islice(parts, len(parts) - 1)), 1):
             if size_bytes <= bytes_max and self.end - following.first < changes:
                 break
             size_bytes -= part.size_bytes
             if following.after[0].seq != part.after[-1].seq:
-                gone, self._size_bytes = position, size_bytes
-        self._changed.update(dict.fromkeys([str(part.first) for part in self.parts[:gone]]))
-        self._garbage += self.parts[:gone]
-        del self.parts[:gone]
-        self.cache.trim(self.begin)
+                gone = count
+        return gone
+
+    def _drop(self, count: int, replacement: Sequence[HistoryPart] = ()) -> None:
+        self._garbage += self.parts[:count]
+        self.parts[:count] = replacement
+        self.cache.trim(self.readable_from)
         self.index.trim(self.begin)
 
-    def free_some(self) -> None:
-        """Free some dropped parts. Freeing all events of a huge entry at once would block the reactor.
+    def free_some(self) -> bool:
+        """Free some dropped parts, and return whether more remain. Freeing a huge entry would block the reactor.
 
         This frees twice as many parts as a step can create, so dropped parts do not accumulate.
         """
         for _ in range(min(len(self._garbage), 2 * STEP_PARTS)):
             self._garbage.popleft()
+        return bool(self._garbage)
 
     def restart(self, origin: int | None = None) -> None:
         """Discard all key events.
@@ -243,17 +332,22 @@ class KeyHistory:
         :param origin: the position at which to continue instead.
         """
         self.origin = self.end + 1 if origin is None else origin
-        self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
+        self._changed.update(dict.fromkeys([str(part.first) for part in self._replicated()]))
         self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
-        self.parts, self._size_bytes = [OpenPart(self.origin)], 0
+        self.parts, self._size_bytes, self._head, self.released_end = [OpenPart(self.origin)], 0, (), 0
         self.cache, self.index = PastCache(), EventIndex()
 
     # --- reading --------------------------------------------------------------------------
 
     @property
     def begin(self) -> int:
-        """The position of the oldest retained event, which is the earliest position at which the store can be read."""
+        """The position of the oldest retained event."""
         return self.parts[0].first
+
+    @property
+    def readable_from(self) -> int:
+        """The earliest position at which the store can be read."""
+        return max(self.begin, self.released_end)
 
     @property
     def dropped(self) -> int:
@@ -267,8 +361,7 @@ class KeyHistory:
         History parts that are created during the iteration are not included. An iterator that is kept across reactor
         turns must not be read beyond the current :attr:`end`, where it could reach a partly applied entry.
         """
-        begin = max(0, bisect_right(self.parts, position, key=_first) - 1)
-        for part in self.parts[begin:]:
+        for part in self.parts[self._index_of(position) :]:
             yield from part.since(position)
 
     def at(self, positions: Iterable[int]) -> Iterator[tuple[int, KeyEvent]]:
@@ -288,7 +381,7 @@ class KeyHistory:
 
     def newest_first(self, position: int) -> Iterator[HistoryPart]:
         """Return the events from ``position`` on in non-empty parts, newest part first. Later events are omitted."""
-        *finished, latest = self.parts[max(0, bisect_right(self.parts, position, key=_first) - 1) :]
+        *finished, latest = self.parts[self._index_of(position) :]
         parts = chain([latest.tail(position)], (part.tail(position) for part in reversed(finished)))
         return (part for part in parts if part.names)
 
@@ -327,7 +420,8 @@ class KeyHistory:
     @property
     def all_rows_changed(self) -> bool:
         """Whether every part of the key history has changed since the last snapshot."""
-        return str(self.begin) in self._changed
+        parts = self._replicated()
+        return all(str(part.first) in self._changed for part in parts[:-1] or parts)
 
     def changed_rows(self) -> Iterator[tuple[str, Any]]:
         """Return the parts of the history that have changed since the last call, as snapshot rows."""
@@ -339,7 +433,7 @@ class KeyHistory:
 
     def all_rows(self) -> Iterator[tuple[str, HistoryPart]]:
         """Return all current parts of the history as snapshot rows, unaffected by later writes."""
-        return ((str(part.first), part) for part in [*self.parts[:-1], self.latest.copy()])
+        return ((str(part.first), part) for part in [*self._replicated()[:-1], self.latest.copy()])
 
     def restore_rows(self, rows: dict[str, msgspec.Raw], seq: int) -> None:
         """Keep the parts from a snapshot in :attr:`restored`. They can only be decoded once the keys are known."""
@@ -348,7 +442,11 @@ class KeyHistory:
     def replace(self, parts: list[HistoryPart]) -> None:
         """Replace the history with the result of :func:`decoded`."""
         self.parts, self.restored, self.cache, self.index = parts, None, PastCache(), EventIndex()
-        self._changed, self._size_bytes = {}, sum([part.size_bytes for part in parts[:-1]])
+        self._changed, self._size_bytes, self._head = {}, _finished_bytes(parts), ()
+
+
+def _finished_bytes(parts: Sequence[HistoryPart]) -> int:
+    return sum([part.size_bytes for part in parts[:-1]])
 
 
 def decoded(rows: dict[str, msgspec.Raw], values: Mapping[str, StoredValue]) -> Steps[list[HistoryPart]]:

@@ -40,7 +40,7 @@ from txvbcast.kv.staging import StagedStore, stage
 from txvbcast.kv.store import KvStore
 from txvbcast.kv.validation import rejections
 from txvbcast.runtime.sharded_set import KEYS_FREED_PER_STEP
-from txvbcast.runtime.steps import Steps, finish
+from txvbcast.runtime.steps import Steps, emptied, finish
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation, decode_operations, encode_result, mismatch
@@ -55,7 +55,7 @@ from txvbcast.wire.kv_operations import (
 )
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.labels import INTERNAL_PREFIX
-from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, KV_LIMITS_LEVEL, MEMBERS_LEVEL, SAFEGUARDS_LEVEL
+from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, KV_LIMITS_LEVEL, MEMBERS_LEVEL, REVERTS_LEVEL, SAFEGUARDS_LEVEL
 from txvbcast.wire.status import KvStoreStatus
 
 _MALFORMED = "the payload is not an operation of the key-value store"
@@ -75,6 +75,8 @@ class KeyValueManager:
     """The in-memory key-value store, rebuilt from the snapshot and the log when the node starts.
 
     :ivar applied_seq: the seq of the snapshot that the store was restored from, or 0.
+    :ivar on_compacted: called after an entry while compacted events await :meth:`release_compacted`. If None, they are
+        released at once.
     """
 
     row_type = StoredValue
@@ -87,6 +89,8 @@ class KeyValueManager:
         self.name = name
         self.applied_seq = 0
         self.store = KvStore()
+        self.on_compacted: Callable[[], None] | None = None
+        self._history = self.store.history  # the store shows a view instead while an entry is partly applied
         self._reserved: dict[str, tuple[str, int]] = {}
         self._reservations: dict[tuple[str, int], str] = {}
         self._garbage: dict[str, StoredValue | None] = {}  # the rows before the last sliced entry, freed in steps
@@ -160,6 +164,18 @@ class KeyValueManager:
         """Call ``listener`` after each applied entry and installed snapshot. Return a function that unsubscribes."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
+
+    @property
+    def unreleased_end(self) -> int:
+        """The history position after the compacted events that this node still keeps, or 0 if there are none."""
+        return self._history.unreleased_end
+
+    def release_compacted(self, position: int) -> Steps[None]:
+        """Free the compacted values up to an earlier :attr:`unreleased_end`, even if no further entry is applied."""
+        self._history.release(position)
+        while self._history.free_some():
+            yield
+        yield from emptied(self._garbage)
 
     # --- IResourceManager ---
 
@@ -428,6 +444,8 @@ class KeyValueManager:
             self.store.begin_brief_history()
         if level >= SAFEGUARDS_LEVEL:
             self.store.begin_safeguards()
+        if level >= REVERTS_LEVEL:
+            self.store.begin_discarding()
         if level >= KV_LIMITS_LEVEL:
             self.store.begin_kv_limits()
             self._notify()
@@ -452,6 +470,11 @@ class KeyValueManager:
             return
         for listener in tuple(self._listeners):  # a listener may unsubscribe
             listener()
+        if position := self._history.unreleased_end:
+            if self.on_compacted is None:
+                finish(self.release_compacted(position))
+            else:
+                self.on_compacted()
 
     def _release(self, flight: str, index: int) -> None:
         key = self._reservations.pop((flight, index), None)

@@ -136,12 +136,13 @@ class KvReader:
     def range_at(self, key: bytes, end: bytes | None, position: int, revision: int = 0) -> Steps[Listing]:
         """Return the keys that a transaction read at a history position, at ``revision`` if that is positive.
 
-        :raises OutcomeUnknown: the key history no longer contains the position.
+        :raises OutcomeUnknown: the key history no longer contains the position or the revision.
         """
-        self._check_retained(position)
+        history = self._store.history
         if revision > 0:
-            position = min(position, self._store.history.position_after(revision))
-        return (yield from past.between(self._store, key, end, max(position, self._store.history.begin)))
+            position = min(position, history.position_after(revision)) if revision >= history.dropped else -1
+        self._check_retained(position)
+        return (yield from past.between(self._store, key, end, position))
 
     def events(self, position: int, count: int) -> Iterator[KeyEvent]:
         """Return the ``count`` key events that a command caused at a history position.
@@ -156,14 +157,14 @@ class KvReader:
 
         The keys are None if that position has been dropped from the history.
         """
-        if position is not None and position < self._store.history.begin:
+        if position is not None and position < self._store.history.readable_from:
             return None, False
         found = yield from past.between(self._store, key, end, position)
         rows = list(_first(found))
         return rows, len(rows) < len(found)
 
     def _check_retained(self, position: int) -> None:
-        if position < self._store.history.begin:
+        if position < self._store.history.readable_from:
             raise OutcomeUnknown("the command's results are no longer in the key history")
 
 

@@ -14,6 +14,7 @@ from txvbcast.kv.batcher import CommandBatcher
 from txvbcast.kv.executor import compares_many_ranges
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
+from txvbcast.kv.retention import ResultRetention
 from txvbcast.kv.watches import Watches
 from txvbcast.runtime.steps import Steps, run
 from txvbcast.wire.kv import KvResult, decode_result
@@ -78,6 +79,7 @@ class KeyValueService:
     ) -> None:
         self.name = kv.name
         self.watches = Watches(kv, clock, self.reader)
+        self.retention = ResultRetention(kv, clock)
         self._node = node
         self._kv = kv
         self._clock = clock
@@ -94,6 +96,11 @@ class KeyValueService:
     def compacted_at(self) -> int:
         """The revision of the last explicit compaction, or -1 if there was none."""
         return self._kv.store.compacted_at
+
+    @property
+    def has_discarded(self) -> bool:
+        """Whether a compaction may have discarded values, which this node's snapshot and log can still hold."""
+        return self._kv.store.discards and self.compacted_at > 0
 
     def require_revisions(self, feature: str) -> None:
         """Check that a feature that depends on revisions is available.
@@ -141,7 +148,8 @@ class KeyValueService:
 
     async def run(self, steps: Steps[T]) -> T:
         """Run the first of ``steps`` now and each further one in a reactor turn of its own, and return the result."""
-        return await run(steps, self._clock)
+        with self.retention.responding():
+            return await run(steps, self._clock)
 
     async def results(
         self, transaction: TxnCommand, result: CommandResult, timeout_s: float, seen: KvReader | None = None
@@ -153,16 +161,17 @@ class KeyValueService:
         """
         assert result.done is not None
         (chosen,) = result.done.steps
-        for step, done in zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True):
-            if not isinstance(step, RangeOp):
-                yield OpResult(step, done.count)
-                continue
-            await self._catch_up(result, timeout_s)
-            reader = seen or await self.reader(is_range=step.end != step.key + b"\0")
-            keys, has_more = await self.run(reader.page(step.key, step.end, done.place))
-            yield OpResult(step, 0, keys, has_more)
-            if len(keys or ()) >= KEYS_AT_ONCE:
-                await deferLater(self._clock, 0.0)
+        with self.retention.responding():
+            for step, done in zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True):
+                if not isinstance(step, RangeOp):
+                    yield OpResult(step, done.count)
+                    continue
+                await self._catch_up(result, timeout_s)
+                reader = seen or await self.reader(is_range=step.end != step.key + b"\0")
+                keys, has_more = await self.run(reader.page(step.key, step.end, done.place))
+                yield OpResult(step, 0, keys, has_more)
+                if len(keys or ()) >= KEYS_AT_ONCE:
+                    await deferLater(self._clock, 0.0)
 
     # --- commands ---
 

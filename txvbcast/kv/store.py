@@ -72,6 +72,7 @@ class KvStore:
         self.copied: dict[int, int] = {}
         self.limits = LimitState()
         self._staged: StagedStore | None = None
+        self._must_discard = False
 
     @property
     def tables(self) -> Mapping[str, Any]:
@@ -111,6 +112,7 @@ class KvStore:
         self.revision = self._counters.now.get("revision", 0)
         self.history.is_brief = "brief" in self._counters.now
         self.history.origin = self._counters.now.get("history_origin", 0)
+        self.history.released_end = self.history.position_after(self._counters.now.get("discarded", 0))
         self._read_limits()
 
     # --- the first revision -------------------------------------------------------------------
@@ -229,9 +231,26 @@ class KvStore:
         self._counters.put("safeguards", 1)
         self._read_limits()
 
+    def begin_discarding(self) -> None:
+        """Let compactions discard values, including the last one. Call this once every member does the same."""
+        self._counters.put("discards", 1)
+        finish(self._discard())
+
+    @property
+    def discards(self) -> bool:
+        """Whether a compaction removes values from the key history, instead of only making them unreadable."""
+        return "discards" in self._counters.now
+
     def compact(self, revision: int) -> None:
-        """Make the revisions before ``revision`` unreadable."""
+        """Make the revisions before ``revision`` unreadable. :meth:`on_applied` then discards them."""
         self._counters.put("compacted", revision)
+        self._must_discard = self.discards
+
+    def _discard(self) -> Steps[None]:
+        self._must_discard, watched_after = False, self.watched_after
+        if (yield from self.history.compact(self.compacted_at)):
+            self._counters.put("discarded", self.compacted_at)
+            self._counters.put("discarded_seq", watched_after)
 
     def jump_revision_small(self, unix_us: int, seq: int) -> None:
         """Make the revision jump, allowing for 100,000 revisions per second since the previous small jump.
@@ -255,7 +274,7 @@ class KvStore:
         """
         self.begin_revisions(seq)
         self.revision = max(self.revision + REVISION_JUMP, min_revision)
-        self.compact(self.revision)
+        self._counters.put("compacted", self.revision)
         self.history.restart()
         self._counters.put("revision", self.revision)
         self._counters.put("history_origin", self.history.origin)
@@ -337,6 +356,8 @@ class KvStore:
             part.size_bytes += size_bytes
             if part.is_full:
                 yield from self.history.begin_part()
+            if self._must_discard:
+                yield from self._discard()
             self.history.free_some()
 
     def detach_lease(self, name: str, row: StoredValue) -> None:
@@ -447,8 +468,10 @@ class KvStore:
     @property
     def watched_after(self) -> int:
         """The seq of the log entry after which the key history is complete."""
-        history = self.history
-        position = history.position_after(self.watched_from - 1)
+        history, revision = self.history, self.watched_from
+        if revision == self._counters.now.get("discarded"):  # the event before it is gone
+            return self._counters.now["discarded_seq"]
+        position = history.position_after(revision - 1)
         if position == history.origin:
             return self.jump_seq or self._counters.now.get("begun", 0)
         last = next(history.since(position - 1))  # or the oldest event, whose entry may be partly dropped

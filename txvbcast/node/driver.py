@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 
 from txvbcast import errors
@@ -541,6 +541,15 @@ class Driver:
         A disk that has not is empty, or stands at some point of the cluster's history.
         """
         return self._is_admitted or self.view.table.is_restored
+
+    def rewrite_snapshot(self) -> Deferred[None]:
+        """Replace the snapshot on disk by one that holds only the current data.
+
+        This fails with NoQuorum if the node is not running, or with StoreError if it cannot take a snapshot.
+        """
+        if self.halted or not self.replica.journal.is_bootstrapped:
+            return fail(errors.NoQuorum("this node is starting or stopping; try again later"))
+        return self.snapshotter.rewrite(self.applied)
 
     def _check_admission(self) -> None:
         """Record whether the resource managers have applied the log up to the entry that registers this disk.

@@ -88,6 +88,9 @@ class AdminNode(DataNode, Protocol):
     def check_corruption(self, timeout_s: float, /) -> Deferred[CorruptionCheckStatus]:
         """Run a corruption check now, which compares the checksums of all members' data."""
 
+    def rewrite_snapshot(self) -> Deferred[None]:
+        """Replace the snapshot on disk by one that holds only the current data."""
+
     def replace_member(self, member: int, small_jump: bool | None = None) -> Deferred[None]:
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
 

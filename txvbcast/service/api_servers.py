@@ -149,6 +149,7 @@ class ApiServers:
         votes = [manager.votes for manager in components.external_managers]
         self._grace = ReturnGrace(votes, components.events, components.timeouts, context.node.driver.view.state)
         self._trail = self._http.site.trail = context.trail
+        self._key_values = context.key_values
         self._components = components
         self._reactor = components.reactor
         self._addresses = config.listen
@@ -202,6 +203,8 @@ class ApiServers:
         """End all streams, stop listening and close the connections."""
         self._drain.stop()
         self._http.close()
+        for kv in self._key_values:
+            kv.retention.stop()
         for port in self._ports:
             await maybeDeferred(port.stopListening)
         if self._metrics is not None:

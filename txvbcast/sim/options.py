@@ -50,6 +50,8 @@ REVERTS_SHARE = 0.4
 #: The share of runs with overlapping operations of a platform, and of the other runs whose absences have traits.
 PLATFORM_SHARE = 0.1
 TRAITS_SHARE = 0.4
+#: The fraction of runs whose clients also compact the key-value store and defragment their nodes.
+COMPACTIONS_SHARE = 0.2
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -81,6 +83,7 @@ class Options:
     :ivar traits: whether announcements have random traits. A ``planned_floor`` of 1 then counts as unset.
     :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
     :ivar reverts: whether the run with lasting faults begins with those of :mod:`~txvbcast.sim.reverts`.
+    :ivar compactions: whether the clients of :mod:`~txvbcast.sim.compactions` run too, unless disks lose entries.
     """
 
     nodes: int
@@ -117,6 +120,7 @@ class Options:
     traits: bool = False
     lasting_kinds: tuple[str, ...] = ()
     reverts: bool = False
+    compactions: bool = False
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -159,6 +163,7 @@ class Options:
             queue_bytes=Random(f"queue {seed} {soak}").choice([1000, 10_000, QueueConfig().max_bytes]),
             pauses_lose_packets=Random(f"pauses {seed} {soak}").random() < 0.5,
             traits=Random(f"traits {seed} {soak}").random() < TRAITS_SHARE,
+            compactions=Random(f"compactions {seed} {soak}").random() < COMPACTIONS_SHARE,
         )
         if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE:
             return options.with_lossy_disks()

@@ -16,6 +16,7 @@ from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
+from txvbcast.sim.compactions import Compactions
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.lasting_faults import LastingFaults
 from txvbcast.sim.lease_holders import Holders
@@ -83,7 +84,10 @@ class Swarm:
         progress = (WritesCommit(),) if options.must_commit and not is_slowed else ()
         has_holders = any(isinstance(watcher, Holders) for watcher in watchers)
         holders = (Holders(is_slow=True),) if options.lasting and not has_holders else ()
-        self.world = self._make_world((self._windows, self._clients, *remote, *progress, *holders, *watchers))
+        self.compactions = Compactions(Random(f"compactions {seed}"))
+        compactions = (self.compactions,) if options.compactions and not (options.lossy or options.reverts) else ()
+        clients = (self._clients, *remote, *compactions)
+        self.world = self._make_world((self._windows, *clients, *progress, *holders, *watchers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
             self.world, Random(f"faults {seed}"), options.pauses_lose_packets, options.traits
@@ -143,6 +147,7 @@ class Swarm:
         self._faults_stopped = True
         self._clients.stop()
         self._remote.stop()
+        self.compactions.stop()
         self._injector.stop_faults()
         self._windows.stop_faults()
         world.network.conditions = attrs.evolve(self.options.conditions, link_break=0.0)

@@ -49,7 +49,8 @@ STREAMS_LEVEL = 11
 #: From this feature level on, nodes probe quiet links, and the log deduplicates all forwarded transactions and records
 #: the traits of absences.
 PROGRESS_LEVEL = 12
-#: From this feature level on, flight IDs stay unique after a VM revert, and a vote that an absence took returns early.
+#: From this feature level on, flight IDs stay unique after a VM revert, a vote that an absence took returns early, and
+#: compacting a key-value store discards values.
 REVERTS_LEVEL = 13
 
 

@@ -292,6 +292,23 @@ class EtcdctlTests(EtcdPortCase):
             self.assertIn(b"saved-value", file.read_bytes())
             self.assertNotIn(b"hidden-user", file.read_bytes())
 
+    async def test_backup_lacks_a_value_that_was_deleted_compacted_and_defragmented(self) -> None:
+        async def backup() -> bytes:
+            await self.vbcast("backup", file := Path(self.mktemp()).absolute())
+            return file.read_bytes()
+
+        self.reload(admit_certificates=True)
+        await self.etcdctl("put", "kept", "kept-value")
+        for secret in ("first-secret", "second-secret"):  # the second one is in a snapshot, and not only in the log
+            await self.etcdctl("put", "k", secret)
+            await self.etcdctl("defrag")
+            deleted = json.loads(await self.etcdctl("del", "k", "-w=json"))
+            self.assertIn(secret.encode(), await backup())
+            await self.etcdctl("compact", deleted["header"]["revision"])
+            await self.etcdctl("defrag")
+            data = await backup()
+            self.assertEqual((secret.encode() in data, b"kept-value" in data), (False, True))
+
 
 @extended
 class PolicyTests(EtcdPortCase):

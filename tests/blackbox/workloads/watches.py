@@ -20,9 +20,12 @@ _STAY_S: Final = 3.0
 
 
 class Watches(Workload):
-    """A writer of unique values, and a watch on each port that keeps resuming on random nodes."""
+    """A writer of unique values, and a watch on each port that keeps resuming on random nodes.
 
-    required = tuple(f"{port} {kind}" for kind in ("writes", "events") for port in PORTS)
+    The history that all watches have passed is compacted, and nodes are defragmented.
+    """
+
+    required = ("compactions", *(f"{port} {kind}" for kind in ("writes", "events") for port in PORTS))
     pause_s = 0.2
 
     def __init__(self, lab: Lab, seed: int) -> None:
@@ -30,6 +33,8 @@ class Watches(Workload):
         self._acknowledged: set[str] = set()
         self._seen: dict[str, list[str]] = {port: [] for port in PORTS}
         self._next: dict[str, int] = {}  # a revision on the etcd port, otherwise a seq
+        self._revisions: dict[str, int] = {}  # by value
+        self._compacted = 0
 
     def start(self) -> None:
         send = partial(self.ports.http(self.any_node()).send, "POST", "/v1/kv", wait_s=CALL_S)
@@ -38,13 +43,22 @@ class Watches(Workload):
         super().start()
 
     def steps(self) -> Iterable[Step]:
-        return [self._write, *(partial(self._follow, port) for port in PORTS)]
+        return [self._write, self._compact, *(partial(self._follow, port) for port in PORTS)]
 
     def _write(self, tag: str = "value") -> None:
         number, port = next(self.numbers), self.rng.choice(PORTS)
         self.ports.put(port, self.any_node(), f"{_PREFIX}{number % 10}", f"{tag}{number}".encode())
         self._acknowledged.add(f"{tag}{number}")
         self.done[f"{port} writes"] += 1
+
+    def _compact(self) -> None:
+        revision = min(self._revisions.get(seen[-1], 0) if seen else 0 for seen in self._seen.values())
+        if revision > self._compacted:
+            self._compacted = revision
+            self.ports.etcd(self.any_node()).call("Compact", revision=revision)
+            self.ports.etcd(self.any_node()).call("Defragment")
+            self.done["compactions"] += 1
+            self.stopping.wait(_STAY_S)
 
     def _follow(self, port: str) -> bool:
         """Watch on one node for a while, and return whether the last write has arrived."""
@@ -80,6 +94,7 @@ class Watches(Workload):
                 if response.canceled:
                     raise Violation(f"node {k} cancelled an etcd watch from revision {revision}: {response}")
                 for event in response.events:
+                    self._revisions[event.kv.value.decode()] = event.kv.mod_revision
                     yield event.kv.mod_revision, [event.kv.value.decode()]
         finally:
             responses.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final, NoReturn
@@ -40,7 +41,7 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.etcd.ranges import ROWS_AT_ONCE
 from txvbcast.api.grpc.calls import CallError, Code
 from txvbcast.api.listeners.caller import CallInfo
-from txvbcast.errors import NoQuorum, Unsafe
+from txvbcast.errors import NoQuorum, StoreError, Unsafe
 from txvbcast.security.access import ADMITTED, OPEN
 from txvbcast.wire.kv_limits import Alarm, AlarmKind
 from txvbcast.wire.kv_operations import not_yet
@@ -50,6 +51,8 @@ from txvbcast.wire.messages import Role
 VERSION: Final = "3.6.11"
 #: The version of the cluster as a whole and of its storage, which etcd gives without the patch level.
 CLUSTER_VERSION: Final = VERSION.rpartition(".")[0] + ".0"
+#: How long Defragment waits to learn of a compaction through another node. etcdctl gives up after 5 s.
+CATCH_UP_S: Final = 3.0
 
 BY_VBCAST: Final = CallError(Code.UNIMPLEMENTED, "etcdserver: members are changed with 'vbcast members'")
 NO_DOWNGRADE: Final = CallError(
@@ -166,8 +169,18 @@ class ClusterService:
         found = [AlarmMember(memberID=each.member, alarm=AlarmType.Value(each.kind.value)) for each in alarms]
         return AlarmResponse(header=self._node.header(), alarms=found)
 
-    def defragment(self, request: DefragmentRequest, caller: CallInfo) -> DefragmentResponse:
-        """Do nothing: freed space is reused without defragmentation."""
+    async def defragment(self, request: DefragmentRequest, caller: CallInfo) -> DefragmentResponse:
+        """Rewrite this node's snapshot, so that its backups lack the compacted values."""
+        driver = self._node.driver
+        if not driver.lacks_master:
+            with suppress(NoQuorum):  # as in etcd, the call needs no quorum
+                await driver.read_barrier(CATCH_UP_S)
+        if self._node.kv.has_discarded:
+            try:
+                with etcd_errors():
+                    await driver.rewrite_snapshot()
+            except StoreError as error:
+                raise CallError(Code.FAILED_PRECONDITION, f"etcdserver: cannot defragment: {error}") from error
         return DefragmentResponse()
 
     async def hash(self, request: HashRequest, caller: CallInfo) -> HashResponse:

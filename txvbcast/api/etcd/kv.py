@@ -42,6 +42,7 @@ from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget
 from txvbcast.kv.reader import KvReader
+from txvbcast.kv.retention import ResultRetention
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
@@ -145,7 +146,7 @@ class KvService:
             step = (checked(result).done or OpResponse(0, 0)).steps[0]
         position = 0 if any(each.revision > 0 for each in ranges) else step.place
         limit = _ReadLimit(response_budget.BUDGET_BYTES + 2 * reader.size_since(position))
-        chunks = _txn_chunks(response, _fill_txn(response, reader, request, step, limit))
+        chunks = _txn_chunks(response, _fill_txn(response, reader, request, step, limit), self._node.kv.retention)
         first = next(chunks)
         return response if first is response else ChunkedResponse(chain((first,), chunks), self._clock, self._budget)
 
@@ -175,10 +176,12 @@ def _delete_chunks(
     yield DeleteRangeResponse(header=header, deleted=step.count)
 
 
-def _txn_chunks(response: TxnResponse, steps: Iterator[int | None]) -> Iterator[TxnResponse | int]:
+def _txn_chunks(
+    response: TxnResponse, steps: Iterator[int | None], retention: ResultRetention
+) -> Iterator[TxnResponse | int]:
     """Yield the growth of a TxnResponse at each pause and whenever it is large, and then the response itself."""
     grown_bytes = 0
-    with etcd_errors():
+    with etcd_errors(), retention.responding():
         for size_bytes in steps:
             grown_bytes += size_bytes or 0
             if not size_bytes or grown_bytes > SMALL_BYTES:

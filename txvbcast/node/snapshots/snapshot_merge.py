@@ -7,7 +7,7 @@ to the data that changed.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from itertools import chain
 from typing import Final
 
@@ -36,9 +36,15 @@ OUTDATED_FRACTION: Final = 0.75
 
 
 class DeltaMerger:
-    """The background task that merges the deltas of the latest snapshot."""
+    """The background task that merges the deltas of the latest snapshot.
 
-    def __init__(self, storage: SnapshotStorage, pacer: Pacer) -> None:
+    :param on_merged: called after each merge.
+    :ivar base_seq: once the snapshot covers this seq, all deltas are merged unless the first one covers it.
+    """
+
+    def __init__(self, storage: SnapshotStorage, pacer: Pacer, on_merged: Callable[[], None]) -> None:
+        self.base_seq = 0
+        self._on_merged = on_merged
         self._storage = storage
         self._pacer = pacer
         self._merging: Deferred[None] | None = None
@@ -56,13 +62,16 @@ class DeltaMerger:
 
     def _deltas_to_merge(self) -> Sequence[Delta]:
         latest = self._storage.latest
-        return _to_merge(latest.deltas) if latest.deltas and latest.corruption is None else ()
+        if not latest.deltas or latest.corruption is not None:
+            return ()
+        return latest.deltas if latest.base_seq < self.base_seq <= latest.prefix.seq else _to_merge(latest.deltas)
 
     async def _merge_all(self) -> None:
         while deltas := self._deltas_to_merge():
             seen: defaultdict[str, ShardedSet] = defaultdict(ShardedSet)
             if (merged := await self._merge(deltas, seen)) is not None:
                 await self._storage.keep(deltas, merged)
+            self._on_merged()
             for known in seen.values():
                 while known.shards:
                     known.free_some()

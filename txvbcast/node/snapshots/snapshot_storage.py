@@ -93,6 +93,11 @@ class StoredSnapshot:
         return self.deltas[-1].header.prefix
 
     @property
+    def base_seq(self) -> int:
+        """The seq of the first delta, or 0. The snapshot holds no row that was replaced or deleted up to this seq."""
+        return self.deltas[0].header.prefix.seq if self.deltas else 0
+
+    @property
     def size(self) -> int:
         """The snapshot's size in bytes."""
         return sum(delta.size for delta in self.deltas)

@@ -19,12 +19,12 @@ from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import (
     Input,
-    SnapshotCorrupt,
     SnapshotImpossible,
     SnapshotLoaded,
     SnapshotRetained,
+    SnapshotWanted,
 )
-from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.errors import CorruptStore, NoQuorum, StoreError
 from txvbcast.events import Event
 from txvbcast.node.formats.snapshot_format import (
     VERSION,
@@ -114,7 +114,7 @@ class Snapshotter:
         self._storage = SnapshotStorage(
             files, persist, self._pacer, wall_s, start, self._files_in_transfer, self._replace_if_corrupt
         )
-        self._merger = DeltaMerger(self._storage, self._pacer)
+        self._merger = DeltaMerger(self._storage, self._pacer, self._continue_rewrites)
         self.sender = SnapshotSender(node_id, self._storage, timeouts or clock, step, self._replace_if_corrupt)
         self.receiver = SnapshotReceiver(
             self._storage, self._pacer, resource_managers.empty, resource_managers.stage, self._check, step, emit_event
@@ -124,12 +124,14 @@ class Snapshotter:
         self._writing: Deferred[None] | None = None
         self._rests_until_s = float("-inf")
         self._reported: CorruptStore | None = None
+        self._rewrites: dict[Deferred[None], int] = {}  # the callers of rewrite, with their seqs
 
     def stop(self) -> None:
         """Cancel all background work."""
         self._stop_using_files()
         self.sender.stop()
         self.receiver.stop()
+        self._fail_rewrites(NoQuorum("this node is stopping; try again later"))
 
     def _stop_using_files(self) -> None:
         if self._writing is not None:
@@ -200,6 +202,7 @@ class Snapshotter:
         freeing = self._resource_managers.use_staged(loaded)
         self._restore(loaded)
         self.receiver.free(freeing)
+        self._continue_rewrites()
 
     def _restore(self, loaded: Loaded) -> None:
         self._resource_managers.restore(loaded)
@@ -232,7 +235,7 @@ class Snapshotter:
         began_s = self._clock.seconds()
         self._pacer.begin_step()
         is_full = self._storage.latest.corruption is not None and not self._resource_managers.unscannable
-        if self._writing is not None or (began_s < self._rests_until_s and not is_full):
+        if self._writing is not None or (began_s < self._rests_until_s and not is_full and not self._rewrites):
             return
         parts = self._resource_managers.full_snapshot() if is_full else self._resource_managers.capture_changes()
         self._throttle_if_slow(self._clock.seconds() - began_s)
@@ -244,6 +247,7 @@ class Snapshotter:
             self._writing = self._pacer.start(self._write_delta(header, parts))
         else:
             self._step(SnapshotImpossible())
+            self._fail_rewrites(StoreError("a resource manager provides no snapshot; see this node's log"))
 
     def _throttle_if_slow(self, took_s: float) -> None:
         if took_s > SLOW_S:
@@ -264,6 +268,7 @@ class Snapshotter:
         self._step(SnapshotRetained(header.prefix.seq, checksum.result(header)))
         self._replace_if_corrupt()
         self._merger.start()
+        self._continue_rewrites()
 
     def _replace_if_corrupt(self) -> None:
         """Ask the core for a new snapshot if a read has found the latest one corrupt.
@@ -280,7 +285,37 @@ class Snapshotter:
             log.warn("{reason}", reason=reason)
             self._emit_event({"kind": "disk_corrupt", "reason": reason})
         if not unscannable:
-            self._step(SnapshotCorrupt())
+            self._step(SnapshotWanted())
+
+    # --- rewriting -------------------------------------------------------------------------
+
+    def rewrite(self, seq: int) -> Deferred[None]:
+        """Take a snapshot that covers the applied entry ``seq``, and merge all deltas, which drops the replaced rows.
+
+        :returns: a Deferred that fires when that snapshot is durable.
+        """
+        done: Deferred[None] = Deferred(self._rewrites.__delitem__)
+        self._rewrites[done] = seq
+        self._continue_rewrites()
+        return done
+
+    def _continue_rewrites(self) -> None:
+        for done, seq in tuple(self._rewrites.items()):
+            if seq <= self._storage.latest.base_seq and self._rewrites.pop(done, None) is not None:
+                done.callback(None)
+        if not self._rewrites or self._writing is not None:
+            return
+        self._merger.base_seq = min(self._rewrites.values())  # later callers must not postpone the merge
+        if self._storage.latest.corruption is not None and self._resource_managers.unscannable:
+            self._fail_rewrites(StoreError("the snapshot on disk is corrupt; restart this node to repair it"))
+        elif self._last_seq < self._merger.base_seq:
+            self._step(SnapshotWanted())
+        else:
+            self._merger.start()
+
+    def _fail_rewrites(self, error: Exception) -> None:
+        while self._rewrites:
+            self._rewrites.popitem()[0].errback(error)
 
 
 async def _packed(parts: Iterable[SnapshotPart], checksum: DeltaChecksum) -> AsyncIterator[Rows]:
