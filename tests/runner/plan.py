@@ -15,6 +15,8 @@ from tests.tiers import is_marked
 
 #: Packages whose default tests are too slow for one process, so that each module is a job.
 _SPLIT_PACKAGES: Final = ("tests.cluster",)
+#: Packages whose tests only compute, on simulated time. They use the CPU time that tests with real nodes leave idle.
+_CPU_BOUND_PACKAGES: Final = ("tests.core.", "tests.kv.", "tests.sim.")
 
 
 class Tier(enum.Enum):
@@ -108,4 +110,6 @@ def _priority(test: Any) -> Priority:
         return Priority.EXCLUSIVE
     if is_marked(test, "is_sensitive"):
         return Priority.SENSITIVE
-    return Priority.CPU_BOUND if is_marked(test, "is_cpu_bound") else Priority.NORMAL
+    if is_marked(test, "is_cpu_bound") or test.id().startswith(_CPU_BOUND_PACKAGES):
+        return Priority.CPU_BOUND
+    return Priority.NORMAL

@@ -39,7 +39,7 @@ class Scheduler:
     def __init__(self, tasks: Sequence[Task], scratch: Path, slots: int, recorded: Mapping[str, Times]) -> None:
         self._slots = {Priority.EXCLUSIVE: 1, Priority.SENSITIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
         self._recorded = recorded
-        self._waiting = sorted(tasks, key=lambda task: -recorded[task.name].wall_s if task.name in recorded else 0)
+        self._waiting = sorted(tasks, key=self._length_s, reverse=True)
         self._running: dict[Task, Process] = {}
         self._scratch = scratch
         self._total = sum(task.size for task in tasks)
@@ -81,6 +81,13 @@ class Scheduler:
         if task.priority is not Priority.NORMAL or len(tasks) == 1:
             return True
         return sum(map(self._cores_of, tasks)) <= _LOAD_MAX * (os.cpu_count() or 1)
+
+    def _length_s(self, task: Task) -> float:
+        times = self._recorded.get(task.name)
+        if times is None:
+            return 0.0
+        # The wall-clock time of a CPU-bound task mostly shows what ran beside it.
+        return times.cpu_s if task.priority is Priority.CPU_BOUND else times.wall_s
 
     def _cores_of(self, task: Task) -> float:
         return self._recorded[task.name].cores if task.name in self._recorded else _ASSUMED_CORES

@@ -6,6 +6,7 @@ temporary directory.
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import sys
@@ -77,9 +78,13 @@ def _traceback(error: Any) -> str:
 
 def main(tests_path: str, results_path: str, directory: str) -> int:
     wanted = {name: set(ids) for name, ids in json.loads(Path(tests_path).read_text()).items()}
+    gc.disable()  # modules are never garbage, so no collection needs to visit them
     suite = TestSuite([test for name, ids in wanted.items() for test in load(name) if test.id() in ids])
+    gc.freeze()
+    gc.enable()
     with open(results_path, "w") as results:
         result = TrialRunner(partial(JsonReporter, results), workingDirectory=directory).run(suite)
+    gc.freeze()  # skip the collections at exit
     return 0 if result.wasSuccessful() else 1
 
 
