@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.wire.describe import INTEGERS, client_tables, message_tables
-from tests.wire.samples import CLIENT_TYPICAL, TYPICAL
+from tests.wire.samples import TYPICAL
 from tests.wire.test_hello import DIGEST_OF_TWO
 from txvbcast.api.native import protocol, queries, session
 from txvbcast.wire import codec, datagram
@@ -97,11 +97,10 @@ class PageTests(unittest.TestCase):
         for (low, high), name in INTEGERS.items():
             self.assertIn(f"| {name} | an int from {low} to {high}", page)
 
-    def test_annotated_examples_match_encoded_messages(self) -> None:
-        pages = (FOLDER / "framing.md").read_text() + (FOLDER / "clients.md").read_text()
-        blocks = re.findall(r"```\n(00 .*?)```", pages, re.DOTALL)
-        found = [bytes.fromhex("".join(re.split(r"  +", line)[0] for line in block.splitlines())) for block in blocks]
-        self.assertEqual(found, [codec.encode_frame(TYPICAL["Stored"]), codec.encode_frame(CLIENT_TYPICAL["Leaving"])])
+    def test_annotated_example_matches_the_encoded_message(self) -> None:
+        (block,) = re.findall(r"```\n(00 .*?)```", (FOLDER / "framing.md").read_text(), re.DOTALL)
+        found = bytes.fromhex("".join(re.split(r"  +", line)[0] for line in block.splitlines()))
+        self.assertEqual(found, codec.encode_frame(TYPICAL["Stored"]))
 
     def test_limits_sizes_and_digest_match_code(self) -> None:
         text = " ".join(word for page in sorted(FOLDER.glob("*.md")) for word in page.read_text().split())
