@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import shlex
@@ -18,6 +19,43 @@ CLI_PAGE = DOCS / "reference/cli.md"
 HELP_COLUMNS = 100
 #: An option is described only once if this many commands share it.
 COMMON_MIN = 3
+#: The guides that cover a command's description. The reference keeps its summary and exit codes, and links to them.
+GUIDES = {
+    "create": "getting-started.md#three-hosts",
+    "init": "operations/running.md#generating-all-files-on-one-machine",
+    "join": "operations/membership.md#adding-a-node",
+    "reload": "reference/configuration.md#reloading",
+    "cert revoke": "operations/security.md#withdrawing-credentials",
+    "kv lock": "development/key-value-store.md#locks",
+    "kv txn": "reference/http-api.md#multi-key-transactions",
+    "inactive run": "operations/planned-pauses.md#announcing-from-a-script",
+    "hook libvirt": "adapters/libvirt.md#migration-hook",
+    "backup": "operations/backup-restore.md#taking-a-backup",
+    "restore": "operations/backup-restore.md#restoring-a-backup",
+    "action": "operations/actions.md",
+    "platform": "operations/planned-pauses.md#set-up",
+    "platform setup": "operations/planned-pauses.md#set-up",
+    "members add": "operations/membership.md#adding-a-node-without-a-signer",
+    "members force-quorum": "operations/recovery.md#permanent-loss-of-a-majority",
+    "members invite": "operations/membership.md#adding-a-node",
+    "members remove": "operations/membership.md#removing-a-node",
+    "members replace": "operations/recovery.md#quorum-lost-with-the-disks",
+    "user": "operations/security.md",
+    "user add": "operations/security.md#client-authentication",
+    "role": "operations/security.md#users-and-roles",
+    "new-disk": "operations/recovery.md#restored-disk-or-vm-snapshot",
+    "support": "operations/troubleshooting.md#support-bundle",
+    "bench rate": "contributing/benchmarking.md#throughput-and-latency",
+    "bench absence": "contributing/benchmarking.md#absences",
+    "bench freeze": "contributing/benchmarking.md#a-freeze-as-a-stock-client-sees-it",
+    "bench distance": "contributing/benchmarking.md#requests-and-catch-up-beside-etcd",
+    "bench size": "contributing/benchmarking.md#large-stores",
+    "bench etcd-api": "contributing/benchmarking.md#etcd-api",
+    "bench kubernetes": "contributing/benchmarking.md#kubernetes",
+    "bench snapshots": "contributing/benchmarking.md#snapshots",
+    "bench targets": "contributing/benchmarking.md#targets",
+    "bench floods": "contributing/benchmarking.md#overload",
+}
 
 #: The names of an option, and its description.
 OptionRow = tuple[str, str]
@@ -65,17 +103,24 @@ def cli_page() -> str:
     common = _common_options(row for _, command, inner in found for row in _option_rows(command, inner))
     formatter = context.make_formatter()
     formatter.write_dl(sorted(common))
+    without_json = [
+        f"`{name}`"
+        for name, command, _ in found
+        if not isinstance(command, click.Group) and "--json" not in _options(command)
+    ]
     lines = [
         "# Command reference",
         "",
         "<!-- Generated from the commands: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_cli -->",
         "",
-        "This page has the help text of every command, which `-h` or `--help` prints. `--node` and `--json` may come",
-        "before or after the command name. For exit codes, see [running.md](../operations/running.md#exit-codes).",
+        "This page lists every command. `-h` or `--help` prints the same text, and further details in place of a",
+        "link. See also the [exit codes](../operations/running.md#exit-codes).",
         "",
         "## Common options",
         "",
-        "A command's usage line names those of these options that it accepts.",
+        "A command's usage line names those of these options that it accepts, apart from `--json`. All commands accept",
+        f"that except {', '.join(without_json[:-1])} and {without_json[-1]}.",
+        "`--node` and `--json` may come before or after the command name.",
         "",
         f"```text\n{formatter.getvalue()}```",
     ]
@@ -84,6 +129,8 @@ def cli_page() -> str:
         is_alias = (command.help or "").startswith("Alias for ")
         text = command.help if is_alias else f"```text\n{_help(command, inner, common, described)}```"
         lines += ["", f"## {name}", "", text]
+        if guide := GUIDES.get(name.removeprefix("vbcast ")):
+            lines += ["", f"See the [guide](../{guide})."]
     return "\n".join(lines) + "\n"
 
 
@@ -112,18 +159,26 @@ def _help(
     :param described: the command under which each earlier option is described. This command's options are added.
     """
     rows = _option_rows(command, context)
-    named = [f"[{row[0].split()[0]}]" for row in rows if row in common]
+    name = context.command_path.removeprefix("vbcast ")
+    named = [f"[{row[0].split()[0]}]" for row in rows if row in common and row[0] != "--json"]
     own = [row for row in rows if row not in common]
     arguments = [piece for piece in command.collect_usage_pieces(context) if piece != "[OPTIONS]"]
     formatter = context.make_formatter()
-    formatter.write(" ".join([context.command_path, *named, *(["[OPTIONS]"] if own else []), *arguments]) + "\n")
-    command.format_help_text(context, formatter)
-    if own:
+    if named or arguments not in ([], ["COMMAND [ARGS]..."]):  # otherwise the headings say as much
+        formatter.write(" ".join([context.command_path, *named, *arguments]) + "\n")
+    summary, *details = inspect.cleandoc(command.help or "").partition("\f")[0].split("\n\n")
+    kept = [each for each in details if name not in GUIDES or each.startswith("Exits with")]
+    with formatter.indentation():
         formatter.write_paragraph()
-        with formatter.indentation():
-            formatter.write_dl([(row[0], f"As for {described[row]}.") if row in described else row for row in own])
-    for row in own:
-        described.setdefault(row, context.command_path.removeprefix("vbcast "))
+        formatter.write_text("\n\n".join([summary, *kept]))
+        if own:
+            formatter.write_paragraph()
+        if new := [row for row in own if row not in described]:
+            formatter.write_dl(new)
+        for other in dict.fromkeys(described[row] for row in own if row in described):
+            shared = ", ".join(row[0].split()[0] for row in own if described.get(row) == other)
+            formatter.write_text(f"{shared}: as for {other}.")
+    described |= dict.fromkeys(new, name)
     command.format_epilog(context, formatter)
     return formatter.getvalue()
 

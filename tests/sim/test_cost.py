@@ -19,9 +19,11 @@ from txvbcast.wire.messages import Mode
 
 PAGE = ROOT / "docs" / "design/cost.md"
 TABLE = re.compile(r"(?<=\n)\| nodes \|.*\Z", re.DOTALL)
+#: The cost is linear, so the page shows only some of the sizes that the command prints.
+DOCUMENTED_SIZES = (3, 5, 101)
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-    PAGE.write_text(TABLE.sub("", PAGE.read_text()) + "".join(f"{line}\n" for line in table(SIZES)))
+    PAGE.write_text(TABLE.sub("", PAGE.read_text()) + "".join(f"{line}\n" for line in table(DOCUMENTED_SIZES)))
 
 
 def messages_of(cell: str) -> int:
@@ -72,8 +74,10 @@ class PageTests(unittest.SynchronousTestCase):
         assert found is not None
         result = CliRunner().invoke(command.main, ["--cost"])
         self.assertEqual(result.exit_code, 0, result.output)
-        self.assertEqual(found[0], result.output, "regenerate it with TXVBCAST_REWRITE_DOCS=1")
-        rows = [line.strip("| ").split(" | ") for line in found[0].splitlines()[2:]]
+        lines = result.output.splitlines()
+        shown = [*lines[:2], *(lines[2 + SIZES.index(size)] for size in DOCUMENTED_SIZES)]
+        self.assertEqual(found[0].splitlines(), shown, "regenerate it with TXVBCAST_REWRITE_DOCS=1")
+        rows = [line.strip("| ").split(" | ") for line in lines[2:]]
         self.assertEqual([int(row[0]) for row in rows], list(SIZES))
         ways = [(mode, node_id) for mode in (Mode.BROADCAST, Mode.THREE_PHASE) for node_id in (MASTER, OTHER)]
         for size, *flights, beat in rows:

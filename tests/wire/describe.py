@@ -9,7 +9,7 @@ import re
 import types
 import typing
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, Union
 
 import msgspec
@@ -26,31 +26,35 @@ INTEGERS = {
     (-INT64_MAX - 1, INT64_MAX): "int64",
 }
 #: A field is described only once if this many maps of one protocol share it.
-COMMON_MIN = 3
+COMMON_MIN = 2
 #: The possible origins of the annotation ``X | Y``, which depend on X and Y.
 UNIONS = (types.UnionType, Union)
+_NUMBERS = {cls: number for number, cls in {**OPCODES, **CLIENT_OPCODES}.items()}
+#: The endings of descriptions that only repeat the page's general rule for defaults.
+_USUAL_DEFAULT = re.compile(
+    r"; (otherwise absent|(0|absent) if not reported|absent if (there (is|are)|it has|that has) none)(?=\.$)"
+)
 
 
 def message_tables() -> str:
     """Return the Markdown for peer messages: type numbers, messages, nested structures and enumerations."""
     roots = [*OPCODES.values(), Entry]
-    return _tables("peer", _type_numbers(OPCODES), list(OPCODES.values()), _reachable(roots))
+    return _tables("peer", list(OPCODES.values()), _reachable(roots))
 
 
 def client_tables() -> str:
     """Return the Markdown for client messages, omitting the types that the peer tables describe."""
     messages = list(CLIENT_OPCODES.values())
     peer_types = _reachable([*OPCODES.values(), Entry])
-    return _tables("client", _type_numbers(CLIENT_OPCODES), messages, _reachable(messages) - peer_types)
+    return _tables("client", messages, _reachable(messages) - peer_types)
 
 
-def _tables(family: str, numbers: str, messages: Sequence[type], reachable: set[type]) -> str:
+def _tables(family: str, messages: Sequence[type], reachable: set[type]) -> str:
     classes = sorted(reachable, key=lambda cls: cls.__name__)
     parts = [cls for cls in classes if issubclass(cls, msgspec.Struct) and cls not in messages]
     enums = [cls for cls in classes if issubclass(cls, enum.Enum)]
     common = _common_rows([*messages, *parts])
-    sections = [f"### {family.title()} message types", numbers]
-    sections += [f"### Common fields in {family} messages", _field_list(common)]
+    sections = [f"### Common fields in {family} messages", _field_list(common)]
     sections += [f"### {family.title()} messages", *(_fields(cls, common) for cls in messages)]
     sections += [f"### Structures in {family} messages", *(_fields(cls, common) for cls in parts)]
     sections += [f"### Enumerations in {family} messages", *(_enumeration(cls) for cls in enums)]
@@ -77,12 +81,11 @@ def _named(hint: object) -> Iterator[type]:
         yield from _named(inner)
 
 
-def _type_numbers(opcodes: Mapping[int, type]) -> str:
-    rows = [
-        (str(number), _link(cls) + (", also as datagram" if cls in DATAGRAM_TYPES else ""))
-        for number, cls in opcodes.items()
-    ]
-    return _table(("type", "message"), rows)
+def _type_number(cls: type) -> str:
+    """Return the sentences that begin a message's description, or an empty string for a nested structure."""
+    if cls not in _NUMBERS:
+        return ""
+    return f"Type {_NUMBERS[cls]}. " + ("Also a datagram. " if cls in DATAGRAM_TYPES else "")
 
 
 def _rows(cls: type) -> list[tuple[str, ...]]:
@@ -108,7 +111,7 @@ def _fields(cls: type, common: Sequence[tuple[str, ...]]) -> str:
     own = [row for row in _rows(cls) if row not in shared]
     named = f" Common fields: {', '.join(row[0] for row in shared)}." if shared else ""
     listed = f"\n\n{_field_list(own)}" if own else ""
-    return f"#### {_title(cls)}\n\n{_summary(cls)}{named}{listed}"
+    return f"#### {_title(cls)}\n\n{_type_number(cls)}{_summary(cls)}{named}{listed}"
 
 
 def _field_list(rows: Sequence[tuple[str, ...]]) -> str:
@@ -133,8 +136,7 @@ def _shape(hint: Any) -> str:
         return _PLAIN[hint]
     if issubclass(hint, enum.Enum):
         return f"str {_link(hint)}"
-    kind = "tuple" if _is_tuple(hint) else "map"
-    return f"{kind} {_link(hint)}"
+    return f"tuple {_link(hint)}" if _is_tuple(hint) else _link(hint)
 
 
 def _default(field: msgspec.structs.FieldInfo) -> str:
@@ -156,7 +158,7 @@ def _descriptions(cls: type) -> dict[str, str]:
     """Return the ``:ivar`` description of each field in the class's docstring."""
     found: dict[str, str] = {}
     for names, text in re.findall(r":ivar ([\w, ]+): (.*?)(?=\n:|\n\n|\Z)", inspect.getdoc(cls) or "", re.DOTALL):
-        found |= dict.fromkeys(re.split(r", *", names), _prose(text))
+        found |= dict.fromkeys(re.split(r", *", names), _USUAL_DEFAULT.sub("", _prose(text)))
     return found
 
 
@@ -178,8 +180,3 @@ def _title(cls: type) -> str:
 
 def _link(cls: type) -> str:
     return f"[{cls.__name__}](#{_title(cls).lower().replace(' ', '-')})"
-
-
-def _table(headers: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
-    lines = [headers, tuple("---" for _ in headers), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)

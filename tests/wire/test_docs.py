@@ -57,15 +57,15 @@ class PageTests(unittest.TestCase):
     def test_every_message_is_listed_and_every_link_resolves(self) -> None:
         tables = message_tables()
         for number, cls in OPCODES.items():
-            self.assertIn(f"| {number} | [{cls.__name__}](#{cls.__name__.lower()})", tables)
+            self.assertIn(f"#### {cls.__name__}\n\nType {number}. ", tables)
         of_clients = client_tables()
         for number, cls in CLIENT_OPCODES.items():
-            self.assertIn(f"| {number} | [{cls.__name__}](#client-{cls.__name__.lower()}) |", of_clients)
+            self.assertIn(f"#### client {cls.__name__}\n\nType {number}. ", of_clients)
         lines = [line.lstrip("# ").lower().replace(" ", "-") for line in self.page.splitlines() if line.startswith("#")]
         headings = set(lines)
         self.assertEqual(sorted(lines), sorted(headings))
         targets = set(re.findall(r"\]\(#([^)]*)\)", self.page))
-        self.assertLessEqual({cls.__name__.lower() for cls in OPCODES.values()}, targets)
+        self.assertLessEqual({cls.__name__.lower() for cls in OPCODES.values()}, headings)
         self.assertLessEqual(targets, headings)
 
     def test_every_field_has_a_description(self) -> None:
@@ -78,14 +78,14 @@ class PageTests(unittest.TestCase):
             "- `node_id` (node):",
             "- `accepted` (array of uint or nil, default nil):",
             "- `items` (array of bin): one opaque payload per transaction",
-            "- `flight` (map [FlightId](#flightid) or nil, default nil):",
-            "- `refused` (array of map [Refusal](#refusal), default []):",
+            "- `flight` ([FlightId](#flightid) or nil, default nil):",
+            "- `refused` (array of [Refusal](#refusal), default []):",
             "- `mode` (str [Mode](#mode)):",
             "- `times` (array of tuple [LeaseTime](#leasetime)):",
             "- `parent` (positive, default absent):",
             "- `sticky` (bool, default false):",
             '- `source` (str, default "self"):',
-            "| 60 | [Heartbeat](#heartbeat), also as datagram |",
+            "Type 60. Also a datagram. ",
             "- `reason` (str): a human-readable explanation.",
             "Rejects a `MoveMaster`. Common fields: `reason`.",
             '`"broadcast"`, `"2pc"`, `"3pc"`',
