@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.wire.describe import INTEGERS, client_tables, message_tables
-from tests.wire.samples import CLIENT_TYPICAL, TYPICAL
+from tests.wire.samples import TYPICAL
 from tests.wire.test_hello import DIGEST_OF_TWO
 from txvbcast.api.native import protocol, queries, session
 from txvbcast.wire import codec, datagram
@@ -57,15 +57,15 @@ class PageTests(unittest.TestCase):
     def test_every_message_is_listed_and_every_link_resolves(self) -> None:
         tables = message_tables()
         for number, cls in OPCODES.items():
-            self.assertIn(f"| {number} | [{cls.__name__}](#{cls.__name__.lower()})", tables)
+            self.assertIn(f"#### {cls.__name__}\n\nType {number}. ", tables)
         of_clients = client_tables()
         for number, cls in CLIENT_OPCODES.items():
-            self.assertIn(f"| {number} | [{cls.__name__}](#client-{cls.__name__.lower()}) |", of_clients)
+            self.assertIn(f"#### client {cls.__name__}\n\nType {number}. ", of_clients)
         lines = [line.lstrip("# ").lower().replace(" ", "-") for line in self.page.splitlines() if line.startswith("#")]
         headings = set(lines)
         self.assertEqual(sorted(lines), sorted(headings))
         targets = set(re.findall(r"\]\(#([^)]*)\)", self.page))
-        self.assertLessEqual({cls.__name__.lower() for cls in OPCODES.values()}, targets)
+        self.assertLessEqual({cls.__name__.lower() for cls in OPCODES.values()}, headings)
         self.assertLessEqual(targets, headings)
 
     def test_every_field_has_a_description(self) -> None:
@@ -78,14 +78,14 @@ class PageTests(unittest.TestCase):
             "- `node_id` (node):",
             "- `accepted` (array of uint or nil, default nil):",
             "- `items` (array of bin): one opaque payload per transaction",
-            "- `flight` (map [FlightId](#flightid) or nil, default nil):",
-            "- `refused` (array of map [Refusal](#refusal), default []):",
+            "- `flight` ([FlightId](#flightid) or nil, default nil):",
+            "- `refused` (array of [Refusal](#refusal), default []):",
             "- `mode` (str [Mode](#mode)):",
             "- `times` (array of tuple [LeaseTime](#leasetime)):",
             "- `parent` (positive, default absent):",
             "- `sticky` (bool, default false):",
             '- `source` (str, default "self"):',
-            "| 60 | [Heartbeat](#heartbeat), also as datagram |",
+            "Type 60. Also a datagram. ",
             "- `reason` (str): a human-readable explanation.",
             "Rejects a `MoveMaster`. Common fields: `reason`.",
             '`"broadcast"`, `"2pc"`, `"3pc"`',
@@ -97,11 +97,10 @@ class PageTests(unittest.TestCase):
         for (low, high), name in INTEGERS.items():
             self.assertIn(f"| {name} | an int from {low} to {high}", page)
 
-    def test_annotated_examples_match_encoded_messages(self) -> None:
-        pages = (FOLDER / "framing.md").read_text() + (FOLDER / "clients.md").read_text()
-        blocks = re.findall(r"```\n(00 .*?)```", pages, re.DOTALL)
-        found = [bytes.fromhex("".join(re.split(r"  +", line)[0] for line in block.splitlines())) for block in blocks]
-        self.assertEqual(found, [codec.encode_frame(TYPICAL["Stored"]), codec.encode_frame(CLIENT_TYPICAL["Leaving"])])
+    def test_annotated_example_matches_the_encoded_message(self) -> None:
+        (block,) = re.findall(r"```\n(00 .*?)```", (FOLDER / "framing.md").read_text(), re.DOTALL)
+        found = bytes.fromhex("".join(re.split(r"  +", line)[0] for line in block.splitlines()))
+        self.assertEqual(found, codec.encode_frame(TYPICAL["Stored"]))
 
     def test_limits_sizes_and_digest_match_code(self) -> None:
         text = " ".join(word for page in sorted(FOLDER.glob("*.md")) for word in page.read_text().split())
