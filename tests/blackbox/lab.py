@@ -219,7 +219,7 @@ class Lab(LocalCluster):
         self.lull = threading.Event()
         self._kept = ExitStack()
         self._claim = None  # no ports need to be claimed in a private network
-        _make_network(nodes)
+        make_network(nodes)
         hosts = [address(k) for k in range(1, nodes + 1)]
         paths = write_cluster(directory, nodes, hosts, _BASE_PORT, "blackbox", insecure=False)
         self.credentials = ClientCredentials(cert=directory / CERTS / "admin.pem")
@@ -334,7 +334,7 @@ class Lab(LocalCluster):
         return {k: (address(k), endpoint(k, "http").port) for k in self.nodes}
 
 
-def _make_network(nodes: int) -> None:
+def make_network(nodes: int) -> None:
     """Create a bridge, and for each node a network namespace that is connected to it."""
     run("mount", "-t", "tmpfs", "tmpfs", "/run")  # a private /run for the namespace names
     run("ip", "link", "set", "lo", "up")

@@ -6,6 +6,7 @@ socket whose descriptor is its argument, writes one JSON response per line, and 
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import importlib
 import json
@@ -56,8 +57,18 @@ def serve(descriptor: int) -> dict[str, Any] | None:
     return None
 
 
-def run_node(arguments: list[str], log: str, directory: str, environment: dict[str, str], umask: int) -> None:
+def enter_namespace(path: str) -> None:
+    with open(path) as namespace:
+        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):  # os.setns needs Python 3.12
+            raise OSError(ctypes.get_errno(), "cannot enter the namespace", path)
+
+
+def run_node(
+    arguments: list[str], log: str, directory: str, environment: dict[str, str], umask: int, network: str | None
+) -> None:
     """Do in this process what ``python -m twisted ARGUMENTS`` does."""
+    if network:
+        enter_namespace(network)
     os.chdir(directory)
     os.umask(umask)
     os.environ.clear()

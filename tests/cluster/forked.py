@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import attrs
@@ -108,6 +109,20 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
+def fork_node(config: Path, log: Path, network: str | None = None) -> ForkedProcess:
+    """Start a node, optionally in the network namespace whose file is ``network``."""
+    log.touch()
+    pid = _server().ask(
+        arguments=["--log-format=text", "vbcast", "--config", str(config)],
+        log=str(log),
+        directory=os.getcwd(),
+        environment=dict(os.environ),
+        umask=_umask(),
+        network=network,
+    )
+    return ForkedProcess(pid)
+
+
 @attrs.define(eq=False)
 class ForkedNode(LocalNode):
     """A node that is forked, unless it runs another version or needs an interpreter with other variables."""
@@ -116,15 +131,7 @@ class ForkedNode(LocalNode):
         if THOROUGH or self.program or self.detached or _startup_variables() != _SERVER_VARIABLES:
             super().start()
             return
-        self.log.touch()
-        pid = _server().ask(
-            arguments=["--log-format=text", "vbcast", "--config", str(self.config)],
-            log=str(self.log),
-            directory=os.getcwd(),
-            environment=dict(os.environ),
-            umask=_umask(),
-        )
-        self.process = ForkedProcess(pid)
+        self.process = fork_node(self.config, self.log)
 
     def freeze(self) -> None:
         if not isinstance(self.process, ForkedProcess):
