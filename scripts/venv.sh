@@ -45,11 +45,19 @@ make_venv() {
 
 install() {
     echo "Installing the packages pinned in requirements.txt ..." >&2
-    local pip=("$python" -m pip --disable-pip-version-check -qq install)
+    local pip=("$python" -m pip --disable-pip-version-check -qq install --no-compile)
     "${pip[@]}" -r "$root/requirements.txt" &&
         "${pip[@]}" --no-deps --no-build-isolation --editable "$root" &&
         install_libvirt "${pip[@]}" &&
+        compile_modules &&
         wanted >"$stamp"
+}
+
+# pip would compile every module, on one core. Most of that code is never imported. The rest is compiled in advance,
+# because some tests run as users who cannot write here.
+compile_modules() {
+    local rarely_used='/(_?tests?|mypyc?|setuptools|devtools|lexers|conch|mail|words)/'
+    (cd "$root" && "$python" -m compileall -qq -j 0 -x "$rarely_used" .venv/lib txvbcast tests) || true
 }
 
 # libvirt's Python module is built against the installed libvirt, and must match its version. If libvirt is missing or
