@@ -66,7 +66,7 @@ def enter_namespace(path: str) -> None:
 def run_node(
     arguments: list[str], log: str, directory: str, environment: dict[str, str], umask: int, network: str | None
 ) -> None:
-    """Do in this process what ``python -m twisted ARGUMENTS`` does."""
+    """Do in this process what ``python ARGUMENTS`` does. They begin with a script, or with ``-m`` and a module."""
     if network:
         enter_namespace(network)
     os.chdir(directory)
@@ -76,9 +76,14 @@ def run_node(
     with open(log, "ab") as file:
         os.dup2(file.fileno(), sys.stdout.fileno())
         os.dup2(file.fileno(), sys.stderr.fileno())
-    sys.path[0] = directory
-    sys.argv[1:] = arguments
-    runpy.run_module("twisted", run_name="__main__", alter_sys=True)
+    if arguments[0] == "-m":
+        sys.path[0] = directory
+        sys.argv[:] = arguments[1:]
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.path[0] = os.path.dirname(os.path.abspath(arguments[0]))
+        sys.argv[:] = arguments
+        runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 def main() -> None:

@@ -111,11 +111,21 @@ class ForkedProcess:
 
 def fork_node(config: Path, log: Path, network: str | None = None) -> ForkedProcess:
     """Start a node, optionally in the network namespace whose file is ``network``."""
+    return fork(("-m", "twisted", "--log-format=text", "vbcast", "--config", str(config)), log, Path.cwd(), network)
+
+
+def can_fork() -> bool:
+    """Return whether a forked process can stand in for a new interpreter."""
+    return not THOROUGH and _startup_variables() == _SERVER_VARIABLES
+
+
+def fork(arguments: Sequence[str], log: Path, directory: Path, network: str | None = None) -> ForkedProcess:
+    """Start the equivalent of ``python ARGUMENTS`` in ``directory``."""
     log.touch()
     pid = _server().ask(
-        arguments=["--log-format=text", "vbcast", "--config", str(config)],
+        arguments=arguments,
         log=str(log),
-        directory=os.getcwd(),
+        directory=str(directory),
         environment=dict(os.environ),
         umask=_umask(),
         network=network,
@@ -128,7 +138,7 @@ class ForkedNode(LocalNode):
     """A node that is forked, unless it runs another version or needs an interpreter with other variables."""
 
     def start(self) -> None:
-        if THOROUGH or self.program or self.detached or _startup_variables() != _SERVER_VARIABLES:
+        if self.program or self.detached or not can_fork():
             super().start()
             return
         self.process = fork_node(self.config, self.log)

@@ -19,7 +19,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cluster.forked import POLL_INTERVAL_S, WAIT_S, ForkedCluster
+from tests.cluster.forked import POLL_INTERVAL_S, WAIT_S, ForkedCluster, ForkedNode, can_fork, fork
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.config.file import load as load_config
@@ -32,6 +32,8 @@ from txvbcast.wire.messages import Entry
 LONG_TIMEOUT_S = 3
 #: Log text that indicates a bug.
 _DEFECTS = ("Traceback", "#critical", "Unhandled error", "#error")
+#: Scripts that many nodes run, and that do not depend on which modules are already imported.
+_FORKED_SCRIPTS = ("frequent_snapshots_node.py", "notes_node.py", "counter.py")
 
 Place = tuple[int, int]
 
@@ -65,7 +67,7 @@ def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
 
 
 @attrs.define(eq=False)
-class ProgramNode(LocalNode):
+class ProgramNode(ForkedNode):
     """A node that runs under a custom Python script or an earlier version.
 
     :ivar words: the interpreter's arguments.
@@ -77,6 +79,9 @@ class ProgramNode(LocalNode):
 
     def start(self) -> None:
         """Start the process in the directory of its configuration file."""
+        if self.code == ROOT and self.words[0].endswith(_FORKED_SCRIPTS) and can_fork():
+            self.process = fork(self.words, self.log, self.config.parent)
+            return
         environment = {**os.environ, "PYTHONPATH": str(self.code)}
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
