@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import runpy
 import shlex
@@ -74,7 +75,8 @@ class DebianTests(unittest.TestCase):
         if missing := lack():
             raise unittest.SkipTest(missing)
         folder = Path(self.mktemp()).absolute()
-        built = subprocess.run([ROOT / "scripts/deb", folder], capture_output=True, text=True)
+        environment = {**os.environ, "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
+        built = subprocess.run([ROOT / "scripts/deb", folder], env=environment, capture_output=True, text=True)
         self.assertEqual(built.returncode, 0, built.stderr)
         self.package = Path(built.stdout.splitlines()[-1])
         self.before = self.make_before(folder / "before")

@@ -24,10 +24,13 @@ from txvbcast.sim.world import World
 PROBES_MIN = 80
 
 
-def attributes(folder: str) -> Iterator[tuple[Path, ast.Attribute]]:
-    """Yield every attribute access in a folder's code, with its file's path relative to :data:`ROOT`."""
-    for path in sorted((ROOT / folder).rglob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text())):
+def attributes(word: str) -> Iterator[tuple[Path, ast.Attribute]]:
+    """Yield every attribute access in the modules that contain ``word``, with the path relative to :data:`ROOT`."""
+    for path in sorted((ROOT / "txvbcast").rglob("*.py")):
+        source = path.read_text()
+        if word not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Attribute):
                 yield path.relative_to(ROOT), node
 
@@ -50,7 +53,7 @@ class RegistryTests(unittest.TestCase):
         """An unused probe can never be hit, and a probe in two branches does not show which one ran."""
         uses = Counter(
             node.attr
-            for _, node in attributes("txvbcast")
+            for _, node in attributes(CoverageProbe.__name__)
             if isinstance(node.value, ast.Name) and node.value.id == CoverageProbe.__name__
         )
         self.assertEqual(uses, Counter(probe.name for probe in CoverageProbe))
@@ -66,7 +69,7 @@ class RegistryTests(unittest.TestCase):
 
     def test_only_the_context_accesses_hit_probes_outside_the_simulator(self) -> None:
         readers = {
-            path.name for path, node in attributes("txvbcast") if node.attr == "reached" and "sim" not in path.parts
+            path.name for path, node in attributes("reached") if node.attr == "reached" and "sim" not in path.parts
         }
         self.assertEqual(readers, {"context.py"})
 

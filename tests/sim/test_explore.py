@@ -157,9 +157,15 @@ class ScopeTests(TestCase):
 
     timeout = 3600  # trial's default of two minutes would make the result depend on the machine's speed
 
-    @inlineCallbacks
-    def test_no_violation_near_the_start_of_any_scope(self) -> Generator[Deferred[Any], Any, None]:
-        states = yield self._search_all({**dict.fromkeys(SMALL, STATES_MAX), **dict.fromkeys((*LARGE, *FAR), NEAR)})
+    def test_no_violation_near_the_start_of_any_scope(self) -> None:
+        self.assertEqual({*SMALL, *LARGE, *FAR}, set(SCOPES))
+        states = 0
+        for name in SCOPES:  # starting a process for each would take as long as its search
+            result = search(name, STATES_MAX if name in SMALL else NEAR)
+            if result.counterexample is not None:
+                self.fail(f"{name}: {shown(result.counterexample)}")
+            self.assertEqual(result.exhausted, name in SMALL, name)
+            states += result.states
         self.assertGreater(states, NEAR * len(SCOPES))
 
     @thorough
