@@ -19,7 +19,7 @@ _SILENCE_S: Final = 60.0
 #: How long interrupted tasks may clean up before they are killed.
 _CLEANUP_S: Final = 5.0
 #: The share of the cores that tasks of normal priority may keep busy on average. More would starve their nodes.
-_LOAD_MAX: Final = 0.85
+_LOAD_MAX: Final = 0.95
 #: The number of cores that a task is assumed to keep busy if it has no recorded times.
 _ASSUMED_CORES: Final = 0.5
 

@@ -185,6 +185,14 @@ class RunnerTests(unittest.TestCase):
         )
         self.expect("4 passed, 0 failed", 0)
 
+    def test_simulator_tests_run_at_the_lowest_priority_without_a_mark(self) -> None:
+        source = """
+            class T(unittest.TestCase):
+                def test_niceness(self): self.assertEqual(os.nice(0), 19)
+            """
+        self.add_module("sim/test_job", source)
+        self.expect("1 passed, 0 failed", 0)
+
     @thorough
     def test_jobs_start_in_the_order_of_their_recorded_durations_and_report_their_times(self) -> None:
         source = """
