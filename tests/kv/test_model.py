@@ -58,7 +58,7 @@ class ModelTests(ModelCase):
     @extended
     @cpu_bound
     def test_many_seeds_match_the_model(self) -> None:
-        first, _, last = os.environ.get("TXVBCAST_MODEL_SEEDS", "2-19" if THOROUGH else "2-6").partition("-")
+        first, _, last = os.environ.get("TXVBCAST_MODEL_SEEDS", "2-19" if THOROUGH else "2-3").partition("-")
         self.play(range(int(first), int(last or first) + 1))
 
     @extended

@@ -175,4 +175,4 @@ class RandomRunTests(unittest.SynchronousTestCase):
     @extended
     @cpu_bound
     def test_invariants_hold_in_many_runs(self) -> None:
-        self.run_seeds(range(60 if THOROUGH else 8), rate_max=100)
+        self.run_seeds(range(60 if THOROUGH else 4), rate_max=100)

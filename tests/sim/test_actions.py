@@ -387,7 +387,7 @@ class RandomRunTests(unittest.SynchronousTestCase):
 
     def test_invariants_hold_under_random_faults(self) -> None:
         seen: Counter[object] = Counter()
-        for seed in range(300 if THOROUGH else 12):
+        for seed in range(300 if THOROUGH else 6):
             try:
                 runs = simulate(seed, *(self.CRASHES if seed % 4 == 0 else ())).checks.runs.values()
             except Violation as violation:

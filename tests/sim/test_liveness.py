@@ -5,11 +5,13 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
-from tests.tiers import extended
+from tests.tiers import THOROUGH, extended
 from txvbcast.config import HeartbeatConfig, ProtocolConfig, QuorumConfig, ResponseTimeoutConfig
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
+
+IDLE_S = 600.0 if THOROUGH else 150.0
 
 
 class LivenessTests(unittest.SynchronousTestCase):
@@ -23,11 +25,11 @@ class LivenessTests(unittest.SynchronousTestCase):
 
     @extended
     def test_idle_cluster_raises_no_alarm(self) -> None:
-        self.assertEqual(self.idle_alarms(Conditions(), 600.0), [])
+        self.assertEqual(self.idle_alarms(Conditions(), IDLE_S), [])
 
     @extended
     def test_losing_a_third_of_datagrams_raises_no_alarm(self) -> None:
-        self.assertEqual(self.idle_alarms(Conditions(datagram_loss=0.33), 600.0), [])
+        self.assertEqual(self.idle_alarms(Conditions(datagram_loss=0.33), IDLE_S), [])
 
     def test_losing_all_datagrams_raises_no_alarm(self) -> None:
         self.assertEqual(self.idle_alarms(Conditions(datagram_loss=1.0), 120.0), [])

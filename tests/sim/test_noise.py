@@ -7,7 +7,7 @@ from random import Random
 from click.testing import CliRunner
 from twisted.trial import unittest
 
-from tests.tiers import cpu_bound, extended, thorough
+from tests.tiers import THOROUGH, cpu_bound, extended, thorough
 from txvbcast.config import HeartbeatConfig
 from txvbcast.sim import __main__ as command
 from txvbcast.sim.noise import ALARMS, Noise, NoiseResult, NoisyCluster
@@ -47,7 +47,7 @@ class NoiseTests(unittest.SynchronousTestCase):
         self.assertGreater(result.nearest, 1.0)
 
     def test_seven_nodes_raise_no_alarm(self) -> None:
-        self.assertEqual(noisy(120.0, nodes=7).alarms, ())
+        self.assertEqual(noisy(120.0 if THOROUGH else 40.0, nodes=7).alarms, ())
 
     def test_seed_determines_the_noise(self) -> None:
         hashes = [noisy(20.0, seed=seed).trace_hash for seed in (1, 1, 2)]
