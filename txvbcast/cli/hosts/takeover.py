@@ -6,7 +6,7 @@ import json
 import os
 import shlex
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -44,12 +44,25 @@ class EtcdSource:
         return Takeover.of(self.file, self.flags, self.admit_certificates, self.admit_plaintext, self.keep_access)
 
 
-#: Checks the options, and reads etcd's flags. It returns None without ``--from-etcd``.
-ReadEtcd = Callable[[], EtcdSource | None]
+@attrs.frozen
+class ReadEtcd:
+    """The values of ``--from-etcd``, ``--save-settings`` and the flags that go with them."""
+
+    file: Path | None
+    save_to: Path | None
+    given: dict[str, bool]
+
+    def __call__(self, *standalone: str) -> EtcdSource | None:
+        """Check the options, and read etcd's flags. Return None without ``--from-etcd``.
+
+        :param standalone: the flags that do not need that option.
+        """
+        given = {name: value for name, value in self.given.items() if self.file or name not in standalone}
+        return _source(self.file, self.save_to, given)
 
 
 def takeover_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add ``--from-etcd`` and its options. The command gets ``read_etcd``, a :data:`ReadEtcd`."""
+    """Add ``--from-etcd`` and its options. The command gets ``read_etcd``, a :class:`ReadEtcd`."""
 
     @click.option(
         "--from-etcd",
@@ -59,10 +72,10 @@ def takeover_options(command: Callable[..., None]) -> Callable[..., None]:
         help="Take over the client addresses, certificates and limits of this host's etcd, from its YAML file, "
         "environment file, static pod manifest or running process.",
     )
-    @_flag("--keep-access", "serve the same clients as etcd, even without TLS or authentication if it did.")
-    @_flag("--admit-certificates", "give every certificate of etcd's client CA access to all keys.")
-    @_flag("--admit-plaintext", "give plaintext clients of the etcd port access to all keys.")
-    @_flag("--dry-run", "check and describe the takeover, and set up nothing. etcd may still run.")
+    @_flag("--keep-access", "Serve the same clients as etcd, even without TLS or authentication if it did.")
+    @_flag("--admit-certificates", "With --from-etcd: give every certificate of etcd's client CA access to all keys.")
+    @_flag("--admit-plaintext", "With --from-etcd: give plaintext clients of the etcd port access to all keys.")
+    @_flag("--dry-run", "Check and describe the takeover, and set up nothing. etcd may still run.")
     @click.option(
         "--save-settings",
         metavar="FILE",
@@ -72,23 +85,21 @@ def takeover_options(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def with_source(etcd_file: Path | None, save_settings: Path | None, **others: Any) -> None:
         given = {name: others.pop(name) for name in ("admit_certificates", "admit_plaintext", "keep_access", "dry_run")}
-        command(read_etcd=partial(_source, etcd_file, save_settings, given), **others)
+        command(read_etcd=ReadEtcd(etcd_file, save_settings, given), **others)
 
     return with_source
 
 
 def _flag(name: str, text: str) -> Callable[[F], F]:
-    return click.option(name, is_flag=True, help=f"With --from-etcd: {text}")
+    return click.option(name, is_flag=True, help=text)
 
 
 def _source(file: Path | None, save_to: Path | None, given: dict[str, bool]) -> EtcdSource | None:
     if save_to is not None and (file is None or not is_process(file)):
         raise click.UsageError("--save-settings needs --from-etcd with the process ID of a running etcd")
     if file is None:
-        if any(given.values()):
-            raise click.UsageError(
-                "--keep-access, --admit-certificates, --admit-plaintext and --dry-run need --from-etcd"
-            )
+        for name in filter(given.get, given):
+            raise click.UsageError(f"--{name.replace('_', '-')} needs --from-etcd")
         return None
     if given["keep_access"] and (given["admit_certificates"] or given["admit_plaintext"]):
         raise click.UsageError("--keep-access cannot be combined with --admit-certificates or --admit-plaintext")
