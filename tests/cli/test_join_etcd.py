@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import shutil
 from pathlib import Path
 from typing import Any
@@ -16,20 +17,23 @@ from tests.cli.test_join import JoinCase
 from tests.cli.test_takeover import YAML_FILE, EtcdFiles
 from tests.cluster.embedded import until
 from tests.cluster.running import LONG_TIMEOUT_S
-from tests.cluster.test_etcd_access import Client
+from tests.cluster.test_etcd_access import Client, call
 from tests.net.samples import free_port
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.api.etcd.proto.messages import User
 from txvbcast.cli.hosts.host import Host, node_at
 from txvbcast.cli.hosts.join_etcd import JoiningPort
 from txvbcast.cli.hosts.takeover import EtcdSource
+from txvbcast.client import Unreachable, blocking
 from txvbcast.config import EtcdConfig
 from txvbcast.config.shared import shared_settings
 from txvbcast.deploy.etcd_flags import read_flags
 from txvbcast.deploy.etcd_inheritance import inherited_port
 from txvbcast.errors import ConfigError
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.service import Service
 from txvbcast.wire.etcd_offer import EtcdOffer
 
@@ -89,19 +93,24 @@ class InheritanceTests(SynchronousTestCase):
             self.assertTrue(join(text, keep_access=True).has_policy)
 
 
-@extended
-class RecordTests(JoinCase):
+class PolicyCase(JoinCase):
     """The cluster has replaced an etcd with authentication."""
 
     timeout = 180
 
     async def create(self, name: str) -> None:
+        await self.restore(name, self.snapshot(has_auth=True), "--from-etcd", self.file, "--keep-access")
+
+    def snapshot(self, has_auth: bool) -> Path:
         self.file = EtcdFiles(self.folder).write(f"listen-client-urls: http://127.0.0.1:{free_port()}")
         snapshot = self.folder / "etcd.db"
         root = User(name=b"root", password=bcrypt.hashpw(b"pw", bcrypt.gensalt(4)), roles=["root"])
-        accounts = {buckets.AUTH: [(buckets.AUTH_ENABLED, b"\1")], buckets.USERS: [(b"root", root.SerializeToString())]}
-        snapshot.write_bytes(sealed(database({**accounts, buckets.KEYS: []})))
-        await self.restore(name, snapshot, "--from-etcd", self.file, "--keep-access")
+        accounts = {
+            buckets.AUTH: [(buckets.AUTH_ENABLED, bytes([has_auth]))],
+            buckets.USERS: [(b"root", root.SerializeToString())],
+        }
+        snapshot.write_bytes(sealed(database({**accounts, buckets.KEYS: [], buckets.MEMBERS: [(b"1", b"{}")]})))
+        return snapshot
 
     async def restore(self, name: str, *words: object) -> None:
         await self.on(name, "restore", *words, "--host", "127.0.0.1", "--port", self.port)
@@ -121,6 +130,33 @@ class RecordTests(JoinCase):
             found += ["etcd"] * await deferToThread(client.is_served, "/v3/auth/authenticate", login)
         return found
 
+    async def log_in(self, password: str = "pw") -> str:
+        with Client(str(self.signer.config.listen.etcd), None).channel() as channel:
+            return (await deferToThread(call, channel, rpcs.AUTHENTICATE, name="root", password=password))[0].token
+
+    def ports_accepting_token(self, name: str, token: str) -> list[str]:
+        config, ca = self.host(name).config(), self.host(name).certs.ca
+        found = ["http"] * Client(str(config.listen.http), ca).is_served("/v1/status", token=f"Bearer {token}")
+        if config.listen.etcd is not None:
+            client = Client(str(config.listen.etcd), None if config.etcd.has_policy else ca)
+            found += ["etcd"] * client.is_served("/v3/kv/range", {"key": "YQ=="}, token)
+            tls = ClientCredentials(ca, token=token)
+            with contextlib.suppress(Unreachable), blocking.connect(str(config.listen.client), tls=tls):
+                found.append("native")
+        return found
+
+    async def start_witness(self) -> Service:
+        await self.join("h2", await self.invite("--witness"))
+        witness = Service(self.host("h2").config(), on_halt=self.on_halt)
+        witness.startService()
+        self.addCleanup(witness.stopService)
+        await witness.listening
+        await until(lambda: witness.status()["state"] == "normal" and len(witness.status()["quorum"]["voters"]) == 2)
+        return witness
+
+
+@extended
+class RecordTests(PolicyCase):
     async def test_password_changed_on_the_etcd_port_works_only_there(self) -> None:
         self.assertEqual(await self.ports_accepting("h1"), ["etcd"])
         certs = self.host("h1").certs
@@ -130,6 +166,12 @@ class RecordTests(JoinCase):
         self.assertEqual(await self.ports_accepting("h1", "new"), ["etcd"])
         await self.vbcast("user", "password", "root", stdin="the cluster's own")
         self.assertEqual(await self.ports_accepting("h1", "the cluster's own"), ["http", "etcd"])
+
+    async def test_session_works_only_where_its_password_does(self) -> None:
+        self.assertEqual(await deferToThread(self.ports_accepting_token, "h1", await self.log_in()), ["etcd"])
+        await self.vbcast("user", "password", "root", stdin="the cluster's own")
+        token = await self.log_in("the cluster's own")
+        self.assertEqual(await deferToThread(self.ports_accepting_token, "h1", token), ["http", "etcd", "native"])
 
     async def test_init_join_warns_that_the_policy_is_not_copied(self) -> None:
         result = await self.vbcast("init", self.folder / "new", "--join", self.address, "--host", "127.0.0.2")
@@ -154,12 +196,45 @@ class RecordTests(JoinCase):
         self.assertEqual(((await self.states())[3], self.host("h3").home.exists()), ("open", False))
 
     async def test_witness_and_the_shared_settings_get_nothing(self) -> None:
-        await self.join("h2", await self.invite("--witness"))
+        witness = await self.start_witness()
         self.assertEqual(self.host("h2").config().etcd, EtcdConfig())
         self.assertNotIn("etcd", shared_settings(self.host("h1").config()))
-        witness = Service(self.host("h2").config(), on_halt=self.on_halt)
-        witness.startService()
-        self.addCleanup(witness.stopService)
-        await witness.listening
-        await until(lambda: witness.status()["state"] == "normal" and len(witness.status()["quorum"]["voters"]) == 2)
         self.assertEqual(await self.ports_accepting("h2"), [])
+        token, seq = await self.log_in(), self.signer.status()["applied"]
+        await until(lambda: witness.status()["applied"] >= seq)
+        self.assertEqual(await deferToThread(self.ports_accepting_token, "h2", token), [])
+
+
+@extended
+class LaterPolicyTests(PolicyCase):
+    """The data came from an etcd without authentication, and only the configuration file has the policy."""
+
+    async def create(self, name: str) -> None:
+        await self.restore(name, self.snapshot(has_auth=False))
+        await self.signer.stopService()
+        with (self.folder / name / "node1.yaml").open("a") as file:
+            file.write(f"etcd: {{authentication: true, plaintext_addresses: ['{self.signer.config.listen.etcd}']}}\n")
+        self.signer = await self.start(name)
+
+    async def assert_backup_warns_and_keeps_authentication(self) -> None:
+        backup = self.folder / "lacking"
+        options = ("--host", "127.0.0.3", "--port", self.port, "--from-etcd", self.file, "--keep-access", "--dry-run")
+        results = await self.vbcast("backup", backup), await self.on("h3", "restore", backup, *options)
+        self.assertEqual(["later restrictions are lost" in each.stderr for each in results], [True, True])
+        self.assertIn("etcd.authentication: true", results[1].stdout)
+
+    async def test_restores_without_the_policy_forget_neither_confinement_nor_authentication(self) -> None:
+        self.assertEqual((await self.vbcast("backup", self.folder / "backup")).stderr, "")
+        with Client(str(self.signer.config.listen.etcd), None).channel() as channel:
+            chunks = await deferToThread(call, channel, rpcs.SNAPSHOT, await self.log_in())
+        (self.folder / "nightly").write_bytes(b"".join(each.blob for each in chunks))
+        for name in ("backup", "nightly"):
+            await self.signer.stopService()
+            await self.restore(f"from-{name}", self.folder / name)
+            self.assertEqual(await self.ports_accepting(f"from-{name}"), [])
+            await self.assert_backup_warns_and_keeps_authentication()
+
+    async def test_backup_of_a_witness_records_the_authentication_of_other_members(self) -> None:
+        await self.start_witness()
+        self.address = f"127.0.0.2:{self.port + 2}"
+        await self.assert_backup_warns_and_keeps_authentication()

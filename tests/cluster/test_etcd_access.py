@@ -1,10 +1,11 @@
-"""Take over a real etcd in each security mode, join a host, and compare which clients each of the three serves."""
+"""Take over a real etcd in each security mode, join a host, lose and restore both, and compare their clients."""
 
 from __future__ import annotations
 
 import contextlib
 import http.client
 import json
+import shutil
 import ssl
 import subprocess
 import time
@@ -26,6 +27,7 @@ from tests.tiers import extended
 from tests.tools import tool
 from txvbcast.api.etcd import rpcs
 from txvbcast.security.credentials import CredentialFiles
+from txvbcast.service import Service
 
 TIMEOUT_S = 60
 TXN_OPS = 200
@@ -37,12 +39,14 @@ class Mode:
 
     :ivar schemes: the scheme of each address.
     :ivar readers: the clients that etcd lets read ``app`` at the first address without a password.
+    :ivar is_auth_late: whether authentication is turned on only after the move.
     """
 
     schemes: tuple[str, ...]
     flags: str
     has_auth: bool
     readers: set[str]
+    is_auth_late: bool = False
 
 
 CA = "--trusted-ca-file=ca.crt"
@@ -50,6 +54,7 @@ CERTIFIED = {"app", "stranger", "nameless"}
 MODES = {
     "plaintext": Mode(("http",), "", False, {"plaintext"}),
     "plaintext_with_auth": Mode(("http",), "", True, set()),
+    "plaintext_with_auth_after_the_move": Mode(("http",), "", True, set(), is_auth_late=True),
     "tls": Mode(("https",), "--tls-min-version=TLS1.3", False, {"anonymous", "foreign", "expired", *CERTIFIED}),
     "tls_with_auth": Mode(("https",), "", True, set()),
     "certificates": Mode(("https",), CA, False, CERTIFIED),
@@ -126,7 +131,7 @@ class AccessTests(JoinCase):
 
     async def create(self, name: str) -> None:
         self.ca = EtcdCa(self.folder / "etcd")
-        self.server = self.ca.issue("server", addresses("127.0.0.1", "127.0.0.2"))
+        self.server = self.ca.issue("server", addresses(*(f"127.0.0.{k}" for k in range(1, 5))))
         self.certificates = {
             "anonymous": None,
             "nameless": self.ca.issue(""),
@@ -160,10 +165,12 @@ class AccessTests(JoinCase):
         with client.channel() as channel:
             self.add_users(channel)
             token = ""
-            if mode.has_auth:
+            if mode.has_auth and not mode.is_auth_late:
                 self.assertTrue(call(channel, rpcs.AUTH_ENABLE))
                 token = call(channel, rpcs.AUTHENTICATE, name="root", password="pw")[0].token
             self.save(channel, "etcd.db", token)
+            if mode.is_auth_late:
+                self.assertTrue(call(channel, rpcs.AUTH_ENABLE))
         return etcd
 
     def add_users(self, channel: Any) -> None:
@@ -196,7 +203,7 @@ class AccessTests(JoinCase):
     async def restore(self, name: str, file: str, *options: object) -> Any:
         where = ("--host", f"127.0.0.{name[1]}", "--port", self.port)
         result = await self.on(name, "restore", self.folder / file, *where, "--keep-access", "--json", *options)
-        return json.loads(result.stdout)["from_etcd"]
+        return json.loads(result.stdout)["from_etcd" if options else "etcd"]
 
     async def check(self, mode: Mode) -> None:
         etcd, saved = await deferToThread(self.start_etcd, mode), self.folder / "etcd.env"
@@ -209,34 +216,56 @@ class AccessTests(JoinCase):
         etcd.wait()
 
         self.assertEqual(await self.restore("h1", "etcd.db", "--from-etcd", saved), rehearsal)
-        await (await self.start("h1")).stopService()  # the first election after a restore takes three timeouts
-        self.configure("h1", heartbeat={"timeout": f"{LONG_TIMEOUT_S}s"})
-        self.signer = await self.start("h1")
-        joined = await self.on("h2", "join", await self.invite(), "--host", "127.0.0.2")
-        second = await self.start("h2")
-        await until(lambda: second.status()["settings"]["compared"] == [1, 2])
-        self.assertEqual("issue a server certificate for 127.0.0.2" in joined.stdout, "https" in mode.schemes)
-        if "https" in mode.schemes:
-            self.assertEqual([each["key"] for each in second.status()["settings"]["differences"]], ["etcd.cert"])
-            self.configure("h2", etcd={"cert": str(self.server.certificate), "key": str(self.server.key)})
-            second.reload()
-        self.assertEqual(second.status()["settings"], {"compared": [1, 2], "differences": []})
-        await until(lambda: all(each["voter"] for each in second.status()["members"]))
-
-        both = self.folder / "both.crt"  # so that only the server can be the reason for a refusal
-        both.write_text(self.ca.path.read_text() + self.host("h1").certs.ca.read_text())
-        for host in ("127.0.0.1", "127.0.0.2"):
-            self.assertEqual(await deferToThread(self.successes, host, both), expected, host)
-            await deferToThread(self.check_own_credentials, host, both, mode)
+        if mode.is_auth_late:
+            self.configure("h1", etcd={"authentication": True})
+        second = await self.check_hosts("h1", "h2", mode, expected)
         await self.check_record(saved, mode)
 
-    def check_own_credentials(self, host: str, ca: Path, mode: Mode) -> None:
+        for name, service in (("h2", second), ("h1", self.signer)):
+            await service.stopService()
+            shutil.rmtree(self.host(name).home)
+        report = await self.restore("h3", "again.backup")
+        self.assertEqual("issue a server certificate for 127.0.0.3" in str(report), "https" in mode.schemes)
+        if "https" in mode.schemes:
+            self.supply_certificate("h3")
+        await self.check_hosts("h3", "h4", mode, expected)
+
+    def supply_certificate(self, name: str) -> None:
+        self.configure(name, etcd={"cert": str(self.server.certificate), "key": str(self.server.key)})
+
+    async def check_hosts(self, restored: str, joining: str, mode: Mode, expected: object) -> Service:
+        """Start a restored host, join another, and check which clients they serve. Return the joined node."""
+        self.hosts = [f"127.0.0.{name[1]}" for name in (restored, joining)]
+        self.address = f"{self.hosts[0]}:{self.port + 2}"
+        await (await self.start(restored)).stopService()  # the first election after a restore takes three timeouts
+        self.configure(restored, heartbeat={"timeout": f"{LONG_TIMEOUT_S}s"})
+        self.signer = await self.start(restored)
+        joined = await self.on(joining, "join", await self.invite(), "--host", self.hosts[1])
+        second = await self.start(joining)
+        ids = [1, second.config.node_id]
+        await until(lambda: second.status()["settings"]["compared"] == ids)
+        self.assertEqual(f"issue a server certificate for {self.hosts[1]}" in joined.stdout, "https" in mode.schemes)
+        if "https" in mode.schemes:
+            self.assertEqual([each["key"] for each in second.status()["settings"]["differences"]], ["etcd.cert"])
+            self.supply_certificate(joining)
+            second.reload()
+        self.assertEqual(second.status()["settings"], {"compared": ids, "differences": []})
+        await until(lambda: all(each["voter"] for each in second.status()["members"]))
+
+        certs = self.host(restored).certs
+        both = self.folder / "both.crt"  # so that only the server can be the reason for a refusal
+        both.write_text(self.ca.path.read_text() + certs.ca.read_text())
+        for host in self.hosts:
+            self.assertEqual(await deferToThread(self.successes, host, both), expected, host)
+            await deferToThread(self.check_own_credentials, host, both, certs.files("admin"), mode)
+        return second
+
+    def check_own_credentials(self, host: str, ca: Path, admin: CredentialFiles, mode: Mode) -> None:
         """The cluster's certificates work at every address, and etcd's passwords work on no other port."""
-        admin = self.host("h1").certs.files("admin")
         for port in self.ports:
             with Client(f"{host}:{port}", ca, admin).channel() as channel:
                 urls = [each.clientURLs[0] for each in call(channel, rpcs.MEMBER_LIST)[0].members]
-                self.assertEqual(urls, [f"{mode.schemes[0]}://127.0.0.{k}:{self.ports[0]}" for k in (1, 2)])
+                self.assertEqual(urls, [f"{mode.schemes[0]}://{each}:{self.ports[0]}" for each in self.hosts])
                 self.save(channel, "again.db")
         self.assertTrue(Client(f"{host}:{self.port + 2}", ca, admin).is_served("/v1/kv/app"))
         self.assertFalse(Client(f"{host}:{self.port + 2}", ca).is_served("/v1/kv/app", token="Basic YXBwOnB3"))

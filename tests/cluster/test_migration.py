@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
+import bcrypt
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.dbfile.samples import restored
@@ -18,8 +19,11 @@ from tests.api.etcd.servers import etcd_address
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls
 from tests.tiers import extended
+from txvbcast.api.etcd.dbfile.accounts import role_records, user_records
+from txvbcast.api.etcd.dbfile.writer import Contents, encode
 from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.kv.store import REVISION_JUMP
+from txvbcast.security.users import User
 
 
 def vbcast(*words: object) -> str:
@@ -131,6 +135,19 @@ class MigrationTests(MigrationCase):
                 self.assertIn(reason, str(error))
             self.assertIn(f"TTL({LEASES[7]}s)", server.etcdctl(ca, f"--user=root:{PASSWORD}", "lease", "timetolive", 7))
             vbcast("--node", cluster[1].api.address, "--cert", cluster.admin, "check-corruption")
+
+    def test_etcd_enforces_the_logins_in_a_snapshot(self) -> None:
+        hashed = bcrypt.hashpw(b"pw", bcrypt.gensalt(4))
+        users = user_records({"root": User(("admin",), hashed), "admin": User(("admin",))}, with_passwords=True)
+        chunks = encode(Contents(2, (), (), users, role_records({}), True, kept_access=True, has_auth=True))
+        back, data_dir = self.folder / "back.db", self.folder / "etcd"
+        back.write_bytes(b"".join(chunk[0] for chunk in chunks if chunk))
+        run("etcdutl", "snapshot", "restore", back, "--data-dir", data_dir)
+        self.patch(Server, "revision", lambda server: server.call("auth/authenticate", name="root", password="pw"))
+        with etcd(data_dir) as server:
+            server.etcdctl("--user=root:pw", "put", "k", "v")
+            self.assertRaises(ConnectionError, server.call, "kv/put", key=b"k")
+            self.assertRaises(ConnectionError, server.call, "auth/authenticate", name="admin", password="")
 
     def assert_compacted(self, server: Server, revision: int) -> None:
         error = self.assertRaises(ConnectionError, server.call, "kv/range", key=b"k", revision=revision)

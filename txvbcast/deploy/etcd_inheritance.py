@@ -1,9 +1,10 @@
-"""Derive a joining node's etcd port from the signer's, if that has etcd's access policy."""
+"""Derive a new node's etcd port from one with etcd's access policy: the signer's, or the one saved in a backup."""
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Iterable
+from typing import Final
 
 import attrs
 from cryptography import x509
@@ -19,6 +20,10 @@ from txvbcast.errors import ConfigError
 from txvbcast.security.files import decode_certificates
 from txvbcast.wire.etcd_offer import EtcdOffer
 
+#: The node that an offer describes, for messages.
+SIGNER: Final = "the signer"
+BACKED_UP: Final = "the backed-up node"
+
 
 def client_authorities(offer: EtcdOffer) -> tuple[x509.Certificate, ...]:
     """Return the CAs of the signer's etcd clients."""
@@ -26,16 +31,18 @@ def client_authorities(offer: EtcdOffer) -> tuple[x509.Certificate, ...]:
 
 
 def _settings(offer: EtcdOffer) -> EtcdConfig:
-    settings = parse_section(EtcdConfig, offer.settings, "the signer's etcd settings")
+    settings = parse_section(EtcdConfig, offer.settings, "the inherited etcd settings")
     client_ca = COPIES["client_ca"] if offer.client_ca else None
     return attrs.evolve(settings, authentication=offer.authentication, client_ca=client_ca)
 
 
-def inherited_port(offer: EtcdOffer, node: NodeSpec, has_port: bool, local: str) -> tuple[EtcdPortSpec, list[str]]:
+def inherited_port(
+    offer: EtcdOffer, node: NodeSpec, has_port: bool, local: str, origin: str = SIGNER
+) -> tuple[EtcdPortSpec, list[str]]:
     """Return the etcd port of a host that has no etcd of its own, and warnings.
 
     Loopback and wildcard addresses stay as they are. Of the signer's other hosts, only one has a counterpart, because
-    another network may have had another transport.
+    another network may have had another transport. A restore at the backed-up node's address keeps them all.
 
     :param has_port: whether the user has chosen the node's ports.
     :param local: an address of this host, for the case that the wildcard of ``--listen`` is too wide.
@@ -43,6 +50,11 @@ def inherited_port(offer: EtcdOffer, node: NodeSpec, has_port: bool, local: str)
     """
     settings, advertised = _settings(offer), parse_address(offer.advertised)
     addresses = settings.tls_addresses + settings.plaintext_addresses
+    if origin == BACKED_UP and _replaces(node, offer):
+        listen = tuple(sorted(dict.fromkeys(addresses), key=lambda at: at != advertised))
+        metrics = parse_address(offer.metrics) if offer.metrics else None
+        port = EtcdPortSpec(listen, None if is_wildcard(advertised.host) else advertised, metrics, settings)
+        return port, open_warnings(port)
     main = max(
         addresses,
         key=lambda at: (
@@ -56,7 +68,7 @@ def inherited_port(offer: EtcdOffer, node: NodeSpec, has_port: bool, local: str)
     is_open = any(settings.policy_at(each).is_open for each in addresses if each.host == main.host)
     if is_open and not (is_loopback(main.host) or is_wildcard(main.host) or main.host in _resolved(offer.peer_host)):
         raise ConfigError(
-            f"the signer serves clients without credentials at {main.host}, which may be in another network than its "
+            f"{origin} serves clients without credentials at {main.host}, which may be in another network than its "
             f"own address {offer.peer_host}; give --from-etcd a file with this host's listen-client-urls"
         )
     if is_wildcard(own) and (is_open or any(each.port == main.port for each in addresses if each != main)):
@@ -83,11 +95,48 @@ def inherited_port(offer: EtcdOffer, node: NodeSpec, has_port: bool, local: str)
     metrics = counterpart(parse_address(offer.metrics)) if offer.metrics and not has_port else None
     port = EtcdPortSpec(listen, advertise, metrics, settings)
     warnings = [
-        f"the signer's address {each} has no counterpart on this host; if it needs one, add it to listen.etcd"
+        f"{origin}'s address {each} has no counterpart on this host; if it needs one, add it to listen.etcd"
         for each in addresses
         if counterpart(each) is None
     ]
     return port, warnings + open_warnings(port)
+
+
+def _peer_host(node: NodeSpec) -> str:
+    return node.listen if node.listen and not is_wildcard(node.listen) else node.host
+
+
+def _replaces(node: NodeSpec, offer: EtcdOffer) -> bool:
+    return _peer_host(node) == offer.peer_host
+
+
+def at_own_addresses(offer: EtcdOffer, node: NodeSpec, own: EtcdPortSpec) -> EtcdPortSpec | None:
+    """Return the offer's policy at the addresses of this host's etcd, or None if they differ in transport or reach."""
+    settings = _settings(offer)
+
+    def networks(addresses: Iterable[Address | None], peer_host: str) -> list[str]:
+        def network(host: str) -> str:
+            if is_loopback(host):
+                return "loopback"
+            if is_wildcard(host) or _replaces(node, offer):
+                return host
+            return "peers" if _resolved(host) & _resolved(peer_host) else "other"
+
+        return sorted(network(each.host) for each in addresses if each)
+
+    def match(ours: Iterable[Address | None], theirs: Iterable[Address | None]) -> bool:
+        return networks(ours, _peer_host(node)) == networks(theirs, offer.peer_host)
+
+    tls, plain = own.settings.tls_addresses, own.settings.plaintext_addresses
+    if not (match(tls, settings.tls_addresses) and match(plain, settings.plaintext_addresses)):
+        return None
+    metrics = parse_address(offer.metrics) if offer.metrics else None
+    if match([own.metrics], [metrics]):
+        metrics = own.metrics
+    elif metrics and not (is_loopback(metrics.host) or is_wildcard(metrics.host) or _replaces(node, offer)):
+        metrics = None
+    settings = attrs.evolve(settings, tls_addresses=tls, plaintext_addresses=plain)
+    return attrs.evolve(own, metrics=metrics, settings=settings)
 
 
 def _resolved(host: str) -> set[str]:
@@ -97,9 +146,16 @@ def _resolved(host: str) -> set[str]:
         return {host}
 
 
-def check_not_more_open(takeover: Takeover, offer: EtcdOffer) -> None:
+def check_not_more_open(takeover: Takeover, offer: EtcdOffer, remedy: str) -> None:
     """Raise ConfigError if a host's own etcd settings accept clients that the cluster's policy refuses."""
     own, cluster = takeover.port.settings, _settings(offer)
+    if not own.has_policy:  # its admissions and its client CA count at every address
+        own = attrs.evolve(
+            own,
+            plaintext_addresses=takeover.port.listen if own.admit_plaintext else (),
+            tls_addresses=takeover.port.listen if own.client_ca else (),
+            client_certificates="users" if cluster.authentication else "required",
+        )
     authorities = set(takeover.certificates.authorities if takeover.certificates else ())
     has_other_certificates = own.client_certificates not in (cluster.client_certificates, "required") or (
         cluster.client_certificates != "ignored" and not authorities <= set(client_authorities(offer))
@@ -110,10 +166,7 @@ def check_not_more_open(takeover: Takeover, offer: EtcdOffer) -> None:
         ("TLS clients", own.tls_addresses and has_other_certificates),
     ):
         if is_more_open:
-            raise ConfigError(
-                f"{takeover.file}: accepts {what} that the cluster refuses; omit --from-etcd to inherit the cluster's "
-                "policy, or add --keep-access if these are all of this etcd's settings"
-            )
+            raise ConfigError(f"{takeover.file}: accepts {what} that the cluster refuses; {remedy}")
 
 
 def with_inherited_limits(takeover: Takeover, offer: EtcdOffer) -> Takeover:
@@ -125,12 +178,12 @@ def with_inherited_limits(takeover: Takeover, offer: EtcdOffer) -> Takeover:
     )
 
 
-def differences(settings: EtcdConfig, offer: EtcdOffer) -> list[str]:
-    """Return a warning if a node with these settings serves other etcd clients than the signer."""
+def differences(settings: EtcdConfig, offer: EtcdOffer, origin: str = SIGNER) -> list[str]:
+    """Return a warning if a node with these settings serves other etcd clients than the offer's."""
     found = ", ".join(
         f"{key} is {value} instead of {offer.compared[key]}"
         for key, value in settings.compared().items()
         if offer.compared.get(key, value) != value
     )
     remedy = "correct the section 'etcd' of this node's configuration"
-    return [f"this node's etcd port serves other clients than the signer's: {found}; {remedy}"] if found else []
+    return [f"this node's etcd port serves other clients than {origin}'s: {found}; {remedy}"] if found else []

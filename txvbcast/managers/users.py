@@ -40,6 +40,7 @@ from txvbcast.wire.users import (
     Command,
     EndSession,
     InvitationCommand,
+    KeepEtcdAccess,
     Permission,
     RemoveRole,
     RemoveToken,
@@ -68,7 +69,7 @@ _SESSION_KEYS: Final = "session keys "
 _LOGOUTS: Final = "logouts "
 _ACTIONS: Final = "actions "
 _ANNOUNCE: Final = "announce "
-#: Only the restore of an etcd snapshot writes these rows, and the restored cluster has feature level 12 or higher.
+#: Only a restore writes these rows, and the restored cluster has feature level 12 or higher.
 _ETCD_AUTH: Final = "etcd authentication"
 _ETCD_ACCESS: Final = "etcd access"
 
@@ -127,6 +128,7 @@ class UsersManager:
             RevokeKey: self._revoke_key,
             AddSessionKey: self._add_session_key,
             EndSession: self._end_session,
+            KeepEtcdAccess: self._keep_etcd_access,
             **dict.fromkeys((AddInvitation, ClaimInvitation, RevokeInvitation), self._change_invitation),
         }
 
@@ -255,7 +257,7 @@ class UsersManager:
         invitations = [_invitation(row) for key, row in rows.items() if key.startswith(_INVITATION)]
         users.invitations.by_node = {each.node_id: each for each in invitations}
         self._restore_withdrawals(rows)
-        users.etcd_had_auth, users.kept_etcd_access = etcd_had_auth(rows), _ETCD_ACCESS in rows
+        users.etcd_had_auth, users.kept_etcd_access = etcd_had_auth(rows), kept_etcd_access(rows)
         users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 
@@ -328,6 +330,13 @@ class UsersManager:
                 self._put_user(name, attrs.evolve(user, tokens=left))
                 return
         raise _Rejected(UserFailure.NO_SUCH_TOKEN, command.token_id)
+
+    def _keep_etcd_access(self, command: KeepEtcdAccess) -> None:
+        self._users.kept_etcd_access = True
+        self._changed[_ETCD_ACCESS] = _encoded(True)
+        if command.had_auth:
+            self._users.etcd_had_auth = True
+            self._changed[_ETCD_AUTH] = _encoded(True)
 
     # --- roles ---
 
@@ -456,6 +465,11 @@ def _with_permissions(permissions: Iterable[Permission], more: Iterable[Permissi
 def etcd_had_auth(rows: Mapping[str, AccountRow]) -> bool | None:
     """Return whether the etcd from which the data came had authentication enabled, or None if no row records that."""
     return msgspec.msgpack.decode(rows[_ETCD_AUTH].password, type=bool) if _ETCD_AUTH in rows else None
+
+
+def kept_etcd_access(rows: Mapping[str, AccountRow]) -> bool:
+    """Return whether a row records that the cluster has had etcd's access policy."""
+    return _ETCD_ACCESS in rows
 
 
 def _row(user: User) -> AccountRow:

@@ -268,6 +268,10 @@ class Network:
         """Describe how the cluster-wide settings of this node and of the linked members differ."""
         return self._links.settings.comparison.to_json()
 
+    def setting_values(self, key: str) -> set[str]:
+        """Return the values that this node and the linked members have for a cluster-wide setting."""
+        return self._links.settings.comparison.values_of(key)
+
     def page_keys(self) -> dict[int, str]:
         """Return each peer's viewer token key, from its last Hello."""
         return self._links.page_keys()

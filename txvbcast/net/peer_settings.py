@@ -27,6 +27,10 @@ class SettingsComparison:
         self._by_node.pop(node_id, None)
         self._json = None
 
+    def values_of(self, key: str) -> set[str]:
+        """Return the values that the nodes have for a setting."""
+        return {settings[key] for settings in self._by_node.values() if key in settings}
+
     def to_json(self) -> SettingsStatus:
         """Return the IDs of the compared nodes, and each node's value of the settings that differ."""
         if self._json is None:

@@ -115,7 +115,7 @@ class Users:
     :ivar actions: the names of the cluster-wide actions that each role may run. Roles without any are omitted.
     :ivar announceable: likewise, the IDs of the members whose absences each role may announce.
     :ivar etcd_had_auth: whether the etcd from which the data came had authentication enabled, or None if unknown.
-    :ivar kept_etcd_access: whether the cluster took over that etcd's access policy with its users.
+    :ivar kept_etcd_access: whether the users were restored with etcd's access policy, or from a cluster that had it.
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:

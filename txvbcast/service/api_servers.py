@@ -7,6 +7,7 @@ from functools import partial
 from hashlib import sha256
 
 import attrs
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IListeningPort
 from twisted.logger import Logger
@@ -34,7 +35,7 @@ from txvbcast.api.listeners.scheduler import ClientScheduler
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
-from txvbcast.config import Address
+from txvbcast.config import Address, EtcdConfig
 from txvbcast.config.addresses import ip_version
 from txvbcast.config.reloading import Reloaded
 from txvbcast.kv.service import KeyValueService
@@ -42,6 +43,7 @@ from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.managers.external.grace import ReturnGrace
 from txvbcast.node.absence.drain import Drain
 from txvbcast.node.enrolment import Enrolment
+from txvbcast.node.formats.backup_format import BackupHeader
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.audit import AuditTrail
 from txvbcast.security.etcd_credentials import offer_of
@@ -50,6 +52,7 @@ from txvbcast.service.running_node import RunningNode
 from txvbcast.service.tcp_ports import LISTEN_BACKLOG, Endpoint, TcpPorts
 from txvbcast.store.backups import Backups
 from txvbcast.wire.client_messages import NodeLine
+from txvbcast.wire.etcd_offer import EtcdOffer
 
 log = Logger()
 
@@ -275,7 +278,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         components.reactor,
         kv=next(iter(context.key_values), None),
         limits=HttpLimits(payload_bytes_max=config.protocol.limits.payload, requests_max=requests_max),
-        backups=Backups(config, node.driver, node.store, components.reactor),
+        backups=Backups(config, node.driver, node.store, components.reactor, partial(_with_etcd_settings, context)),
         access=components.users,
         users=context.user_admin,
         actions=node.actions,
@@ -295,6 +298,22 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         timeouts=components.timeouts,
         responses=context.responses,
     )
+
+
+def _saved_offer(context: ApiContext) -> EtcdOffer:
+    """Describe the etcd port for a backup. A node without etcd's policy still records that other members have it."""
+    components, users = context.components, context.components.users
+    own, others = components.config.etcd, context.node.network.setting_values("etcd.authentication")
+    has_auth = own.authentication if own.has_policy else "true" in others
+    offer = offer_of(components.config, components.etcd_credentials, has_auth or users.etcd_had_auth)
+    return replace(offer, kept_access=users.kept_etcd_access or own.has_policy or bool(others & {"true", "false"}))
+
+
+def _with_etcd_settings(context: ApiContext, header: BackupHeader) -> BackupHeader:
+    config, offer = context.components.config, _saved_offer(context)
+    if not offer.kept_access and offer.compared == EtcdConfig().compared():
+        return header
+    return replace(header, etcd=offer, etcd_limits=(config.kv.quota_bytes, config.protocol.limits.payload))
 
 
 def _drain(context: ApiContext, connections: Connections) -> Drain:
@@ -327,6 +346,7 @@ def _etcd_port(
         users=context.user_admin,
         by_password=context.authenticator.by_password,
         settings=config.etcd,
+        offer=partial(_saved_offer, context),
         trail=context.trail,
         client_scheme=config.etcd.scheme_of(config.advertised.etcd),
         stalled=lambda: node.progress.problem,
@@ -338,7 +358,7 @@ def _etcd_port(
         etcd_node,
         stopping,
         Metrics(node.driver, components.reactor, metrics.families).render,
-        context.authenticator.by_header,
+        partial(context.authenticator.by_header, is_etcd_port=True),
         config.etcd.strict_health,
         public.render if config.etcd.has_policy else None,
     )
@@ -350,7 +370,7 @@ def _etcd_port(
         connections=connections,
         timeouts=components.timeouts,
         turn=components.turn,
-        by_token=context.authenticator.by_token,
+        by_token=partial(context.authenticator.by_token, is_etcd_port=True),
     )
     if config.listen.etcd_metrics is None:
         return port, None

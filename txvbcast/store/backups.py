@@ -10,7 +10,7 @@ import contextlib
 import queue
 import threading
 import time
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -81,9 +81,20 @@ class Backup:
 
 
 class Backups:
-    """Creates the backups of one node."""
+    """Creates the backups of one node.
 
-    def __init__(self, config: Config, driver: Driver, store: SqliteStore, reactor: StoreReactor) -> None:
+    :param complete: adds the node's current etcd settings to a header.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        driver: Driver,
+        store: SqliteStore,
+        reactor: StoreReactor,
+        complete: Callable[[BackupHeader], BackupHeader] = lambda header: header,
+    ) -> None:
+        self._complete = complete
         self._config = config
         self._driver = driver
         self._store = store
@@ -103,7 +114,7 @@ class Backups:
         level = self._driver.view.table.level
         header = BackupHeader(seq, *origin, time.time(), snapshot.size, without_quorum, level, config.generation)
         snapshot_chunks = read_verified(config.data_dir / DIRECTORY_NAME, snapshot, CHUNK_BYTES)
-        parts = pack(header, snapshot_chunks, self._entries(after, seq))
+        parts = pack(self._complete(header), snapshot_chunks, self._entries(after, seq))
         backup = Backup(_split(parts), self._reactor)
         backup.over.addCallback(lambda _: self._unpin(snapshot, after))
         return backup

@@ -19,7 +19,7 @@ from txvbcast.config import Config
 from txvbcast.core.effects import Persist
 from txvbcast.core.journal import payload_bytes
 from txvbcast.errors import StoreError
-from txvbcast.node.formats.backup_format import BackupHeader, Complete, Content, unpack
+from txvbcast.node.formats.backup_format import BackupHeader, Complete, Content, Decode, unpack
 from txvbcast.node.formats.restored_log import RestoredLog
 from txvbcast.node.formats.snapshot_format import DeltaHeader, End, Frame, Packer
 from txvbcast.runtime.files import sync_directory, sync_file
@@ -52,11 +52,14 @@ def reject_used_directory(config: Config) -> None:
         )
 
 
-def restore(chunks: Iterable[bytes], config: Config, small_jump: bool | None = None) -> BackupHeader:
+def restore(
+    chunks: Iterable[bytes], config: Config, small_jump: bool | None = None, decode: Decode = unpack
+) -> BackupHeader:
     """Restore a backup into the data directory of the node that ``config`` describes.
 
     :param chunks: the contents of the backup file.
     :param small_jump: whether to make the small revision jump; None lets the data's feature level decide.
+    :param decode: decodes the backup, for a caller that also examines it.
     :returns: the backup's header.
     :raises StoreError: the backup is corrupt, or the directory is in use or cannot be written. No restored data is left
         behind in that case.
@@ -71,7 +74,7 @@ def restore(chunks: Iterable[bytes], config: Config, small_jump: bool | None = N
         staging.mkdir(mode=0o700)
         sync_directory(data_dir)
         try:
-            header = _write(unpack(chunks), staging, config, small_jump)
+            header = _write(decode(chunks), staging, config, small_jump)
         except BaseException:
             _clear(data_dir)
             raise
@@ -127,7 +130,7 @@ class _Restorer:
     def __init__(self, header: BackupHeader, staging: Path, log: RestoredLog, connection: apsw.Connection) -> None:
         self._connection = connection
         self._log = log
-        self._seq = header.seq
+        self._etcd = header.etcd
         self._snapshot_dir = staging / DIRECTORY_NAME
         self._snapshot_name = f"0-{header.seq}-{header.made_unix_s:.0f}-restored" if header.state_bytes else ""
         self._begin = 0
@@ -174,13 +177,15 @@ class _Restorer:
         if self._snapshot_name:
             sync_file(self._snapshot_dir / self._snapshot_name)
             sync_directory(self._snapshot_dir)
+        if self._etcd is not None and self._etcd.kept_access:
+            self._entries.append(self._log.keep_etcd_access(bool(self._etcd.authentication)))
         last = self._log.end()
         self._entries.append(last)
         values: dict[str, int | str] = {
             "format": database.FORMAT,
             "promised_epoch": last.epoch,
             "log_epoch": last.epoch,
-            "committed": self._seq,
+            "committed": last.seq - 1,
             "begin": self._begin,
             "state": self._snapshot_name,
             "signs": "{}",  # the directory may move to any machine until its first start

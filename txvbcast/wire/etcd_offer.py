@@ -1,4 +1,4 @@
-"""The description of a signer's etcd port, from which a joining host derives its own."""
+"""The description of a node's etcd port, from which a joining or restored host derives its own."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import msgspec
 
 
 class EtcdOffer(msgspec.Struct, frozen=True):
-    """The field ``etcd`` in the response to a dry run of ``POST /v1/join``. It has no secrets.
+    """The field ``etcd`` in the response to a dry run of ``POST /v1/join``, and in a backup. It has no secrets.
 
     :ivar had_auth: whether the etcd that the cluster replaced had authentication enabled, or None if that is unknown.
     :ivar compared: the signer's settings that decide which clients are served, as ``vbcast doctor`` compares them.
@@ -17,6 +17,7 @@ class EtcdOffer(msgspec.Struct, frozen=True):
     :ivar peer_host: the host on which the signer listens for other nodes.
     :ivar advertised: the signer's etcd address in member lists.
     :ivar metrics: the signer's ``listen.etcd_metrics``.
+    :ivar kept_access: in a backup, whether the cluster has had etcd's access policy, even if this node lacks it.
     """
 
     had_auth: bool | None = None
@@ -26,6 +27,7 @@ class EtcdOffer(msgspec.Struct, frozen=True):
     peer_host: str = ""
     advertised: str = ""
     metrics: str = ""
+    kept_access: bool = False
 
     @property
     def authentication(self) -> bool | None:

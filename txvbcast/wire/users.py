@@ -199,6 +199,15 @@ class EndSession(_Message, frozen=True, tag="session-"):
     begun_ms: int
 
 
+class KeepEtcdAccess(_Message, frozen=True, tag="etcd-access"):
+    """Records that the cluster has had etcd's access policy, and whether that required authentication.
+
+    Only a restore writes this command, into the log of a cluster that starts at ``REVERTS_LEVEL`` or higher.
+    """
+
+    had_auth: bool
+
+
 SessionCommand = Union[AddSessionKey, EndSession]
 InvitationCommand = Union[AddInvitation, ClaimInvitation, RevokeInvitation]
 Command = Union[
@@ -215,6 +224,7 @@ Command = Union[
     InvitationCommand,
     RevokeKey,
     SessionCommand,
+    KeepEtcdAccess,
 ]
 
 

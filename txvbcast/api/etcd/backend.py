@@ -20,6 +20,7 @@ from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, AuthContext, Open
 from txvbcast.security.audit import AuditTrail
+from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.kv_operations import Command, CommandResult
 from txvbcast.wire.messages import Role
 
@@ -60,6 +61,7 @@ class Backend:
         authenticates it.
     :ivar stalled: returns why the node makes no progress, or an empty string.
     :ivar settings: the ``etcd`` section as of the node's start.
+    :ivar offer: returns the cluster's access policy as a backup records it.
     :ivar client_scheme: the scheme of the members' client URLs. If empty, it is the one that the caller has used.
     """
 
@@ -74,6 +76,7 @@ class Backend:
     by_password: Callable[[str, str, str], Awaitable[AuthContext]] | None = None
     stalled: Callable[[], str] = str
     settings: EtcdConfig = attrs.field(factory=EtcdConfig)
+    offer: Callable[[], EtcdOffer] = EtcdOffer
     client_scheme: str = ""
     trail: AuditTrail = attrs.field(factory=AuditTrail)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -18,7 +18,11 @@ from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.proto.messages import ResponseHeader, SnapshotRequest, SnapshotResponse
 from txvbcast.api.grpc.calls import CallError, CallStream, Code
 from txvbcast.errors import SubmissionError
-from txvbcast.security.access import Action
+from txvbcast.security.access import Action, Trust
+from txvbcast.security.passwords import is_bcrypt
+from txvbcast.security.permissions import ADMIN, ROOT
+from txvbcast.security.users import User
+from txvbcast.wire.etcd_offer import EtcdOffer
 
 log = Logger()
 
@@ -85,9 +89,14 @@ class Snapshot:
         reader = await node.kv.reader(is_range=True)
         if self not in self._service.transfers:
             return
-        omitted = "passwords, tokens, the role 'operate', the key history and other resource managers"
+        omitted = "passwords, tokens, revocations, the role 'operate', the key history and other resource managers"
+        users: Mapping[str, User] = {}
+        has_passwords = False
         if node.users is not None and node.access.may(caller.auth, Action.ADMIN):
-            accounts = user_records(node.users.users.users.copy()), role_records(node.users.users.roles.copy())
+            users = node.users.users.users.copy()
+            has_passwords = node.settings.has_policy and caller.auth.trust is not Trust.OPEN
+            accounts = user_records(users, has_passwords), role_records(node.users.users.roles.copy())
+            omitted = f"non-bcrypt {omitted}" if has_passwords else omitted
         else:
             accounts = iter(()), iter(())
             omitted = f"users and roles (the caller is not an administrator), {omitted}"
@@ -100,9 +109,38 @@ class Snapshot:
             log.warn("the etcd snapshot for {client} may be stale: no quorum confirmed it", client=caller.peer)
         self._header = node.header(reader.revision)
         rows = iter(reader.range(b"", None))  # the listing closes once the iterator is exhausted
-        had_auth = node.settings.authentication or (None if node.users is None else node.users.users.etcd_had_auth)
-        self._chunks = encode(Contents(reader.revision, rows, reader.lease_ttls(), *accounts, had_auth))
+        offer = node.offer()
+        has_auth = self._enables_auth(users if has_passwords else {}, offer)
+        self._chunks = encode(
+            Contents(reader.revision, rows, reader.lease_ttls(), *accounts, offer.had_auth, offer.kept_access, has_auth)
+        )
         self.ready()
+
+    def _enables_auth(self, users: Mapping[str, User], offer: EtcdOffer) -> bool:
+        """Return whether a snapshot with these users' passwords enables authentication, and warn if it should.
+
+        Without an administrator's password, nobody could manage the restored etcd.
+        """
+        settings, client = self._service.node.settings, self._stream.caller.peer
+        if not (settings.authentication if settings.has_policy else offer.kept_access and offer.had_auth):
+            return False
+        if not any(ADMIN in user.roles and is_bcrypt(user.password) for user in users.values()):
+            log.warn(
+                "the etcd snapshot for {client} has no administrator's password, so an etcd restored from it has "
+                "authentication disabled; {remedy}",
+                client=client,
+                remedy="set one with 'etcdctl user passwd'"
+                if users
+                else "log in as an administrator, on a node with etcd.authentication",
+            )
+            return False
+        if ADMIN not in users.get(ROOT, User()).roles:
+            log.warn(
+                "the etcd snapshot for {client} has no user root with the role root, which etcd needs to expire "
+                "leases; add that user",
+                client=client,
+            )
+        return True
 
     def ready(self) -> None:
         """Do the next step of the transfer, and schedule the one after it unless the client has to read first."""

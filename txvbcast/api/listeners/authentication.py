@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from txvbcast.errors import NoQuorum
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.semaphore import Semaphore
-from txvbcast.security.access import Access, AuthContext, Unauthenticated
+from txvbcast.security.access import Access, AuthContext, CredentialKind, Unauthenticated
 from txvbcast.security.log_once import LogOnce
 
 log = Logger()
@@ -106,7 +106,8 @@ class Authenticator:
     """Verifies tokens and passwords, and rate-limits failed attempts.
 
     :param access: verifies the credentials against the stored users.
-    :param may_use_password: returns whether a password counts, given its user and whether it is in an etcd login.
+    :param may_use_password: returns whether a password and its sessions count, given their user and whether they are
+        presented as etcd's clients do.
     """
 
     def __init__(
@@ -118,15 +119,19 @@ class Authenticator:
         self._token_attempts = Attempts(clock)
         self._checks = Semaphore(CHECKS_MAX)
 
-    def by_token(self, token: str, address: str) -> AuthContext:
-        """Authenticate a caller by token.
+    def by_token(self, token: str, address: str, is_etcd_port: bool = False) -> AuthContext:
+        """Authenticate a caller by token. A session is valid only where its password is.
 
         :param address: the client's address.
         :raises Unauthenticated: if the token is invalid.
         :raises Paused: if the token is invalid, and the address has presented too many invalid tokens.
         """
         try:
-            return self._access.by_token(token)
+            auth = self._access.by_token(token)
+            is_session = auth.credential is not None and auth.credential.kind is CredentialKind.SESSION
+            if is_session and not self._may_use_password(auth.user, is_etcd_port):
+                raise Unauthenticated("invalid token: it is valid only on an etcd port with etcd.authentication")
+            return auth
         except Unauthenticated:
             self._token_attempts.check(address)
             self._token_attempts.fail(address)
@@ -154,14 +159,14 @@ class Authenticator:
         finally:
             self._checks.release()
 
-    async def by_header(self, header: str, address: str) -> AuthContext:
+    async def by_header(self, header: str, address: str, is_etcd_port: bool = False) -> AuthContext:
         """Authenticate a caller by the value of an HTTP ``Authorization`` header.
 
         :raises Unauthenticated: if the header is malformed or the credentials are invalid.
         """
         scheme, _, rest = header.strip().partition(" ")
         if scheme.lower() == "bearer":
-            return self.by_token(rest.strip(), address)
+            return self.by_token(rest.strip(), address, is_etcd_port)
         if scheme.lower() != "basic":
             raise Unauthenticated("Authorization must be Bearer with a token, or Basic with a name and a password")
         try:

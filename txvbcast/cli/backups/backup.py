@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ from txvbcast.cli.atomic_file import data_file
 from txvbcast.cli.backups.backup_from_etcd import EtcdImport
 from txvbcast.cli.backups.backup_origin import BackupOrigin
 from txvbcast.cli.backups.backup_source import choose_source
+from txvbcast.cli.backups.restored_access import KEEP_ACCESS, backup_warnings, restore_warnings, restored_port
 from txvbcast.cli.hosts.create import (
     INVITE_OTHERS,
     create_from_backup,
@@ -41,14 +42,15 @@ from txvbcast.cli.hosts.host import (
     warn_if_loopback,
 )
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
-from txvbcast.cli.hosts.takeover import ReadEtcd, describe, print_dry_run, takeover_options
+from txvbcast.cli.hosts.takeover import ReadEtcd, print_dry_run, takeover_options
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.config.units import format_approximate_size
+from txvbcast.deploy.init_files import ClusterSpec, EtcdPortSpec, NodeSpec
 from txvbcast.errors import ConfigError, StoreError
-from txvbcast.node.formats.backup_format import BackupHeader, mark_without_quorum, unpack
+from txvbcast.node.formats.backup_format import BackupHeader, Decode, mark_without_quorum, unpack
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
@@ -82,18 +84,21 @@ def backup(session: CommandSession, file: str) -> None:
     chunks = source.api.chunks("/v1/backup", STREAM_SILENCE_S)
     if not source.is_current and not source.checks_quorum:
         chunks = mark_without_quorum(chunks)
+    origin = BackupOrigin()
     if file == "-":
-        header, size = _receive(chunks, sys.stdout.buffer)
+        header, size = _receive(chunks, sys.stdout.buffer, origin)
         sys.stdout.buffer.flush()
         click.echo(_summary("stdout", header, size), err=True)
+        _warn(backup_warnings(origin))
         return
     try:
         with data_file(file) as opened:
-            header, size = _receive(chunks, opened)
+            header, size = _receive(chunks, opened, origin)
     except OSError as error:
         detail = f"cannot write {file!r}: {error.strerror}"
         raise CommandError("output-failed", detail, code=ExitCode.OUTPUT_FAILED) from error
     session.emit({"file": file, "bytes": size, **_details(header)}, _summary(file, header, size))
+    _warn(backup_warnings(origin))
 
 
 @click.command(short_help="Restore a backup into a new cluster.")
@@ -146,6 +151,9 @@ def restore(
     The cluster continues with the keys, versions and request results from the backup. The key-value store's revision
     jumps ahead and its history counts as compacted, so fencing tokens keep rising.
 
+    If the cluster replaced etcd, add --keep-access to restore the access policy in the backup. That policy overrides
+    the one of --from-etcd, which is then optional and supplies the server certificate.
+
     FILE may also be an etcd snapshot, from etcdctl snapshot save. Its keys, revisions, leases, users and roles are
     restored, and the output says what could not be carried over. With --host, --from-etcd and --keep-access, etcd's
     clients keep their addresses and credentials.
@@ -153,41 +161,54 @@ def restore(
     Nothing is overwritten. If FILE is corrupt, nothing is restored. If the command is interrupted, run it again; it
     names any directory that you must remove first.
     """
-    source = read_etcd()
-    takeover, dry_run = (None, False) if source is None else (source.takeover(), source.dry_run)
-    if directory is not None and not (address or certs or listen or port or systemd or no_start or takeover):
+    keep_access, dry_run = read_etcd.given["keep_access"], read_etcd.given["dry_run"]
+    source = read_etcd("keep_access", "dry_run") if keep_access else read_etcd()
+    takeover = None if source is None else source.takeover()
+    serves_etcd = keep_access or takeover is not None
+    if directory is not None and not (address or certs or listen or port or systemd or no_start or serves_etcd):
         _restore_into(directory, node_id, file, not skip_hash_check, small_jump, as_json)
         return
     if directory is not None or address is None or node_id is not None:
         raise click.UsageError(
-            "give either DIR or --host H; --node needs DIR, and --from-etcd, --certs, --listen, --port, --systemd "
-            "and --no-start need --host"
+            "give either DIR or --host H; --node needs DIR, and --from-etcd, --keep-access, --certs, --listen, "
+            "--port, --systemd and --no-start need --host"
         )
     host = Host.at(home, systemd)
-    check_node = partial(first_node, host, address, port, listen=listen, takeover=takeover, dry_run=dry_run)
-    node, defaults = check_node()
+    node = first_node(host, address, port, listen)
     kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
 
-    examines = kept is not None or takeover is not None
+    def check_free(node: NodeSpec, etcd: EtcdPortSpec | None) -> Config:
+        """Check that the host can run the node, and return its default configuration."""
+        node, cluster = attrs.evolve(node, etcd=etcd), ClusterSpec("new", "new", [node.member], "tls")
+        freed = [each.port for each in (*etcd.listen, etcd.metrics) if each] if etcd else []
+        host.check_free(node, [*freed, *(takeover.etcd_ports if takeover else ())] if dry_run else ())
+        return host.plan(node, takeover.with_limits(cluster) if takeover else cluster)
+
+    defaults, examines = partial(check_free, node, takeover.port if takeover else None), kept is not None or serves_etcd
     with _restoring(file), _read_backup(file, defaults, not skip_hash_check, examines) as (chunks, from_etcd, origin):
         if kept is not None and node.number in origin.removed:  # its certificate would otherwise be valid again
-            node, _ = check_node(origin.highest_id + 1)
-        if takeover is not None:
-            takeover = origin.applied_to(takeover)
-            node = attrs.evolve(node, etcd=takeover.port)
+            node = attrs.evolve(node, number=origin.highest_id + 1)
+        etcd = restored_port(origin, host, node, takeover, keep_access)
+        check_free(node, etcd.port)
+        node = attrs.evolve(node, etcd=etcd.port)
         if dry_run:
             header = _check(chunks)
-            config = host.plan(node, restored_cluster(header, host, node, kept, takeover))
+            config = host.plan(node, restored_cluster(header, host, node, kept, etcd.takeover))
         else:
-            config, header = create_from_backup(chunks, host, node, kept, small_jump, takeover)
+            config, header = create_from_backup(chunks, host, node, kept, small_jump, etcd, origin.unpack)
+    _warn(
+        restore_warnings(
+            origin, config, keep_access, KEEP_ACCESS if dry_run else f"run 'vbcast reset', and {KEEP_ACCESS}"
+        )
+    )
     warn_if_loopback(node)
     details, text = _describe(header, from_etcd, end=".")
     about_ca = "The CA was kept, so existing client certificates remain valid."
     if kept is None:
-        use = ", so its clients need new certificates" if takeover is None else " for its nodes and administrators"
+        use = " for its nodes and administrators" if serves_etcd else ", so its clients need new certificates"
         about_ca = f"The cluster has a new CA{use}.\n{keep_the_ca(host)}"
-    if takeover is not None:
-        taken, settings = describe(takeover, host)
+    if serves_etcd:
+        taken, settings = etcd.describe(config, host)
         details, text = {**details, **taken}, f"{text}\n{settings}"
     if dry_run:
         warn_about_quota(config)
@@ -213,10 +234,11 @@ def _restore_into(
     config = _config(directory, node_id)
     with (
         _restoring(file),
-        _read_backup(file, config, checks_hash) as (chunks, from_etcd, _),
+        _read_backup(file, lambda: config, checks_hash) as (chunks, from_etcd, origin),
         keeping_owner(config.data_dir),
     ):
-        header = restore_to(chunks, config, small_jump)
+        header = restore_to(chunks, config, small_jump, origin.unpack)
+    _warn(restore_warnings(origin, config, False, f"{KEEP_ACCESS} and --host instead of DIR"))
     warn_about_quota(config)
     details, text = _describe(header, from_etcd, end=".")
     if as_json:
@@ -257,7 +279,7 @@ def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
 # --- helpers ---------------------------------------------------------------------------------------
 
 
-def _receive(chunks: Iterable[bytes], out: IO[bytes]) -> tuple[BackupHeader, int]:
+def _receive(chunks: Iterable[bytes], out: IO[bytes], origin: BackupOrigin) -> tuple[BackupHeader, int]:
     """Write a backup to ``out`` and check it as it arrives. Return its header and its size in bytes."""
     size = 0
 
@@ -269,7 +291,7 @@ def _receive(chunks: Iterable[bytes], out: IO[bytes]) -> tuple[BackupHeader, int
             yield chunk
 
     try:
-        return _check(written()), size
+        return _check(written(), origin.unpack), size
     except StoreError as error:
         raise _refused(f"the node sent an invalid backup: {error}; try another node") from error
     except CommandError as failed:
@@ -278,8 +300,13 @@ def _receive(chunks: Iterable[bytes], out: IO[bytes]) -> tuple[BackupHeader, int
         raise failed.with_detail(f"{failed.message}; the backup is incomplete, see the node's log") from failed
 
 
-def _check(chunks: Iterable[bytes]) -> BackupHeader:
-    contents = unpack(chunks)
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        click.echo(printable(f"Warning: {warning}."), err=True)
+
+
+def _check(chunks: Iterable[bytes], decode: Decode = unpack) -> BackupHeader:
+    contents = decode(chunks)
     header = next(contents)
     assert isinstance(header, BackupHeader)
     for _ in contents:
@@ -290,13 +317,13 @@ def _check(chunks: Iterable[bytes]) -> BackupHeader:
 @contextmanager
 def _read_backup(
     name: str,
-    config: Config | None = None,
+    get_config: Callable[[], Config | None] = lambda: None,
     checks_hash: bool = True,
     examines: bool = False,
 ) -> Iterator[tuple[Iterator[bytes], EtcdImport | None, BackupOrigin]]:
     """Provide the chunks of the backup in a file. If the file is an etcd snapshot, also provide its conversion.
 
-    :param config: the node that the backup is for, if any.
+    :param get_config: returns the configuration of the node that an etcd snapshot is for, if any.
     :param examines: whether to read a backup beforehand, to find its origin. A pipe is then copied to a file.
     """
     with ExitStack() as stack:
@@ -304,12 +331,13 @@ def _read_backup(
         try:
             head, file = peek(stack.enter_context(_opened(name)), HEAD_BYTES)
             if is_snapshot(head):
+                config = get_config()
                 snapshot = stack.enter_context(open_snapshot(stack.enter_context(seekable(file)), checks_hash))
                 from_etcd = EtcdImport(snapshot, config)
                 origin = BackupOrigin.of_etcd(snapshot)
             elif examines:
                 file = stack.enter_context(seekable(file))
-                origin = BackupOrigin.of_backup(lambda: _from_start(file))
+                origin = BackupOrigin.of_backup(_from_start(file))
                 file.seek(0)
         except OSError as error:
             raise StoreError(f"cannot read the backup: {error.strerror}") from error

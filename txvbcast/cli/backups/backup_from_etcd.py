@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
-from txvbcast.cli.backups.etcd_accounts import ImportedAccounts
+from txvbcast.cli.backups.etcd_accounts import WARNINGS_MAX, ImportedAccounts
 from txvbcast.config import Config
 from txvbcast.config.units import format_approximate_size
 from txvbcast.core import epochs
@@ -30,6 +30,15 @@ from txvbcast.wire.users import USERS_MANAGER
 #: The TTL of the leases in a file from txvbcast 0.1, which has only their IDs.
 UNKNOWN_TTL_S: Final = 60
 
+#: The data that a node leaves out of its etcd snapshots.
+_NOT_WRITTEN: Final = (
+    "revocations",
+    "access tokens",
+    "passwords set with 'vbcast user'",
+    "the permissions operate, announce and run",
+    "other resource managers",
+)
+
 _SEQ: Final = 1
 _NODE_ID: Final = 1
 
@@ -45,7 +54,7 @@ class EtcdImport:
         self._snapshot = snapshot
         self._config = config
         self._store_name = "kv" if config is None else _store_name(config)
-        self._keeps_access = config is not None and config.etcd.has_policy
+        self._keeps_access = snapshot.kept_access or (config is not None and config.etcd.has_policy)
         self._accounts = ImportedAccounts(snapshot.roles(), snapshot.users(), snapshot.had_auth, self._keeps_access)
         self._made_unix_s = time.time()
         self._counts: Counter[str] = Counter()
@@ -64,7 +73,10 @@ class EtcdImport:
 
     def to_json(self) -> dict[str, Any]:
         """Return the snapshot's revision, the amount of data that is carried over, and the warnings."""
-        return {"format": "etcd", "revision": self._snapshot.revision, **self._amounts(), "warnings": self._warnings()}
+        found = {"format": "etcd", "revision": self._snapshot.revision, **self._amounts(), "warnings": self._warnings()}
+        if self._snapshot.is_from_node:
+            found |= {"lacks": self._lacking(), "users_without_password": self._accounts.without_password}
+        return found
 
     def describe(self) -> list[str]:
         """Return the same information as :meth:`to_json` as lines of text, and name what is never carried over."""
@@ -72,8 +84,19 @@ class EtcdImport:
         return [
             f"etcd snapshot at revision {self._snapshot.revision} ({amounts}).",
             "Not carried over: earlier revisions, the remaining time of leases, members and login tokens.",
+            *(self._describe_lacking() if self._snapshot.is_from_node else ()),
             *(f"Warning: {warning}." for warning in self._warnings()),
         ]
+
+    def _lacking(self) -> tuple[str, ...]:
+        return _NOT_WRITTEN if self._accounts.users else ("all users, passwords and roles", *_NOT_WRITTEN)
+
+    def _describe_lacking(self) -> Iterator[str]:
+        yield f"Unlike a file from 'vbcast backup', this one lacks: {'; '.join(self._lacking())}."
+        yield "Revoked certificates and those of removed members work again if their CA is trusted; revoke them."
+        if names := self._accounts.without_password:
+            more = f" and {len(names) - WARNINGS_MAX} more" if len(names) > WARNINGS_MAX else ""
+            yield f"Users without a password: {', '.join(names[:WARNINGS_MAX])}{more}."
 
     def _amounts(self) -> dict[str, int]:
         counts, accounts = self._counts, self._accounts

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from itertools import takewhile
+from collections.abc import Iterable, Iterator
 
 import attrs
 import msgspec
@@ -11,45 +10,78 @@ import msgspec
 from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import StoreError
-from txvbcast.managers.users import AccountRow, etcd_had_auth
-from txvbcast.node.formats.backup_format import unpack
+from txvbcast.managers.users import AccountRow, etcd_had_auth, kept_etcd_access
+from txvbcast.node.formats.backup_format import BackupHeader, Content, unpack
 from txvbcast.node.formats.restored_log import membership_of
 from txvbcast.node.formats.snapshot_format import Rows
 from txvbcast.security.permissions import ADMIN
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.users import USERS_MANAGER
 
 
-@attrs.frozen
+@attrs.define
 class BackupOrigin:
-    """The history of a backup's cluster.
+    """The history of a backup's cluster, which is filled in as the backup is read.
 
     :ivar removed: the IDs of its removed members.
     :ivar highest_id: the highest ID that a member has ever had.
     :ivar had_auth: whether the etcd from which its data came had authentication enabled, or None if that is unknown.
     :ivar has_etcd_admin: whether the backup is an etcd snapshot with a user called ``admin``.
+    :ivar is_from_node: whether txvbcast wrote the file.
+    :ivar kept_access: whether the cluster has had etcd's access policy.
+    :ivar offer: the etcd port of the node that made the backup.
     """
 
     removed: frozenset[int] = frozenset()
     highest_id: int = 0
     had_auth: bool | None = None
     has_etcd_admin: bool = False
+    is_from_node: bool = True
+    kept_access: bool = False
+    offer: EtcdOffer = attrs.field(factory=EtcdOffer)
 
     @classmethod
     def of_etcd(cls, snapshot: EtcdSnapshot) -> BackupOrigin:
         """Examine an etcd snapshot."""
         has_admin = snapshot.has_auth and any(user.name == ADMIN.encode() for user in snapshot.users())
-        return cls(had_auth=snapshot.had_auth, has_etcd_admin=has_admin)
+        return cls(
+            had_auth=snapshot.had_auth,
+            has_etcd_admin=has_admin,
+            is_from_node=snapshot.is_from_node,
+            kept_access=snapshot.kept_access,
+        )
 
     @classmethod
-    def of_backup(cls, read: Callable[[], Iterator[bytes]]) -> BackupOrigin:
-        """Examine a backup, given a function that reads it from the start.
+    def of_backup(cls, chunks: Iterable[bytes]) -> BackupOrigin:
+        """Examine a whole backup.
 
         :raises StoreError: if the backup is corrupt.
         """
-        table = membership_of(read())
-        highest_id = max((*table.removed, *(each.node_id for each in table.members)), default=0)
-        return cls(frozenset(table.removed), highest_id, _had_auth(read()))
+        origin = cls()
+        table = membership_of(chunks, origin.unpack)
+        origin.removed = frozenset(table.removed)
+        origin.highest_id = max((*table.removed, *(each.node_id for each in table.members)), default=0)
+        return origin
+
+    def unpack(self, chunks: Iterable[bytes]) -> Iterator[Content]:
+        """Decode a backup, and note its records of etcd's access policy."""
+        for content in unpack(chunks):
+            if isinstance(content, BackupHeader) and content.etcd is not None:
+                saved = content.etcd
+                self.had_auth = saved.settings.get("authentication", saved.had_auth)
+                self.offer, self.kept_access = msgspec.structs.replace(saved, had_auth=self.had_auth), saved.kept_access
+            elif isinstance(content, Rows) and content.part == USERS_MANAGER:
+                self._note_users(content)
+            yield content
+
+    def _note_users(self, frame: Rows) -> None:
+        try:
+            rows = msgspec.msgpack.decode(frame.rows, type=dict[str, AccountRow])
+            if self.had_auth is None:
+                self.had_auth = etcd_had_auth(rows)
+        except msgspec.MsgspecError as error:
+            raise StoreError(f"the backup's users are corrupt: {error}") from error
+        self.kept_access |= kept_etcd_access(rows)
 
     def applied_to(self, takeover: Takeover) -> Takeover:
         """Complete a takeover; see :meth:`~txvbcast.deploy.takeover.Takeover.with_authentication`."""
@@ -59,16 +91,3 @@ class BackupOrigin:
                 f"the common name {ADMIN} names no user; give such a client a password, or another user's certificate"
             )
         return takeover.with_authentication(self.had_auth)
-
-
-def _had_auth(chunks: Iterator[bytes]) -> bool | None:
-    """Search the backup's snapshot for the record, which no log entry changes."""
-    for frame in takewhile(lambda content: not isinstance(content, Entry), unpack(chunks)):
-        if isinstance(frame, Rows) and frame.part == USERS_MANAGER:
-            try:
-                found = etcd_had_auth(msgspec.msgpack.decode(frame.rows, type=dict[str, AccountRow]))
-            except msgspec.MsgspecError as error:
-                raise StoreError(f"the backup's users are corrupt: {error}") from error
-            if found is not None:
-                return found
-    return None

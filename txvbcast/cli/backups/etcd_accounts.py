@@ -38,16 +38,18 @@ class ImportedAccounts:
     :param roles: etcd's ``Role`` messages.
     :param users: etcd's ``User`` messages.
     :param had_auth: whether etcd had authentication enabled, or None if that is unknown.
-    :param keeps_access: whether the restored node has etcd's access policy.
+    :param keeps_access: whether the restored node has etcd's access policy, or the snapshot's cluster had it.
     :ivar roles: the number of roles that were carried over.
     :ivar users: the number of users that were carried over.
     :ivar passwords: the number of passwords that were carried over.
+    :ivar without_password: the names of the users that were carried over without one.
     """
 
     def __init__(
         self, roles: Iterable[Any], users: Iterable[Any], had_auth: bool | None = None, keeps_access: bool = False
     ) -> None:
         self.roles = self.users = self.passwords = 0
+        self.without_password: list[str] = []
         table = Users()
         table.etcd_had_auth, table.kept_etcd_access = had_auth, keeps_access
         self._manager = UsersManager(table)
@@ -102,6 +104,8 @@ class ImportedAccounts:
             self._warn(f"user {name!r} is renamed to {RENAMED + name!r}, because {name!r} is txvbcast's administrator")
         self.users += 1
         self.passwords += bool(password)
+        if not password:
+            self.without_password.append(name)
 
     def _apply(self, command: Command) -> None:
         """Apply a command, and raise ValueError with the reason if it is rejected."""

@@ -29,14 +29,15 @@ from txvbcast.cli.hosts.host import (
     systemd_option,
     warn_if_loopback,
 )
+from txvbcast.cli.hosts.join_etcd import JoiningPort
 from txvbcast.cli.session import json_command
-from txvbcast.config import Config
+from txvbcast.config import Config, KvConfig, LimitsConfig
 from txvbcast.config.generation import new_generation
 from txvbcast.config.names import check_name
 from txvbcast.deploy.init_files import DEFAULT_NAME, ClusterSpec, NodeSpec, bare
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
-from txvbcast.node.formats.backup_format import BackupHeader, unpack
+from txvbcast.node.formats.backup_format import BackupHeader, Decode, unpack
 from txvbcast.runtime.links import pinned
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
@@ -95,7 +96,8 @@ def create(
             raise other_node(existing, f"of the cluster {existing.cluster_name} instead of {name}")
         report_existing(existing, setup_platform, as_json)
         return
-    node, _ = first_node(host, address, port, listen=listen)
+    node = first_node(host, address, port, listen)
+    host.check_free(node)
     if host.certs.ca.exists():
         raise ConfigError(f"{host.certs.path} holds the CA of an earlier cluster; move that directory away")
     cluster = ClusterSpec(name, secrets.token_hex(16), [node.member], "tls", is_new=True)
@@ -117,7 +119,8 @@ def create_from_backup(
     node: NodeSpec,
     kept: CertDirectory | None,
     small_jump: bool | None,
-    takeover: Takeover | None = None,
+    etcd: JoiningPort,
+    decode: Decode = unpack,
 ) -> tuple[Config, BackupHeader]:
     """Set up the only node of a cluster that continues from a backup.
 
@@ -125,13 +128,12 @@ def create_from_backup(
         cluster gets a new id and a new CA.
     """
     header, chunks = _peek(iter(chunks))
-    cluster = restored_cluster(header, host, node, kept, takeover)
+    cluster = restored_cluster(header, host, node, kept, etcd.takeover)
     config = host.plan(node, cluster)
     host.make_data_directory(config)
     with keeping_owner(config.data_dir):
-        restore(chunks, config, small_jump)
-    if takeover is not None and takeover.certificates is not None:
-        host.copy_certificates(takeover.certificates)
+        restore(chunks, config, small_jump, decode)
+    etcd.install(host)
     return _install(host, node, cluster, kept), header
 
 
@@ -145,6 +147,10 @@ def restored_cluster(
     cluster = ClusterSpec(header.cluster_name, secrets.token_hex(16), [node.member], "tls")
     if takeover is not None:
         cluster = takeover.with_limits(cluster)
+    elif node.etcd is not None and header.etcd_limits is not None:
+        quota, payload = header.etcd_limits
+        limits = LimitsConfig(payload=payload, flight_bytes=max(payload, LimitsConfig().flight_bytes))
+        cluster = attrs.evolve(cluster, kv=KvConfig(quota_bytes=quota), limits=limits)
     if kept is not None:
         kept.authority().check_valid(now())
         cluster_id = kept.cluster_id()
@@ -167,23 +173,10 @@ def _peek(chunks: Iterator[bytes]) -> tuple[BackupHeader, Iterator[bytes]]:
     return header, whole
 
 
-def first_node(
-    host: Host,
-    address: str,
-    port: int | None,
-    number: int = 1,
-    listen: str = "",
-    takeover: Takeover | None = None,
-    dry_run: bool = False,
-) -> tuple[NodeSpec, Config]:
-    """Check that the host can run a cluster's first node. Return that node, and its default configuration."""
+def first_node(host: Host, address: str, port: int | None, listen: str) -> NodeSpec:
+    """Check that the host has no node, and return the first node of a cluster."""
     host.check_no_node()
-    node = node_at(number, bare(address), port or FIRST_PORT, is_signer=True, listen=listen)
-    if takeover is None:
-        return node, host.check_free(node)
-    node = attrs.evolve(node, etcd=takeover.port)
-    host.check_free(node, takeover.etcd_ports if dry_run else ())
-    return node, host.plan(node, takeover.with_limits(ClusterSpec("new", "new", [node.member], "tls")))
+    return node_at(1, bare(address), port or FIRST_PORT, is_signer=True, listen=listen)
 
 
 def _install(host: Host, node: NodeSpec, cluster: ClusterSpec, kept: CertDirectory | None = None) -> Config:

@@ -261,7 +261,8 @@ class Host:
                 reason = str(error.strerror).partition(" (")[0]
                 advice = "specify an address of this host with --host or --listen, or free ports with --port"
                 if node.etcd is not None and key.startswith("listen.etcd"):
-                    advice = "stop etcd first, or add --dry-run" if is_used else "specify the file of this host's etcd"
+                    advice = "give --from-etcd a file with the addresses of this host's etcd"
+                    advice = "stop etcd first, or add --dry-run" if is_used else advice
                 raise ConfigError(f"cannot listen on {address}: {reason}; {advice}") from error
         return config
 

@@ -1,4 +1,4 @@
-"""Choose and install the etcd port of a host that runs ``vbcast join``."""
+"""Choose and install the etcd port of a host that runs ``vbcast join`` or ``vbcast restore``."""
 
 from __future__ import annotations
 
@@ -21,17 +21,19 @@ from txvbcast.wire.etcd_offer import EtcdOffer
 
 @attrs.frozen
 class JoiningPort:
-    """The etcd port of a joining node.
+    """The etcd port of a joining or restored node.
 
     :ivar port: the addresses and settings, or None for the defaults.
     :ivar takeover: their origin, if that is this host's etcd.
     :ivar authorities: the inherited client CAs.
+    :ivar origin: the node from which the port is inherited.
     """
 
     port: EtcdPortSpec | None = None
     takeover: Takeover | None = None
     authorities: tuple[x509.Certificate, ...] = ()
     warnings: tuple[str, ...] = ()
+    origin: str = inheritance.SIGNER
 
     @classmethod
     def taken_over(cls, source: EtcdSource, offer: EtcdOffer) -> JoiningPort:
@@ -42,34 +44,34 @@ class JoiningPort:
         inherits = bool(offer.settings) and not (source.admit_certificates or source.admit_plaintext)
         takeover = attrs.evolve(source, keep_access=source.keep_access or inherits).takeover()
         if inherits and not source.keep_access:
-            inheritance.check_not_more_open(takeover, offer)
+            inheritance.check_not_more_open(
+                takeover,
+                offer,
+                "omit --from-etcd to inherit the cluster's policy, or add --keep-access if these are all of this "
+                "etcd's settings",
+            )
         if offer.settings:
             takeover = inheritance.with_inherited_limits(takeover, offer)
         takeover = takeover.with_authentication(offer.authentication)
         return cls(takeover.port, takeover.with_warnings(*inheritance.differences(takeover.port.settings, offer)))
 
     @classmethod
-    def inherited(cls, offer: EtcdOffer, host: Host, node: NodeSpec, has_port: bool, local: str) -> JoiningPort:
+    def inherited(
+        cls, offer: EtcdOffer, host: Host, node: NodeSpec, has_port: bool, local: str, origin: str = inheritance.SIGNER
+    ) -> JoiningPort:
         """Return the port of a host without an etcd; see :func:`~txvbcast.deploy.etcd_inheritance.inherited_port`."""
         if not offer.settings:
             return cls(warnings=tuple(inheritance.differences(EtcdConfig(), offer)))
-        port, warnings = inheritance.inherited_port(offer, node, has_port, local)
-        if port.settings.tls_addresses and offer.compared.get("etcd.cert") == "set":
-            names = {node.host, *(each.host for each in port.settings.tls_addresses if not is_wildcard(each.host))}
-            mode = f"group {PACKAGE_USER} and mode 0640" if host.is_packaged else "mode 0600"
-            warnings.append(
-                f"etcd's clients do not trust this node's certificate; have their CA issue a server certificate for "
-                f"{', '.join(sorted(names))}, as with 'kubeadm init phase certs etcd-server', copy it and its key to "
-                f"{host.home / ETCD_CERTS} with {mode}, set etcd.cert and etcd.key to them, and run 'vbcast reload'"
-            )
-        return cls(port, None, inheritance.client_authorities(offer), tuple(warnings))
+        port, warnings = inheritance.inherited_port(offer, node, has_port, local, origin)
+        warnings += certificate_advice(offer, host, node, port)
+        return cls(port, None, inheritance.client_authorities(offer), tuple(warnings), origin)
 
     def install(self, host: Host) -> None:
         """Write the port's certificates."""
-        if self.takeover is not None:
-            if self.takeover.certificates is not None:
-                host.copy_certificates(self.takeover.certificates)
-        elif self.port is not None and (self.authorities or self.port.settings.tls_addresses):
+        if self.takeover is not None and self.takeover.certificates is not None:
+            host.copy_certificates(self.takeover.certificates)
+        if self.port is not None and (self.authorities or self.port.settings.tls_addresses):
+            host.make_directories()
             make_copies_directory(host.home)
             if self.authorities:
                 write_certificates(host.home / COPIES["client_ca"], self.authorities)
@@ -79,5 +81,19 @@ class JoiningPort:
         if self.takeover is not None:
             return describe(self.takeover.within(config), host)
         settings = {} if self.port is None else port_settings(self.port)
-        text = settings_text("the signer", settings, self.warnings)
+        text = settings_text(self.origin, settings, self.warnings)
         return {"etcd": {"settings": settings, "warnings": self.warnings}} if text else {}, text
+
+
+def certificate_advice(offer: EtcdOffer, host: Host, node: NodeSpec, port: EtcdPortSpec) -> list[str]:
+    """Return how to supply a server certificate, if the offer's port had one and ``port`` lacks it."""
+    if port.settings.cert or not port.settings.tls_addresses or offer.compared.get("etcd.cert") != "set":
+        return []
+    names = {node.host, *(each.host for each in port.settings.tls_addresses if not is_wildcard(each.host))}
+    mode = f"group {PACKAGE_USER} and mode 0640" if host.is_packaged else "mode 0600"
+    advice = (
+        f"etcd's clients do not trust this node's certificate; have their CA issue a server certificate for "
+        f"{', '.join(sorted(names))}, as with 'kubeadm init phase certs etcd-server', copy it and its key to "
+        f"{host.home / ETCD_CERTS} with {mode}, set etcd.cert and etcd.key to them, and run 'vbcast reload'"
+    )
+    return [advice]

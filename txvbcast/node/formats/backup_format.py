@@ -27,6 +27,7 @@ from txvbcast.node.formats.snapshot_format import (
     pack_frame,
 )
 from txvbcast.wire.codec import CorruptEntry, decode_entry
+from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import INTEGRITY_LEVEL, OPERATIONS_LEVEL, SAFEGUARDS_LEVEL, Entry
 
@@ -83,6 +84,8 @@ class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar without_quorum: no quorum confirmed that the node was up to date, so acknowledged writes may be missing.
     :ivar level: the cluster's feature level; 0 if an earlier release wrote the backup.
     :ivar generation: the cluster's generation.
+    :ivar etcd: the node's etcd port, if the cluster has had etcd's access policy or the port has other access settings.
+    :ivar etcd_limits: ``kv.quota`` and ``limits.payload`` in bytes, if ``etcd`` is set.
     """
 
     seq: int
@@ -95,6 +98,8 @@ class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     without_quorum: bool = False
     level: int = 0
     generation: int = 0
+    etcd: EtcdOffer | None = None
+    etcd_limits: tuple[int, int] | None = None
 
 
 class LogChunk(msgspec.Struct, frozen=True, tag="log"):
@@ -110,6 +115,8 @@ class Complete(msgspec.Struct, frozen=True, tag="complete"):
 
 
 Content = Union[BackupHeader, Frame, Entry, Complete]
+#: A function like :func:`unpack`.
+Decode = Callable[[Iterable[bytes]], Iterator[Content]]
 _Read = TypeVar("_Read")
 
 

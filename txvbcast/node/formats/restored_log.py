@@ -23,9 +23,10 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.journal import INCARNATION_BITS, Journal
 from txvbcast.core.membership_table import RESTORED, MembershipTable, initial
-from txvbcast.node.formats.backup_format import BackupHeader, unpack
+from txvbcast.node.formats.backup_format import BackupHeader, Decode, unpack
 from txvbcast.node.formats.snapshot_format import DeltaHeader
-from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEntry, Standing
+from txvbcast.wire.messages import LEVEL, Entry, Flight, FlightId, Label, MemberRow, MembersEntry, Mode, Standing
+from txvbcast.wire.users import USERS_MANAGER, KeepEtcdAccess, encode_command
 
 
 class RestoredLog:
@@ -43,6 +44,7 @@ class RestoredLog:
         self._keeps_id = keeps_id
         self._small_jump = defaults_to_small_jump(header.level) if small_jump is None else small_jump
         self._header = header
+        self._inserted = 0
         self._members = sorted(members)
         self._incarnation = 1 << INCARNATION_BITS
         old = tuple(MemberConfig(each, "", Address("", 0)) for each in header.members)
@@ -80,6 +82,16 @@ class RestoredLog:
         name = FlightId(self._members[0], self._incarnation, entry.seq)
         return Entry(entry.seq, entry.epoch, msgspec.structs.replace(entry.flight, id=name, oldest=entry.seq))
 
+    def keep_etcd_access(self, had_auth: bool) -> Entry:
+        """Return an entry to insert before :meth:`end`, which confines etcd's passwords on nodes without its policy.
+
+        The old cluster may have had that policy, or its authentication, only in its configuration files.
+        """
+        seq, epoch = self._old.tail + 1, self._old.epoch_at(self._old.tail)
+        self._inserted = 1
+        name, command = FlightId(self._members[0], self._incarnation, seq), encode_command(KeepEtcdAccess(had_auth))
+        return Entry(seq, epoch, Flight(name, Mode.BROADCAST, 0, seq, (command,), labels=(Label(1, USERS_MANAGER),)))
+
     def end(self) -> Entry:
         """Return the final entry, which admits all members of the new cluster with whatever disks they have."""
         epoch = epochs.pair(epochs.number_of(self._old.epoch_at(self._old.tail)) + 1, self._members[0])
@@ -90,15 +102,15 @@ class RestoredLog:
         members = MembersEntry(
             rows, reason=reason, removed=removed or UNSET, level=LEVEL, small_jump=self._small_jump or UNSET
         )
-        return Entry(self._old.tail + 1, epoch, members=members)
+        return Entry(self._old.tail + self._inserted + 1, epoch, members=members)
 
 
-def membership_of(chunks: Iterable[bytes]) -> MembershipTable:
+def membership_of(chunks: Iterable[bytes], decode: Decode = unpack) -> MembershipTable:
     """Read a whole backup, and return the membership table as of its end.
 
     :raises StoreError: if the backup is corrupt.
     """
-    contents = unpack(chunks)
+    contents = decode(chunks)
     header = next(contents)
     assert isinstance(header, BackupHeader)
     log = RestoredLog(header, header.members)

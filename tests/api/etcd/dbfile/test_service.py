@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 from types import SimpleNamespace
 from typing import Any
 
 import attrs
+import bcrypt
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
@@ -14,7 +16,9 @@ from tests.api.etcd.dbfile.samples import Restored, restored
 from tests.api.etcd.stored import StoredSide
 from txvbcast.api.etcd import snapshot
 from txvbcast.api.etcd.backend import Backend
+from txvbcast.api.etcd.dbfile.reader import open_snapshot
 from txvbcast.api.grpc.calls import CallError
+from txvbcast.config import EtcdConfig
 from txvbcast.errors import NoQuorum
 from txvbcast.security.access import OPEN, AuthContext, Trust
 from txvbcast.security.users import User, Users
@@ -74,6 +78,33 @@ class SnapshotServiceTests(SynchronousTestCase):
             self.assertEqual(sorted(found.users.users), users)
             self.assertIn("passwords, tokens", formatEvent(self.logged[-1]))
             self.assertEqual("users and roles" in formatEvent(self.logged[-1]), name == "reader")
+
+    def test_hashes_and_authentication_need_the_policy_and_an_authenticated_administrator(self) -> None:
+        users, hashed = self.service.node.access, bcrypt.hashpw(b"pw", bcrypt.gensalt(4))
+        users.put("app", User(("operate", "read"), hashed))
+        root = AuthContext(Trust.NAMED, "root")
+        for policy, caller, password, expected in (
+            (True, root, hashed, {"hashes", "enabled"}),
+            (True, root, b"scrypt", {"hashes", "warning"}),
+            (True, AuthContext(Trust.NAMED, "app"), hashed, {"warning"}),
+            (True, OPEN, hashed, {"warning"}),
+            (False, root, hashed, {"hashes"}),
+            (False, AuthContext(Trust.ADMITTED, "root"), hashed, set()),
+            (None, root, hashed, set()),
+        ):
+            users.put("root", User(("admin",), password))
+            self.service.node = attrs.evolve(self.service.node, settings=EtcdConfig(authentication=policy))
+            self.read(stream := Stream(self.service, caller))
+            data, line = b"".join(each.blob for each in stream.sent), formatEvent(self.logged[-1])
+            with open_snapshot(io.BytesIO(data)) as file:
+                found = {"hashes": hashed in data, "enabled": file.has_auth, "warning": "disabled" in line}
+            self.assertEqual(set(filter(found.get, found)), expected, (policy, caller))
+            self.assertNotIn(b"scrypt", data)
+
+    def test_restore_names_what_the_file_lacks(self) -> None:
+        report = self.read(Stream(self.service, OPEN)).report
+        self.assertEqual((report["lacks"][0], report["users_without_password"]), ("revocations", ["admin", "reader"]))
+        self.assertIn("all users", self.read(Stream(self.service, AuthContext(Trust.ADMITTED))).report["lacks"][0])
 
     def test_node_without_a_quorum_sends_its_data_and_warns(self) -> None:
         self.apply(PutOp(b"a", b"", 0))

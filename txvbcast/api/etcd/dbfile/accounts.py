@@ -8,6 +8,7 @@ from typing import Final
 from txvbcast.api.etcd.convert import end_of
 from txvbcast.api.etcd.proto import messages
 from txvbcast.security.access import Action
+from txvbcast.security.passwords import is_bcrypt
 from txvbcast.security.permissions import ADMIN, ROOT
 from txvbcast.security.users import User
 from txvbcast.wire.users import Allowed, Permission
@@ -27,12 +28,13 @@ BUILT_IN_ROLES: Final[Mapping[str, tuple[Permission, ...]]] = {
 }
 
 
-def user_records(users: Mapping[str, User]) -> Iterator[messages.User]:
-    """Yield a ``User`` message for each user. Passwords, tokens and the role ``operate`` have no equivalent in etcd."""
+def user_records(users: Mapping[str, User], with_passwords: bool = False) -> Iterator[messages.User]:
+    """Yield a ``User`` message for each user. etcd has no tokens, no role ``operate``, and only bcrypt hashes."""
     for name, user in users.items():
         roles = sorted(ROOT if role == ADMIN else role for role in user.roles if role != Action.OPERATE.value)
         options = messages.UserAddOptions()  # no_password would forbid setting one
-        yield messages.User(name=name.encode(), roles=roles, options=options)
+        password = user.password if with_passwords and is_bcrypt(user.password) else b""
+        yield messages.User(name=name.encode(), password=password, roles=roles, options=options)
 
 
 def role_records(roles: Mapping[str, Iterable[Permission]]) -> Iterator[messages.Role]:

@@ -23,6 +23,8 @@ AUTH_ENABLED: Final = b"authEnabled"
 COMPACTIONS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 #: The key in ``META`` with which txvbcast records whether the etcd that it replaced had authentication enabled.
 HAD_AUTH: Final = b"txvbcastHadAuth"
+#: The key in ``META`` that is present if the cluster had etcd's access policy, which confines the passwords.
+KEPT_ACCESS: Final = b"txvbcastKeptAccess"
 
 #: A revision: its number, an underscore, and the position of one change within it.
 REVISION: Final = struct.Struct(">QcQ")

@@ -66,8 +66,10 @@ class EtcdSnapshot:
     :ivar revision: the revision of the store.
     :ivar is_key_list: whether txvbcast 0.1 wrote the file, which then has only keys.
     :ivar has_auth: whether authentication was enabled.
-    :ivar had_auth: the same if etcd wrote the file. txvbcast writes no members and never enables authentication, so for
-        its files, this is the value of the etcd that it replaced, or None.
+    :ivar had_auth: the same if etcd wrote the file. txvbcast cannot always enable authentication, so for its files,
+        this is whether the cluster or the etcd that it replaced required it, or None if that is unknown.
+    :ivar is_from_node: whether txvbcast wrote the file, which then has an empty list of members.
+    :ivar kept_access: whether the data come from a cluster with etcd's access policy.
     :ivar has_alarms: whether an alarm was raised.
     :ivar has_corrupt_meta: whether one of the database's two meta pages is corrupt.
     :ivar has_lease_0: whether a lease with the invalid ID 0 was skipped. txvbcast 0.2 could write one.
@@ -75,12 +77,12 @@ class EtcdSnapshot:
 
     def __init__(self, file: IO[bytes], index: apsw.Connection, checks_hash: bool) -> None:
         self.revision = 1
-        self.has_auth = self.has_alarms = self.has_lease_0 = False
+        self.has_auth = self.has_alarms = self.has_lease_0 = self.kept_access = False
         self.had_auth: bool | None = None
         self._file = file
         self._index = index
         file.seek(0)
-        self.is_key_list = _is_key_list(file.read(HEAD_BYTES))
+        self.is_from_node = self.is_key_list = _is_key_list(file.read(HEAD_BYTES))
         self._database = None if self.is_key_list else BoltReader(file)
         self.has_corrupt_meta = self._database is not None and self._database.has_corrupt_meta
         size = file.seek(0, os.SEEK_END)
@@ -177,7 +179,10 @@ class EtcdSnapshot:
         for key, extent in database.items(buckets.META):
             if key == buckets.HAD_AUTH:
                 self.had_auth = read_extent(self._file, extent) != b"\0"
-        if self.has_auth or any(database.items(buckets.MEMBERS)):
+            self.kept_access |= key == buckets.KEPT_ACCESS
+        has_members = any(database.items(buckets.MEMBERS))
+        self.is_from_node = database.has_bucket(buckets.MEMBERS) and not has_members
+        if self.has_auth or has_members:
             self.had_auth = self.has_auth
         self.has_alarms = any(database.items(buckets.ALARMS))
 

@@ -35,6 +35,8 @@ class Contents:
     :ivar users: ``User`` messages.
     :ivar roles: ``Role`` messages.
     :ivar had_auth: whether the etcd that the cluster replaced had authentication enabled, if that is known.
+    :ivar kept_access: whether the cluster has had etcd's access policy.
+    :ivar has_auth: whether to enable authentication.
     """
 
     revision: int
@@ -43,6 +45,8 @@ class Contents:
     users: Iterable[User] = ()
     roles: Iterable[Role] = ()
     had_auth: bool | None = None
+    kept_access: bool = False
+    has_auth: bool = False
 
 
 class _SortedPairs(Generic[A, B]):
@@ -84,7 +88,9 @@ def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None
     def all_buckets() -> Mapping[bytes, Items]:
         compacted = buckets.revision_key(contents.revision)
         origin = [] if contents.had_auth is None else [(buckets.HAD_AUTH, bytes([contents.had_auth]))]
+        origin += [(buckets.KEPT_ACCESS, b"\1")] if contents.kept_access else []
         return dict.fromkeys(buckets.ALL, ()) | {
+            buckets.AUTH: [(buckets.AUTH_ENABLED, b"\1")] if contents.has_auth else (),
             buckets.KEYS: _key_records(rows, contents.revision),
             buckets.LEASES: _lease_records(leases),
             buckets.META: [(name, compacted) for name in buckets.COMPACTIONS if contents.revision] + origin,
