@@ -17,6 +17,23 @@ from txvbcast.security import passwords
 from txvbcast.security.permissions import BUILT_IN as BUILT_IN_ROLES
 from txvbcast.security.requirements import Requirement
 
+ETCD_DIFFERENCES = """
+Under [etcd's access policy](../operations/migrating-from-etcd.md#access), any authenticated user may list members and
+alarms, and get the status. With `etcd.authentication: true`, Hash, HashKV and Snapshot also need `operate`.
+
+### Differences from etcd
+
+| request | etcd 3.6.14 requires | here |
+| --- | --- | --- |
+| LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive | no role, if no keys are involved | `write` (LeaseTimeToLive: `read`) on some key |
+| LeaseKeepAlive | `write` on all of the lease's keys | on one of them |
+| LeaseLeases | `read` on all leased keys | the list is filtered |
+| Compact | `root` | `write` on all keys |
+| UserGet of oneself | no role | any permission |
+
+Before 3.4.42, 3.5.28 and 3.6.9, etcd also served member lists, alarms, compaction and most lease calls anonymously.
+"""  # noqa: E501
+
 
 def permissions_page() -> str:
     """Generate ``docs/reference/permissions.md`` from the permissions that the request handlers declare."""
@@ -50,7 +67,7 @@ def permissions_page() -> str:
         for request, requirement in found:
             requests.setdefault(requirement.description, []).append(f"`{request}`")
         lines += [f"| {description} | {', '.join(names)} |" for description, names in requests.items()]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n" + ETCD_DIFFERENCES
 
 
 def _routes() -> list[tuple[tuple[str, str], Requirement]]:

@@ -26,6 +26,7 @@ from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Method
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.config import EtcdConfig
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY, OPEN, AuthContext, Trust
 from txvbcast.security.requirements import NOTHING
@@ -46,7 +47,7 @@ def b64(key: str) -> str:
 class Ours:
     """A node's etcd services, called directly without a port."""
 
-    def __init__(self, case: SynchronousTestCase) -> None:
+    def __init__(self, case: SynchronousTestCase, authentication: bool | None = None) -> None:
         self.case = case
         self.driver: Any = FakeNode()
         self.driver.view = SimpleNamespace(master=1, log_epoch=1, committed=1, applied=1, members=())
@@ -63,7 +64,9 @@ class Ours:
             access=users,
             users=admin,
             by_password=Authenticator(users, self.clock).by_password,
+            settings=EtcdConfig(authentication=authentication),
         )
+        self.node = node
         self.methods = {method.path: method for method in methods(node, self.clock)}
         self.by_json = {method.json_path: method for method in self.methods.values()}
 
@@ -132,7 +135,6 @@ BEFORE: list[tuple[str, dict[str, Any]]] = [
     ("auth/user/add", {"name": "root", "password": "r"}),
     ("auth/user/add", {"name": ""}),
     ("auth/role/add", {"name": ""}),
-    ("auth/role/add", {"name": "root"}),
     ("auth/user/grant", {"user": "root", "role": "nope"}),
     ("auth/user/grant", {"user": "nope", "role": "root"}),
     ("auth/user/revoke", {"name": "root", "role": "nope"}),
@@ -232,7 +234,7 @@ class AgainstEtcdTests(SynchronousTestCase):
         ours = Ours(self)
         with etcd() as address:
             theirs = Theirs(address)
-            theirs.call_json("auth/role/add", {"name": "root"}, OPEN)
+            self.compare(ours, theirs, [("auth/role/add", {"name": "root"})], OPEN)
             for side in (ours, theirs):
                 side.call_json("auth/user/add", {"name": "root", "password": "root"}, OPEN)
                 side.call_json("auth/user/grant", {"user": "root", "role": "root"}, OPEN)

@@ -296,7 +296,9 @@ class AuthService:
     # --- roles ------------------------------------------------------------------------------------
 
     async def add_role(self, request: AuthRoleAddRequest, caller: CallInfo) -> AuthRoleAddResponse:
-        """Add a role that has no permissions yet."""
+        """Add a role that has no permissions yet. Adding ``root`` does nothing: etcd's users do it, but it exists."""
+        if request.name == ROOT:
+            return AuthRoleAddResponse(header=self._node.header())
         if not request.name:
             raise NO_ROLE_NAME
         if len(request.name) > NAME_CHARS_MAX:

@@ -34,7 +34,7 @@ from txvbcast.api.grpc.callers import BAD_TOKEN
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamReceiver, invalid
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
-from txvbcast.security.access import OPEN, Action, AuthContext
+from txvbcast.security.access import OPEN, Action, AuthContext, Trust
 from txvbcast.security.requirements import NOTHING, SNAPSHOT, check_lease
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 
@@ -43,6 +43,10 @@ NO_USER_NAME: Final = invalid("user name is empty")
 
 #: The calls that etcd reserves for root. Under its access policy, the permission to read all keys is not enough.
 _FOR_ROOT: Final = frozenset(f"/etcdserverpb.Maintenance/{name}" for name in ("Snapshot", "Hash", "HashKV"))
+#: The calls that need only authentication under etcd's access policy. Their per-request checks still apply.
+_FOR_ANY_USER: Final = frozenset(
+    f"/etcdserverpb.{name}" for name in ("Cluster/MemberList", "Maintenance/Alarm", "Maintenance/Status")
+)
 
 
 def denial(auth: AuthContext, path: str = "") -> CallError:
@@ -80,9 +84,20 @@ class PermissionGuard:
         return audited(self._trail, attrs.evolve(method, open=partial(self._open, method)))
 
     def _check(self, method: Method, auth: AuthContext) -> None:
+        if method.path in _FOR_ANY_USER and self._node.settings.has_policy and self._is_authenticated(auth):
+            return
         method.requirement.check(self._node.access, auth)
         if method.path in _FOR_ROOT and self._node.settings.authentication:
             self._node.access.check(auth, Action.OPERATE)
+
+    def _is_authenticated(self, auth: AuthContext) -> bool:
+        """Return whether the caller is a current user or, as in etcd, has any common name from ``etcd.client_ca``."""
+        if auth.trust is not Trust.NAMED or self._node.users is None:
+            return False
+        users = self._node.users.users
+        if not users.progress.has_caught_up or users.is_withdrawn(auth):  # a new disk does not know the revoked keys
+            return False
+        return auth.is_grpc_only or auth.user in users.users
 
     def _call(self, method: UnaryMethod[Request, Response], request: Request, caller: CallInfo) -> object:
         assert method.call is not None
