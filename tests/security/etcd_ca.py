@@ -15,6 +15,9 @@ from txvbcast.security.credentials import CredentialFiles
 from txvbcast.security.expiry import now
 from txvbcast.security.files import write_certificates, write_key
 
+#: The key usage of the openssl recipe in Kubernetes' manual: keyEncipherment and dataEncipherment.
+NO_SIGNING = x509.KeyUsage(False, False, True, True, False, False, False, False, False)
+
 
 def addresses(*hosts: str) -> x509.SubjectAlternativeName:
     return x509.SubjectAlternativeName([x509.IPAddress(ip_address(host)) for host in hosts])
@@ -29,13 +32,15 @@ class EtcdCa:
         self.path = folder / "ca.crt"
         write_certificates(self.path, [self._authority.certificate])
 
-    def issue(self, name: str, *extensions: x509.ExtensionType, days: int = 365) -> CredentialFiles:
+    def issue(
+        self, name: str, *extensions: x509.ExtensionType, days: int = 365, is_named_like_ca: bool = False
+    ) -> CredentialFiles:
         """Issue ``NAME.crt`` and ``NAME.key``. Without a name, the certificate has no common name."""
         key, kind = new_key(), NameOID.COMMON_NAME if name else NameOID.ORGANIZATION_NAME
         name = name or "nameless"
         builder = x509.CertificateBuilder(
             self._authority.certificate.subject,
-            x509.Name([x509.NameAttribute(kind, name)]),
+            self._authority.certificate.subject if is_named_like_ca else x509.Name([x509.NameAttribute(kind, name)]),
             key.public_key(),
             x509.random_serial_number(),
             now() - 2 * DAY,

@@ -46,6 +46,11 @@ class AddressPolicy:
         """Whether a client without any credentials may use all keys."""
         return "admitted" in (self.plaintext, self.anonymous)
 
+    @property
+    def verifies_as_etcd(self) -> bool:
+        """Whether TLS clients need a certificate of ``etcd.client_ca``, which only etcd's access policy demands."""
+        return self.anonymous == "refused" and self.certified not in (None, "refused")
+
 
 @attrs.frozen
 class EtcdConfig:

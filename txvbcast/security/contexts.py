@@ -19,12 +19,14 @@ from twisted.internet.interfaces import IOpenSSLClientConnectionCreator, IOpenSS
 from zope.interface import implementer
 
 from txvbcast.config.etcd import AddressPolicy, EtcdConfig
+from txvbcast.security.certificate_forms import CANNOT_SIGN, NAMED_LIKE_ISSUER
 from txvbcast.security.credentials import Credentials
+from txvbcast.security.etcd_chains import verify_client
 from txvbcast.security.etcd_credentials import EtcdCredentials
-from txvbcast.security.files import decode_certificates
+from txvbcast.security.expiry import now
 from txvbcast.security.identity import Principal, principal_of
 from txvbcast.security.signing_requests import key_digest
-from txvbcast.security.tls_errors import CertificateRefused, check_peer, refusal
+from txvbcast.security.tls_errors import CertificateRefused, check_peer, form_behind, parsed, refusal
 
 #: The ALPN protocols for HTTP, in order of preference.
 HTTP_PROTOCOLS: Final = (b"h2", b"http/1.1")
@@ -141,7 +143,7 @@ class PortTLS(_Connections):
         if policy.certified is None:
             verify = self._note_unverified
         elif etcd.client_authorities:
-            verify = _verify_chain
+            verify = self._defer_etcd_forms if policy.verifies_as_etcd else _verify_chain
         required = SSL.VERIFY_FAIL_IF_NO_PEER_CERT if policy.anonymous == "refused" else 0
         context.set_verify(SSL.VERIFY_PEER | required, verify)
         for authority in authorities:
@@ -149,6 +151,7 @@ class PortTLS(_Connections):
         if self._protocols:
             context.set_alpn_select_callback(self._choose)
         self._context, self._credentials = context, credentials
+        self._etcd_authorities = etcd.client_authorities if policy.verifies_as_etcd else ()
 
     def _note_unverified(
         self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int
@@ -160,16 +163,42 @@ class PortTLS(_Connections):
             self._unverified.add(connection)
         return True
 
+    def _defer_etcd_forms(
+        self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int
+    ) -> bool:
+        """Continue the handshake with a form that etcd accepts, but leave the whole verification to :meth:`chain_of`.
+
+        The client's intermediate certificates are not available before the handshake is complete.
+        """
+        if not is_valid and form_behind(error, depth, certificate) in (CANNOT_SIGN, NAMED_LIKE_ISSUER):
+            self._unverified.add(connection)
+            return True
+        return _verify_chain(connection, certificate, error, depth, is_valid)
+
     def chain_of(self, transport: Any) -> list[x509.Certificate]:
-        """Return the path from a client's certificate to a trusted one, or an empty list if it has no valid one."""
-        return [] if transport.getHandle() in self._unverified else verified_chain_of(transport)
+        """Return the path from a client's certificate to a trusted one, or an empty list if it has none that counts.
+
+        :raises CertificateRefused: if the verification was deferred, and fails now.
+        """
+        connection = transport.getHandle()
+        if connection not in self._unverified:
+            return verified_chain_of(transport)
+        if not self._etcd_authorities:
+            return []
+        presented = [
+            parsed(each) for each in (transport.getPeerCertificate(), *(connection.get_peer_cert_chain() or ()))
+        ]
+        try:
+            return verify_client(presented, self._etcd_authorities, now())
+        except ValueError as error:
+            raise CertificateRefused(f"the other end's certificate {error}") from error
 
     def member_or_user_of(self, transport: Any) -> Principal | None:
         """Return the node or user of the cluster that a client's certificate identifies, if any.
 
-        A URI counts only if the chain ends in one of the cluster's own CAs. The handshake must be complete.
+        A URI counts only if OpenSSL has verified a chain to one of the cluster's CAs. The handshake must be complete.
         """
-        chain = self.chain_of(transport)
+        chain = [] if transport.getHandle() in self._unverified else verified_chain_of(transport)
         if not chain or chain[-1] not in self._credentials.authorities:
             return None
         try:
@@ -238,11 +267,8 @@ def _context(
 def _verify_chain(connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:
     """Accept every certificate that OpenSSL has verified and that can be parsed, whomever it names."""
     if not is_valid:
-        raise refusal(error, depth)
-    try:
-        decode_certificates(crypto.dump_certificate(crypto.FILETYPE_PEM, certificate))
-    except ValueError as problem:
-        raise CertificateRefused("the other end's certificate is malformed; have it reissued") from problem
+        raise refusal(error, depth, certificate)
+    parsed(certificate)
     return True
 
 
@@ -255,7 +281,7 @@ def _verifier(cluster_id: str | None, nodes_only: bool) -> Callable[[SSL.Connect
 
     def verify(connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:
         if not is_valid:
-            raise refusal(error, depth)
+            raise refusal(error, depth, certificate)
         if depth == 0:
             check_peer(certificate, cluster_id, nodes_only)
         return True

@@ -9,9 +9,12 @@ import ssl
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from OpenSSL import SSL, crypto
 
 from txvbcast.errors import reason_of
+from txvbcast.security import certificate_forms as forms
+from txvbcast.security.files import decode_certificates
 from txvbcast.security.identity import NodeIdentity, principal_of
 
 #: The TLS exceptions of pyOpenSSL, which Twisted uses, and of the standard library.
@@ -31,16 +34,28 @@ class CertificateRefused(SSL.Error):
 
 _UNTRUSTED_CA: Final = "was not issued by a trusted CA; compare the CA files on both ends"
 
+_SELF_SIGNED: Final = 18
+_WRONG_PURPOSE: Final = 26
+
 #: OpenSSL's certificate verification error codes (openssl-verification-options(1), x509_vfy.h).
 _PROBLEMS: Final = {
     2: _UNTRUSTED_CA,
+    7: "has a signature that is not its CA's; compare the CA files on both ends",
     9: "is not valid yet; compare the clocks on both ends",
     10: "has expired; renew it",
-    18: _UNTRUSTED_CA,
+    _SELF_SIGNED: _UNTRUSTED_CA,
     19: _UNTRUSTED_CA,
     20: _UNTRUSTED_CA,
     21: _UNTRUSTED_CA,
-    26: "has the wrong extended key usage; a node needs serverAuth and clientAuth, a user needs clientAuth",
+    25: "has a path length limit that the chain exceeds",
+    _WRONG_PURPOSE: "has the wrong extended key usage; a node needs serverAuth and clientAuth, a user needs clientAuth",
+    34: "has an unknown critical extension; have it reissued",
+    47: "violates a name constraint of its CA",
+    48: "violates a name constraint of its CA",
+    66: f"{forms.WEAK_KEY}; have it reissued",
+    67: f"{forms.WEAK_KEY}; replace that CA",
+    68: f"{forms.WEAK_DIGEST}; have it reissued",
+    79: "may not issue certificates",
 }
 
 #: Substrings of OpenSSL's error messages, and their explanations. The first match is used.
@@ -48,7 +63,7 @@ _REASONS: Final = {
     "alert unknown ca": "the other end does not trust this end's CA; compare the CA files on both ends",
     "alert certificate expired": "the other end rejected this end's certificate as expired; renew it",
     "alert bad certificate": "the other end rejected this end's certificate; compare the clocks, or renew it",
-    "alert unsupported certificate": "the other end rejected this end's certificate for its extended key usage",
+    "alert unsupported certificate": "the other end rejected this end's certificate for its (extended) key usage",
     "alert certificate required": "the other end requires a certificate, but this end has none",
     "alert internal error": "the other end rejected this end's certificate; see its log for the reason",
     "alert protocol version": "the two ends have no TLS version in common",
@@ -65,12 +80,43 @@ def problem(error_number: int) -> str:
     return _PROBLEMS.get(error_number, f"cannot be verified (OpenSSL error {error_number})")
 
 
-def refusal(error_number: int, depth: int) -> CertificateRefused:
+def parsed(certificate: crypto.X509) -> x509.Certificate:
+    """Parse all of a certificate that the other end has presented, or raise CertificateRefused."""
+    try:
+        return decode_certificates(crypto.dump_certificate(crypto.FILETYPE_PEM, certificate))[0]
+    except ValueError as error:
+        raise CertificateRefused("the other end's certificate is malformed; have it reissued") from error
+
+
+def form_behind(error_number: int, depth: int, certificate: crypto.X509) -> str:
+    """Return the form of a leaf certificate that explains an ambiguous error of OpenSSL, or an empty string."""
+    if depth or error_number not in (_SELF_SIGNED, _WRONG_PURPOSE):
+        return ""
+    leaf = parsed(certificate)
+    if error_number == _SELF_SIGNED:
+        return forms.NAMED_LIKE_ISSUER if forms.is_named_like_issuer(leaf) and not _is_self_signed(leaf) else ""
+    if not forms.allows_use(leaf):
+        return ""
+    if forms.has_wrong_netscape_type(leaf):
+        return forms.WRONG_NETSCAPE_TYPE
+    return forms.CANNOT_SIGN if forms.cannot_sign(leaf) else ""
+
+
+def _is_self_signed(certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(certificate)
+    except (InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError):
+        return False
+    return True
+
+
+def refusal(error_number: int, depth: int, certificate: crypto.X509) -> CertificateRefused:
     """Return the exception for a certificate that failed OpenSSL's verification.
 
     :param depth: the certificate's position in the other end's chain: 0 for the leaf, higher for its CAs.
     """
-    explanation = problem(error_number)
+    form = form_behind(error_number, depth, certificate)
+    explanation = f"{form}; have it reissued" if form else problem(error_number)
     subject = "the other end's certificate"
     if depth and explanation != _UNTRUSTED_CA:
         subject = f"a CA in the chain of {subject}"

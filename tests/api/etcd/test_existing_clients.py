@@ -25,7 +25,7 @@ from wsproto.events import AcceptConnection, Request, TextMessage
 
 from tests.cli.test_join import JoinCase
 from tests.cluster.embedded import until
-from tests.security.etcd_ca import EtcdCa, addresses
+from tests.security.etcd_ca import NO_SIGNING, EtcdCa, addresses
 from tests.tiers import extended
 from tests.tools import tool
 from txvbcast.api.etcd.rpcs import UNARY
@@ -320,6 +320,25 @@ class PolicyTests(EtcdPortCase):
             self.assertEqual(await deferToThread(idle.sock.recv, 1), b"")
         with self.assertRaises(OSError):
             await self.call(self.app, *PUT)
+
+    async def test_form_that_openssl_rejects_is_never_admin_and_ends_with_its_key_or_its_ca(self) -> None:
+        await self.follow_etcd("users")
+        admin, self.app = (self.ca.issue(name, NO_SIGNING) for name in ("admin", "app"))
+        self.assertEqual(await self.call(admin, *USERS), ANONYMOUS)
+        self.assertIn(b"HTTP/1.1 200", await deferToThread(self.request_with_handshake))
+        await self.vbcast("cert", "revoke", self.app.certificate)
+        self.assertEqual(await deferToThread(self.request_with_handshake), b"")
+
+        self.app = self.ca.issue("twin", is_named_like_ca=True)
+        idle = self.connect(self.app)
+        await deferToThread(idle.connect)
+        self.assertIn(b"HTTP/1.1 200", await deferToThread(self.request_with_handshake))
+        self.reload(client_ca=str(EtcdCa(self.folder / "new").path))
+        with contextlib.suppress(ConnectionError, ssl.SSLError):
+            self.assertEqual(await deferToThread(idle.sock.recv, 1), b"")
+        with capturedLogs() as events:
+            self.assertEqual(await deferToThread(self.request_with_handshake), b"")
+        self.assertIn("cannot be verified with etcd.client_ca", "\n".join(map(formatEvent, events)))
 
     async def test_request_that_arrives_with_a_refused_handshake_gets_no_response(self) -> None:
         await self.follow_etcd("required")

@@ -36,7 +36,7 @@ from txvbcast.security.credentials import EXPIRY_WARNING, format_time, subject_o
 from txvbcast.security.expiry import now
 from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity
 from txvbcast.security.log_once import LogOnce
-from txvbcast.security.tls_errors import TLS_ERRORS, explain
+from txvbcast.security.tls_errors import TLS_ERRORS, CertificateRefused, explain
 from txvbcast.security.transport import start_tls
 
 log = Logger()
@@ -139,11 +139,13 @@ class TlsSniffer(Factory):
     def authenticate(self, transport: Any, tcp: Any, host: str) -> AuthContext:
         """Return the identity of a client at ``host`` that has completed its handshake.
 
-        The result is ``WITHOUT_TLS`` if the address does not serve the client, whatever password it has.
+        :raises CertificateRefused: if the address does not serve the client, whatever password it has.
         """
         auth = self._by_certificate(transport, tcp, host)
+        if auth == WITHOUT_TLS:
+            raise CertificateRefused("its certificate is not accepted at this address")
         if self._etcd is not None and self._etcd.anonymous() == WITHOUT_TLS and self._access.is_withdrawn(auth):
-            return WITHOUT_TLS
+            raise CertificateRefused("its certificate has been withdrawn")
         return auth
 
     def _by_certificate(self, transport: Any, tcp: Any, host: str) -> AuthContext:
@@ -274,9 +276,10 @@ class _SniffingProtocol(Protocol):
         """Identify the client, and hand the connection to the wrapped protocol."""
         self._end_handshake()
         self.transport.transport = self._below
-        auth = self._sniffer.authenticate(self.transport, self._tcp, self._host)
-        if auth == WITHOUT_TLS:
-            self._sniffer.log_failure(self._host, "its certificate is not accepted at this address")
+        try:
+            auth = self._sniffer.authenticate(self.transport, self._tcp, self._host)
+        except CertificateRefused as refusal:
+            self._sniffer.log_failure(self._host, str(refusal))
             self._tcp.abortConnection()
             return
         self.transport.wrappedProtocol = self._own
