@@ -22,3 +22,15 @@ class MemoryLimitTests(unittest.SynchronousTestCase):
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(text)
         self.assertEqual(memory_limit_bytes(root), 4096)
+
+    def test_limit_of_cgroup_v1_applies_on_a_host_and_in_a_container(self) -> None:
+        for group in ("docker/a:b", "docker", ""):  # a container has its own group at the mount point
+            root = Path(self.mktemp())
+            for name, text in (
+                ("proc/self/cgroup", "5:cpu,cpuacct:/other\n4:memory:/docker/a:b\n0::/other\n"),
+                ("sys/fs/cgroup/memory/other/memory.limit_in_bytes", "1\n"),
+                (f"sys/fs/cgroup/memory/{group}/memory.limit_in_bytes", "4096\n"),
+            ):
+                (root / name).parent.mkdir(parents=True, exist_ok=True)
+                (root / name).write_text(text)
+            self.assertEqual(memory_limit_bytes(root), 4096)

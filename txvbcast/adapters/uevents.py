@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any, Final
 
 from twisted.internet.interfaces import IReadDescriptor
@@ -88,11 +89,13 @@ class Uevents:
 def _open_socket(buffer_bytes: int) -> socket.socket:
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
-        listening = socket.socket(socket.AF_NETLINK, kind, NETLINK_KOBJECT_UEVENT)
+        with ExitStack() as on_error:
+            listening = on_error.enter_context(socket.socket(socket.AF_NETLINK, kind, NETLINK_KOBJECT_UEVENT))
+            listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
+            listening.bind((0, KERNEL_GROUP))  # needs no privileges, but gVisor refuses it
+            on_error.pop_all()
     except OSError as error:
         raise PlatformUnreachable(
             f"cannot listen for uevents ({error.strerror}); set 'uevents: false' to run without them"
         ) from error
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
-    listening.bind((0, KERNEL_GROUP))  # needs no privileges
     return listening
