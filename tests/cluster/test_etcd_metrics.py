@@ -89,6 +89,7 @@ class EndpointTests(EtcdMetricsCase):
         self.assertGreater(self.cluster[1].api.get("/v1/status").field("etcd_connections_max", int), 0)
         status = json.loads(self.from_etcd_port(1, "/v3/maintenance/status", b"{}")[1])
         self.assertEqual(self.value(1, "etcd_mvcc_db_total_size_in_bytes"), int(status["dbSize"]))
+        self.assertEqual(self.value(1, "etcd_mvcc_put_total"), 1)
         self.assertEqual(self.value(1, "etcd_server_has_leader"), 1)
         self.assertGreater(self.value(1, "etcd_disk_wal_fsync_duration_seconds_count"), 0)
         labels = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV", "grpc_method": "Put", "grpc_code": "OK"}

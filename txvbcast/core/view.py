@@ -176,6 +176,11 @@ class ReplicaView:
         return self._replica.journal.committed
 
     @property
+    def pending(self) -> int:
+        """The number of transactions that are pending on this node."""
+        return self._replica.coordinator.pending
+
+    @property
     def applied(self) -> int:
         """The seq of the last entry that the core has passed on to be applied."""
         return self._replica.journal.applied

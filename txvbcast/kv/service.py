@@ -220,6 +220,11 @@ class KeyValueService:
         return self._kv.store.size_bytes
 
     @property
+    def key_count(self) -> int:
+        """The number of the store's current keys."""
+        return len(self._kv.store.values)
+
+    @property
     def quota_bytes(self) -> int:
         """The store's quota, or 0 if it has none."""
         return self._kv.store.limits.current.quota_bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
@@ -61,6 +62,7 @@ class Backend:
     :ivar stalled: returns why the node makes no progress, or an empty string.
     :ivar settings: the ``etcd`` section as of the node's start.
     :ivar client_scheme: the scheme of the members' client URLs. If empty, it is the one that the caller has used.
+    :ivar operations: the number of KV operations served, by their field name in ``RequestOp``.
     """
 
     driver: AdminNode
@@ -76,6 +78,7 @@ class Backend:
     settings: EtcdConfig = attrs.field(factory=EtcdConfig)
     client_scheme: str = ""
     trail: AuditTrail = attrs.field(factory=AuditTrail)
+    operations: Counter[str] = attrs.field(factory=Counter, eq=False)
 
     @property
     def is_learner(self) -> bool:

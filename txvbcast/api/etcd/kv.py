@@ -100,6 +100,7 @@ class KvService:
         with etcd_errors():
             reader = await self._node.kv.read(is_local=request.serializable, is_range=bool(request.range_end))
             found = await self._node.kv.run(reader.range_of_revision(request.key, end_of(request), request.revision))
+        self._node.operations["request_range"] += 1
         chunks = range_chunks(request, found, self._node.header())
         first, second = next(chunks), next(chunks, None)
         return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock, self._budget)
@@ -108,6 +109,7 @@ class KvService:
         """Write a key."""
         check_put(request)
         result = await self._node.submit(put_command(request))
+        self._node.operations["request_put"] += 1
         if not request.prev_kv:
             return PutResponse(header=self._node.header(result.revision))
         with etcd_errors():
@@ -119,6 +121,7 @@ class KvService:
         """Delete a key range."""
         check_delete(request)
         result = await self._node.submit(DeleteRangeOp(request.key, end_of(request)))
+        self._node.operations["request_delete_range"] += 1
         step, header = result.done or OpResponse(0, 0), self._node.header(result.revision)
         chunks = _delete_chunks(await self._node.kv.reader(), request, step, header)
         with etcd_errors():
@@ -143,6 +146,7 @@ class KvService:
         response = TxnResponse(header=self._node.header(result.revision))
         with etcd_errors():
             step = (checked(result).done or OpResponse(0, 0)).steps[0]
+        self._node.operations.update(_executed(request, step))
         position = 0 if any(each.revision > 0 for each in ranges) else step.place
         limit = _ReadLimit(response_budget.BUDGET_BYTES + 2 * reader.size_since(position))
         chunks = _txn_chunks(response, _fill_txn(response, reader, request, step, limit))
@@ -231,6 +235,16 @@ def _merge(response: _Chunked, chunks: Iterator[_Chunked]) -> Iterator[int | Non
             yield size_bytes
         if number > 1:  # most responses have at most two chunks
             yield None
+
+
+def _executed(request: TxnRequest, step: OpResponse) -> Iterator[str]:
+    """Yield the kind of each operation in the branches that ran."""
+    for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
+        kind = operation.WhichOneof("request")
+        if kind == "request_txn":
+            yield from _executed(operation.request_txn, done)
+        elif kind is not None:
+            yield kind
 
 
 def _ranges(request: TxnRequest) -> Iterable[RangeRequest]:
