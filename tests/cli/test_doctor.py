@@ -634,3 +634,13 @@ class RealNodeTests(unittest.SynchronousTestCase):
         self.assertEqual((code, found["problems"]), (0, 0), found)
         (finding,) = [each for each in found["findings"] if each["about"] == "reboot by operator"]
         self.assertIn(f"absences: {PAST_MIN + 1}", finding["detail"])
+
+
+class VersionTests(DoctorCase):
+    async def test_mixed_versions_are_a_warning_that_names_the_nodes(self) -> None:
+        members = [{**each, "version": "0.5.0"} for each in self.node.status()["members"]]
+        self.change_status(version="0.5.0", level=12, members=members)
+        self.assertNotIn("versions", await self.findings())
+        for version, shown in (("0.4.0", "0.4.0"), (None, "0.1.0 or earlier")):
+            members[-1]["version"] = version
+            await self.expect(WARNING, "versions", f"{shown} on node {members[-1]['node_id']}", "level 12", "backup")

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import UNSET
 from twisted.internet import task
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.logger import capturedLogs, formatEvent
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 
@@ -163,6 +164,13 @@ class ScriptedCase(DriverCase):
         error = self.failureResultOf(deferred).value
         self.assertIs(type(error), kind)
         self.assertEqual(str(error), reason)
+
+
+class FeatureLevelTests(ScriptedCase):
+    def test_new_level_is_logged_with_its_consequence(self) -> None:
+        with capturedLogs() as events:
+            self.execute(effects.LevelReached(13, 7))
+        self.assertRegex("\n".join(map(formatEvent, events)), "feature level 13 at seq 7.*cannot be downgraded")
 
 
 class InputTests(ScriptedCase):

@@ -257,7 +257,7 @@ class Driver:
             effects.Release: lambda e: self.resource_managers.release(e.flight),
             effects.Apply: self._apply,
             effects.LeaseMessageReceived: lambda e: self.on_lease_message(e.peer, e.message),
-            effects.LevelReached: lambda e: self.resource_managers.on_level(e.level, e.seq),
+            effects.LevelReached: self._on_level,
             effects.ChangeOpened: self.absences.on_opened,
             effects.ChangeEstimated: self.absences.on_estimated,
             effects.ChangeAnswered: self.absences.on_answered,
@@ -674,6 +674,15 @@ class Driver:
         self._stop_with(errors.NodeFenced(reason))
 
     # --- events ----------------------------------------------------------------------------
+
+    def _on_level(self, reached: effects.LevelReached) -> None:
+        self.resource_managers.on_level(reached.level, reached.seq)
+        log.info(
+            "the cluster reached feature level {feature_level} at seq {seq}; "
+            "its nodes cannot be downgraded to a version with a lower level",
+            feature_level=reached.level,
+            seq=reached.seq,
+        )
 
     def emit_event(self, event: Event) -> None:
         """Count, publish and log an event. Unless it has a ``node_id``, it is about this node."""

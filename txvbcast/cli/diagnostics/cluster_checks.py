@@ -33,6 +33,7 @@ def of_cluster(status: NodeStatus) -> list[Finding]:
     master, refused = master_of(status), refusals(status)
     findings = [_refusal(node_id, reason, node_id in diverged(status)) for node_id, reason in refused.items()]
     findings += [_difference(node_id, reason) for node_id, reason in differences(status).items()]
+    findings += _versions(status)
     if status["configuration_differs"]:
         advice = "update members in the configuration: if this node loses its disk, it finds the others only from there"
         findings.append(Finding(WARNING, "members", status["configuration_differs"], advice))
@@ -42,6 +43,22 @@ def of_cluster(status: NodeStatus) -> list[Finding]:
     known = {status["node_id"], *refused}
     others = [member for member in status["members"] if member["node_id"] not in known]
     return [master_finding, _quorum(status), _own(status), *findings, *map(_member, others)]
+
+
+def _versions(status: NodeStatus) -> list[Finding]:
+    """Report members with different versions. Before 0.2.0, a node reports neither its own nor those of others."""
+    by_version = {status["version"]: [status["node_id"]]}
+    for member in status["members"]:
+        if member["node_id"] != status["node_id"] and (member["version"] or member["linked"]):
+            by_version.setdefault(member["version"] or "0.1.0 or earlier", []).append(member["node_id"])
+    if not status["version"] or len(by_version) == 1:
+        return []
+    listed = "; ".join(f"{version} on {_nodes(sorted(nodes))}" for version, nodes in sorted(by_version.items()))
+    advice = (
+        "take a backup, then finish the upgrade; after the last node, the feature level may rise, which cannot be "
+        "undone. See docs/operations/upgrading.md"
+    )
+    return [Finding(WARNING, "versions", f"mixed, at feature level {status['level']}: {listed}", advice)]
 
 
 def _refusal(node_id: object, reason: str, has_diverged: bool) -> Finding:
