@@ -28,6 +28,7 @@ from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.hosts.ownership import check_links
 from txvbcast.cli.hosts.ownership import hand_over as hand_over
 from txvbcast.cli.hosts.ownership import keeping_owner as keeping_owner
+from txvbcast.cli.hosts.vmotion_token import inheriting_token
 from txvbcast.cli.platform.summary import of_new_node
 from txvbcast.config import Config
 from txvbcast.config.addresses import check_host
@@ -307,7 +308,7 @@ class Host:
                 _share_key(key)
         if self.installs_service:
             system_service.install(self.home, config.data_dir.parent, PACKAGE_USER)
-        with atomic_write(str(self._path(node))) as file:
+        with inheriting_token(self.home, config.data_dir), atomic_write(str(self._path(node))) as file:
             file.write(self._text(node, cluster).encode())
             os.fchmod(file.fileno(), 0o644)
         return load(self._path(node))

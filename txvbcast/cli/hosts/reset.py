@@ -9,6 +9,7 @@ import click
 
 from txvbcast.cli.hosts.host import Host, home_option, refusing, set_aside
 from txvbcast.cli.hosts.ownership import keeping_owner
+from txvbcast.cli.hosts.vmotion_token import keep_token
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config
 from txvbcast.deploy.etcd_certificates import ETCD_CERTS
@@ -46,6 +47,7 @@ def reset(yes: bool, home: Path | None, as_json: bool) -> None:
                 DirectoryLock.take(config.data_dir).release()
             except StoreError as error:
                 raise ConfigError(f"stop node {config.node_id} first: {error.problem}") from error
+    keep_token(host.home, config.data_dir)
     renamed = set_aside(paths)
     if as_json:
         click.echo(json.dumps({"node_id": config.node_id, "files": [str(path) for path in renamed]}))
