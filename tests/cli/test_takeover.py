@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import socket
 from pathlib import Path
 from typing import Any
@@ -16,17 +17,20 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.etcd.dbfile.samples import database, put, sealed
 from tests.cli.test_join import JoinCase
 from tests.net.samples import free_port
+from tests.security.etcd_ca import NO_SIGNING, EtcdCa
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.api.etcd.dbfile import buckets
+from txvbcast.cli.diagnostics.security_checks import of_imported_certificates
 from txvbcast.cli.hosts.host import Host
 from txvbcast.cli.hosts.takeover import describe
 from txvbcast.cli.main import root
 from txvbcast.config import Address
 from txvbcast.deploy.etcd_flags import EtcdFlags, read_flags
-from txvbcast.deploy.etcd_process import read_source, saved_text
+from txvbcast.deploy.etcd_process import read_source, saved_text, unit_of
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
+from txvbcast.security import etcd_credentials
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.expiry import now
 from txvbcast.security.files import read_certificates
@@ -244,6 +248,37 @@ class SettingsTests(SynchronousTestCase):
         text = saved_text(EtcdFlags(Path(), {**values, "root-password": "secret"}))
         self.assertEqual(read_flags(self.etcd.write(text)).values, values)
 
+    def test_unit_is_named_only_if_it_is_the_one_of_etcd(self) -> None:
+        for groups, is_main, unit in (
+            ("0::/system.slice/etcd.service", False, "etcd.service"),
+            ("2:cpu:/\n1:name=systemd:/system.slice/system-etcd.slice/etcd@a.service\n0::/", False, "etcd@a.service"),
+            ("0::/store.slice/dcs.service", True, "dcs.service"),
+            ("0::/system.slice/ssh.service", False, ""),
+            ("0::/user.slice/user-7.slice/user@7.service/app.slice/etcd.service", True, ""),
+            ("0::/kubepods.slice/cri-containerd-1.scope", False, ""),
+        ):
+            self.assertEqual(unit_of(groups, is_main), unit)
+
+    def test_text_says_how_to_keep_etcd_from_starting_again(self) -> None:
+        saved = saved_text(EtcdFlags(self.etcd.file, {"name": "one"}, unit="dcs.service"))
+        for text, advice in ((saved, "systemctl mask dcs.service"), (PLAINTEXT, "mask UNIT"), (MANIFEST, "kubelet")):
+            takeover = Takeover.of(self.etcd.file, read_source(self.etcd.write(text)))
+            details, printed = describe(takeover, Host(self.etcd.pki))
+            self.assertIn(advice, printed)
+            self.assertIn(advice, details["from_etcd"]["retire"])
+
+    def test_authentication_gives_a_warning_with_the_client_versions(self) -> None:
+        for keeps, had_auth, warns in ((1, True, True), (1, None, True), (0, True, True), (1, False, False)):
+            warnings = self.read(PLAINTEXT, keep_access=bool(keeps)).with_authentication(had_auth).warnings
+            self.assertEqual(bool(re.search("Patroni to 4.1.1.*etcdctl to .*3.5.29", " ".join(warnings))), warns)
+
+    def test_client_certificate_that_would_be_refused_gives_a_warning(self) -> None:
+        ca = EtcdCa(self.etcd.pki / "clients")
+        ca.issue("app", NO_SIGNING)
+        text = YAML_FILE.replace("PKI/ca.pem", str(ca.path))
+        self.assertIn("app.crt are refused", " ".join(self.read(text, admit_certificates=True).warnings))
+        self.assertEqual(self.read(text, keep_access=True).warnings, ())
+
     def test_process_that_is_not_etcd_is_rejected(self) -> None:
         for pid, expected in ((os.getpid(), "not etcd"), (1 << 30, "neither a file nor a running process")):
             self.assertIn(expected, str(self.assertRaises(ConfigError, read_source, Path(str(pid)))))
@@ -345,6 +380,42 @@ class RestoreTests(SynchronousTestCase):
         self.assertEqual(read_certificates(copy), read_certificates(self.etcd.pki / "server.pem"))
         self.vbcast("reset", "--yes")
         self.assertFalse(copy.parent.exists())
+
+    def test_doctor_warns_from_the_renewal_of_a_source_until_its_import(self) -> None:
+        def findings() -> list[tuple[str, str]]:
+            port = etcd_credentials.status_of(config, etcd_credentials.EtcdCredentials(), now())
+            return [(each.state, each.about) for each in of_imported_certificates({"etcd": port})]
+
+        self.restore()
+        config = self.host.config()
+        self.assertEqual(findings(), [])
+        self.etcd.renew()
+        shutil.copy(self.host.certs.ca, self.etcd.pki / "ca.pem")
+        self.assertEqual(findings(), [("warning", "etcd.cert"), ("warning", "etcd.client_ca")])
+        self.vbcast("cert", "import-etcd", self.etcd.file)
+        self.assertEqual(findings(), [])
+        shutil.copy(config.security.cert, config.etcd.cert)  # an import would undo the operator's own renewal
+        self.assertEqual(findings(), [])
+        shutil.rmtree(self.etcd.pki)
+        self.assertEqual(findings(), [])
+        config.etcd.cert.with_name("sources.json").unlink()
+        self.assertEqual(findings(), [])
+
+    def test_vmotion_token_survives_a_reset_by_this_or_an_earlier_release(self) -> None:
+        self.restore()
+        token, kept = self.host.config().data_dir / "vmware.token", self.host.home / "vmware.token"
+        token.write_text("t1")
+        for path in map(Path, self.vbcast("reset", "--yes")["files"]):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        self.restore()
+        self.assertEqual((token.read_text(), token.stat().st_mode & 0o777, kept.exists()), ("t1", 0o600, False))
+
+        token.write_text("t2")
+        self.vbcast("reset", "--yes")
+        (older := self.host.home / "node9.old-20200101-000000").mkdir()
+        kept.rename(older / kept.name).write_text("t0")
+        self.restore()
+        self.assertEqual(token.read_text(), "t2")
 
 
 class JoinTests(JoinCase):

@@ -31,7 +31,7 @@ alarms, and get the status. With `etcd.authentication: true`, Hash, HashKV and S
 | Compact | `root` | `write` on all keys |
 | UserGet of oneself | no role | any permission |
 
-Before 3.4.42, 3.5.28 and 3.6.9, etcd also served member lists, alarms, compaction and most lease calls anonymously.
+Before 3.4.42, 3.5.28 and 3.6.9, etcd also served member lists, alarms, compaction and most lease calls without a login.
 """  # noqa: E501
 
 

@@ -3,22 +3,34 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
 import attrs
+import msgspec
 from cryptography import x509
 
+from txvbcast.config.file import read_text
 from txvbcast.deploy.etcd_flag_effects import CERTIFICATE_FILTERS
 from txvbcast.deploy.etcd_flags import EtcdFlags
 from txvbcast.deploy.init_files import CERTS
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.files import replace_file
 from txvbcast.runtime.links import pinned
 from txvbcast.security.credentials import format_time
 from txvbcast.security.etcd_credentials import check_usable
 from txvbcast.security.expiry import now
-from txvbcast.security.files import PrivateKey, read_certificates, read_key, write_certificates, write_key
+from txvbcast.security.files import (
+    PrivateKey,
+    encode_certificates,
+    read_certificates,
+    read_key,
+    write_certificates,
+    write_key,
+)
 
 #: The directory of the copies, relative to the node's configuration file.
 ETCD_CERTS: Final = Path(CERTS, "etcd")
@@ -29,6 +41,13 @@ COPIES: Final = {
     "key": ETCD_CERTS / "server-key.pem",
     "client_ca": ETCD_CERTS / "client-ca.pem",
 }
+#: The file beside the copies that records the origin of the certificates, by the same keys.
+_SOURCES_NAME: Final = "sources.json"
+
+
+class _Source(msgspec.Struct):
+    path: str
+    digest: str
 
 
 @attrs.frozen
@@ -82,7 +101,34 @@ class EtcdCertificates:
             write_certificates(home / COPIES["client_ca"], self.authorities)
         write_key(home / COPIES["key"], self.key)
         write_certificates(home / COPIES["cert"], self.chain)
+        copied = {"cert": self.chain, "client_ca": self.authorities}
+        sources = {name: _Source(str(self.sources[name]), _digest(each)) for name, each in copied.items() if each}
+        with pinned(home / ETCD_CERTS) as directory:
+            replace_file(directory / _SOURCES_NAME, msgspec.json.encode(sources), 0o644)
         return [home / COPIES[name] for name in self.sources]
+
+
+def renewed_sources(cert: Path) -> dict[str, Path]:
+    """Return etcd's certificate files that have changed since they were copied, by their keys in :data:`COPIES`.
+
+    Missing and unreadable files are skipped, because an operator may delete etcd's files after the move.
+
+    :param cert: the node's ``etcd.cert``.
+    """
+    renewed = {}
+    with suppress(ConfigError, OSError, msgspec.DecodeError):
+        if cert.name != COPIES["cert"].name or not (record := cert.with_name(_SOURCES_NAME)).is_file():
+            return {}
+        for name, source in msgspec.json.decode(read_text(record), type=dict[str, _Source]).items():
+            with suppress(ConfigError, OSError, KeyError):
+                path, copy = Path(source.path), read_certificates(cert.with_name(COPIES[name].name))
+                if path.is_file() and _digest(read_certificates(path)) not in (source.digest, _digest(copy)):
+                    renewed[name] = path
+    return renewed
+
+
+def _digest(certificates: Iterable[x509.Certificate]) -> str:
+    return sha256(encode_certificates(certificates).encode()).hexdigest()
 
 
 def make_copies_directory(home: Path) -> None:

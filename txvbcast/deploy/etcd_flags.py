@@ -23,6 +23,8 @@ from txvbcast.errors import ConfigError
 
 #: The default of ``listen-client-urls``.
 CLIENT_URL: Final = "http://localhost:2379"
+#: The start of the line that names etcd's unit in a file from ``--save-settings``.
+UNIT_COMMENT: Final = "# vbcast found etcd in the systemd unit "
 
 _FORMATS: Final = "specify etcd's YAML file, its environment file or its static pod manifest"
 USE_PROCESS: Final = "to read all settings, give --from-etcd the process ID of the running etcd"
@@ -55,11 +57,13 @@ class EtcdFlags:
     :ivar file: the file that has them.
     :ivar values: each flag's value, by its name without dashes in front. Empty values are left out.
     :ivar mounts: for a pod, the host's path of each mount point, or None for a volume that is not a ``hostPath``.
+    :ivar unit: the systemd unit that runs the member, if it is known.
     """
 
     file: Path
     values: Mapping[str, str]
     mounts: Mapping[PurePosixPath, Path | None] | None = None
+    unit: str = ""
 
     def error(self, name: str, problem: str) -> ConfigError:
         """Return the error for a problem with a flag."""
@@ -158,7 +162,8 @@ def _of_environment_file(file: Path, text: str) -> EtcdFlags:
         words = shlex.split(" ".join(environment.get(name, "") for name in _ARGUMENT_VARIABLES))
     except ValueError as error:
         raise ConfigError(f"{file}: cannot split {' and '.join(_ARGUMENT_VARIABLES)} into flags: {error}") from error
-    return EtcdFlags(file, flags_of_command(file, words, environment))
+    unit = text.partition(UNIT_COMMENT)[2].partition("\n")[0]
+    return EtcdFlags(file, flags_of_command(file, words, environment), unit=unit)
 
 
 def _assignments(file: Path, text: str) -> Iterator[tuple[str, str]]:

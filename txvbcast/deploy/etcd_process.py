@@ -3,18 +3,30 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import attrs
 
 from txvbcast.deploy.etcd_flag_effects import is_known
-from txvbcast.deploy.etcd_flags import CLIENT_URL, EtcdFlags, flags_of_command, read_flags, with_config_file
+from txvbcast.deploy.etcd_flags import (
+    CLIENT_URL,
+    UNIT_COMMENT,
+    EtcdFlags,
+    flags_of_command,
+    read_flags,
+    with_config_file,
+)
 from txvbcast.errors import ConfigError
 
 #: The first line of a saved file.
 SAVED: Final = "# The settings of an etcd member as ETCD_ variables, saved by vbcast for --from-etcd.\n"
+
+#: A system service in ``/proc/PID/cgroup``, with cgroup v2 or v1. A user's services are below ``user@.service``.
+_SERVICE: Final = re.compile(r"^\d+:(?:name=systemd)?:/(?:[^/\n]+\.slice/)*([^/\n]+\.service)$", re.MULTILINE)
 
 _PATH_FLAGS: Final = ("cert-file", "key-file", "trusted-ca-file")
 _IN_CONTAINER: Final = "specify its static pod manifest, or a file with the addresses and paths that it has on the host"
@@ -48,12 +60,24 @@ def read_source(source: Path) -> EtcdFlags:
         flags = _with_host_paths(
             process, with_config_file(_with_host_paths(process, flags, "config-file")), *_PATH_FLAGS
         )
+        with suppress(OSError):
+            groups = os.fsdecode((process / "cgroup").read_bytes())
+            flags = attrs.evolve(flags, unit=unit_of(groups, environment.get("SYSTEMD_EXEC_PID") == str(source)))
         return attrs.evolve(flags, values={"listen-client-urls": CLIENT_URL, **flags.values})
     except (FileNotFoundError, ProcessLookupError):
         advice = "once etcd has stopped, specify the file that --save-settings has written"
         raise ConfigError(f"{source} is neither a file nor a running process; {advice}") from None
     except OSError as error:
         raise ConfigError(f"cannot read process {source}: {error.strerror}; run the command as root") from error
+
+
+def unit_of(groups: str, is_main: bool) -> str:
+    """Return etcd's systemd unit, or an empty string. An etcd that cron or sshd has started is in their unit instead.
+
+    :param groups: the contents of the process's ``cgroup`` file.
+    :param is_main: whether systemd itself is known to have started the process.
+    """
+    return next((unit for unit in _SERVICE.findall(groups) if is_main or "etcd" in unit), "")
 
 
 def _strings(file: Path) -> list[str]:
@@ -73,7 +97,8 @@ def _with_host_paths(process: Path, flags: EtcdFlags, *names: str) -> EtcdFlags:
 
 def saved_text(flags: EtcdFlags) -> str:
     """Return an environment file that gives the same takeover as the flags of a process."""
-    return SAVED + "".join(
+    header = SAVED + (f"{UNIT_COMMENT}{flags.unit}\n" if flags.unit else "")
+    return header + "".join(
         f"ETCD_{name.upper().replace('-', '_')}={shlex.quote(value)}\n"
         for name, value in sorted(flags.values.items())
         if is_known(name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +20,7 @@ from txvbcast.deploy.etcd_certificates import COPIES, EtcdCertificates
 from txvbcast.deploy.etcd_flag_effects import CERTIFICATE_FILTERS, TLS_FLAGS, TRANSLATED, warning_for
 from txvbcast.deploy.etcd_flags import CLIENT_URL, USE_PROCESS, EtcdFlags, read_flags
 from txvbcast.deploy.init_files import ClusterSpec, EtcdPortSpec
+from txvbcast.deploy.refused_certificates import certificate_warnings
 from txvbcast.errors import ConfigError
 
 #: etcd's defaults, and its shortest progress interval.
@@ -36,6 +38,11 @@ _CLIENT_FLAGS: Final = ("listen-client-urls", "listen-client-http-urls")
 
 _KEEP: Final = "add --keep-access to serve the same clients as etcd"
 _MORE_OPEN: Final = "so the node would accept clients that etcd rejects"
+_UPGRADE_CLIENTS: Final = (
+    "with authentication, member lists and the status need a login, so first upgrade Patroni to 4.1.1 or later, or "
+    "its database stays down, and etcdctl to 3.4.43, 3.5.29, 3.6.10 or later, or its --cluster fails; granting a lease "
+    "needs permission to write some key, and compaction to write all keys"
+)
 
 #: The units of Go's durations, in seconds.
 _UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
@@ -59,6 +66,7 @@ class Takeover:
     :ivar etcd_ports: the ports that are in use while etcd runs.
     :ivar dropped: the flags, or parts of flags, that are not carried over.
     :ivar warnings: the differences from etcd that matter, with their remedies.
+    :ivar retirement: the advice on how to keep etcd from starting again.
     """
 
     file: Path
@@ -69,6 +77,7 @@ class Takeover:
     etcd_ports: frozenset[int]
     dropped: tuple[str, ...]
     warnings: tuple[str, ...]
+    retirement: str = ""
 
     @classmethod
     def read(cls, file: Path, admit_certificates: bool = False, admit_plaintext: bool = False) -> Takeover:
@@ -125,6 +134,7 @@ class Takeover:
             _check_admission(settings, flags, tls, plain)
         warnings = [
             *_client_warnings(settings, tls, plain),
+            *(certificate_warnings(certificates, keep_access) if certificates else ()),
             *_limit_warnings(flags, listen),
             *filter(None, (warning_for(each, flags.values.get(each, "")) for each in sorted(dropped))),
         ]
@@ -142,6 +152,7 @@ class Takeover:
             frozenset(held),
             tuple(sorted(dropped)),
             tuple(warnings),
+            _retirement(flags),
         )
 
     def with_authentication(self, had_auth: bool | None) -> Takeover:
@@ -151,12 +162,14 @@ class Takeover:
         """
         settings, unknown = self.port.settings, "it is unknown whether etcd had authentication enabled"
         if settings.has_policy and had_auth is None:
-            return self.with_warnings(f"{unknown}, so it is required; if etcd had none, set etcd.authentication: false")
+            required = f"{unknown}, so it is required; if etcd had none, set etcd.authentication: false"
+            return self.with_warnings(required, _UPGRADE_CLIENTS)
+        upgrades = [_UPGRADE_CLIENTS] if had_auth else []
         if settings.has_policy:
             takeover = self.with_settings(authentication=had_auth)
-            return takeover.with_warnings(*open_warnings(takeover.port))
+            return takeover.with_warnings(*open_warnings(takeover.port), *upgrades)
         if had_auth is False or not (settings.admit_certificates or settings.admit_plaintext):
-            return self
+            return self.with_warnings(*upgrades)
         option = "--admit-certificates" if settings.admit_certificates else "--admit-plaintext"
         if had_auth:
             raise ConfigError(
@@ -227,6 +240,18 @@ def open_warnings(port: EtcdPortSpec) -> list[str]:
     addresses = ", ".join(str(each) for each in port.listen if port.settings.policy_at(each).is_open)
     warning = f"anyone who can connect to {addresses} may read and change all keys; check that etcd allowed that too"
     return [warning] if addresses else []
+
+
+def _retirement(flags: EtcdFlags) -> str:
+    danger = "If etcd starts again after the move, as at a reboot, it takes its port back and serves old data."
+    if flags.mounts is not None:
+        return f"{danger}\nKeep its manifest out of the kubelet's directory."
+    unit = shlex.quote(flags.unit or "UNIT")
+    return (
+        f"{danger}\nOnce it has stopped, mask its systemd unit{'' if flags.unit else ', usually etcd.service'}:\n"
+        f"  systemctl disable {unit}\n  systemctl mask {unit}\n"
+        "If the unit's file is in /etc/systemd/system, move it away between the two commands."
+    )
 
 
 def _with_policy(settings: EtcdConfig, flags: EtcdFlags, clients: list[_Url]) -> EtcdConfig:

@@ -152,6 +152,7 @@ def status_of(config: Config, credentials: EtcdCredentials, now: datetime.dateti
         "admit_plaintext": config.etcd.admit_plaintext,
         "open_addresses": _open_addresses(config),
         "valid_ms": None if end is None else (end - now) // _MS,
+        "cert": None if config.etcd.cert is None else str(config.etcd.cert.absolute()),
         "client_ca_valid_ms": None if ca_end is None else (ca_end - now) // _MS,
         "missing_hosts": _missing_hosts(config, credentials),
     }

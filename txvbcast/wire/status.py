@@ -339,6 +339,7 @@ class EtcdPortStatus(TypedDict):
     admit_plaintext: bool
     open_addresses: list[str]
     valid_ms: int | None
+    cert: str | None
     client_ca_valid_ms: int | None
     missing_hosts: list[str]
 

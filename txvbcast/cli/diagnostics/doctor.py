@@ -15,7 +15,12 @@ from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.diagnostics.cluster_checks import of_cluster, of_settings
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
-from txvbcast.cli.diagnostics.security_checks import of_plaintext_clients, of_renewal, of_security
+from txvbcast.cli.diagnostics.security_checks import (
+    of_imported_certificates,
+    of_plaintext_clients,
+    of_renewal,
+    of_security,
+)
 from txvbcast.cli.diagnostics.slowness_checks import with_slowness
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
@@ -95,6 +100,7 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
     findings = of_status(session.api.url, status)
     findings += of_renewal(session.api, status)
     if is_local(session.api):
+        findings += of_imported_certificates(status["security"])
         found = of_running_node(Machine(), session.api, status)
         findings = [each for each in findings if each.about != "adapters" or not found.announces_any]
         findings.append(_platform(found))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from pathlib import Path
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.cli.output.tables import short_duration
+from txvbcast.deploy.etcd_certificates import renewed_sources
 from txvbcast.security.ca import REPLACE_CA
 from txvbcast.security.credentials import EXPIRY_WARNING
 from txvbcast.security.expiry import DUE_FRACTION, renewal_advice
@@ -72,6 +74,17 @@ def of_renewal(api: Api, status: NodeStatus) -> list[Finding]:
         )
         return [Finding(WARNING, "renewal", detail, advice)]
     return [Finding(OK, "renewal", f"node {signer} is a signer")]
+
+
+def of_imported_certificates(security: SecurityStatus | None) -> list[Finding]:
+    """Check whether the certificates that a node on this machine has copied from etcd were renewed since."""
+    if security is None or security["etcd"] is None or not (cert := security["etcd"]["cert"]):
+        return []
+    advice = "run vbcast cert import-etcd with the file of etcd's settings, and add that to the renewal job"
+    return [
+        Finding(WARNING, f"etcd.{name}", f"its source, {path}, has changed since it was imported", advice)
+        for name, path in renewed_sources(Path(cert)).items()
+    ]
 
 
 def _etcd_port(port: EtcdPortStatus | None) -> list[Finding]:

@@ -125,8 +125,11 @@ def describe(takeover: Takeover, host: Host, knows_auth: bool = True) -> tuple[d
         refresh = shlex.join(["vbcast", "cert", "import-etcd", str(takeover.file), *home])
         lines += [f"{_expiry(takeover.certificates)} After renewing it, as with 'kubeadm certs renew', run:"]
         lines += [f"  {refresh}"]
+    lines += takeover.retirement.splitlines()
     details = {"settings": settings, "not_carried_over": takeover.dropped, "warnings": takeover.warnings}
-    return {"from_etcd": {**details, "refresh": refresh}}, "\n".join(map(printable, lines))
+    return {"from_etcd": {**details, "refresh": refresh, "retire": takeover.retirement}}, "\n".join(
+        map(printable, lines)
+    )
 
 
 def print_dry_run(details: dict[str, Any], text: str, as_json: bool) -> None:
