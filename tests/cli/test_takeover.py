@@ -276,7 +276,7 @@ class SettingsTests(SynchronousTestCase):
         ca = EtcdCa(self.etcd.pki / "clients")
         ca.issue("app", NO_SIGNING)
         text = YAML_FILE.replace("PKI/ca.pem", str(ca.path))
-        self.assertIn("app.crt are refused", " ".join(self.read(text, admit_certificates=True).warnings))
+        self.assertIn("app.crt has a key usage", " ".join(self.read(text, admit_certificates=True).warnings))
         self.assertEqual(self.read(text, keep_access=True).warnings, ())
 
     def test_process_that_is_not_etcd_is_rejected(self) -> None:

@@ -41,7 +41,7 @@ def certificate_warnings(certificates: EtcdCertificates, has_policy: bool) -> It
                 refused.setdefault(problem, []).append(path)
     for problem, (first, *others) in refused.items():
         also = f" (also {', '.join(each.name for each in others)})" if others else ""
-        yield f"client certificates like {first}{also} are refused, because it {problem}; have them reissued first"
+        yield f"the certificate {first}{also} {problem}; clients with such certificates are refused, so reissue them"
 
 
 def problem_of(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate], has_policy: bool) -> str:
