@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
@@ -63,6 +64,7 @@ class Backend:
     :ivar settings: the ``etcd`` section as of the node's start.
     :ivar offer: returns the cluster's access policy as a backup records it.
     :ivar client_scheme: the scheme of the members' client URLs. If empty, it is the one that the caller has used.
+    :ivar operations: the number of KV operations served, by their field name in ``RequestOp``.
     """
 
     driver: AdminNode
@@ -79,6 +81,7 @@ class Backend:
     offer: Callable[[], EtcdOffer] = EtcdOffer
     client_scheme: str = ""
     trail: AuditTrail = attrs.field(factory=AuditTrail)
+    operations: Counter[str] = attrs.field(factory=Counter, eq=False)
 
     @property
     def is_learner(self) -> bool:
