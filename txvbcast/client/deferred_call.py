@@ -32,7 +32,7 @@ class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
     The method runs at once up to its first request, so it sees its arguments as they were passed. The client queues
     that request, and sets some of the following attributes.
 
-    :ivar on_awaited: sends a queued query.
+    :ivar on_awaited: sends a queued query, or lets a held write overtake others.
     :ivar on_closed: withdraws a queued transaction.
     :ivar on_ended: sends the writes that have waited for a read. It runs before the application's callbacks.
     """

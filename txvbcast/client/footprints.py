@@ -27,11 +27,13 @@ class Footprint:
     :ivar rm: the key-value store, or None for a query such as ``status``, which depends on all of them.
     :ivar used: the ranges that it may read or change.
     :ivar changed: the ranges that it may change.
+    :ivar names_keys: False if the ranges are only assumed, as for the revocation of a lease.
     """
 
     rm: str | None
     used: tuple[KeyRange, ...]
     changed: tuple[KeyRange, ...] = ()
+    names_keys: bool = True
 
     def conflicts_with(self, other: Footprint) -> bool:
         """Return whether the order of the two requests may matter."""
@@ -70,8 +72,15 @@ def of_payload(rm: str, payload: bytes) -> Footprint:
         case GrantLease():
             pass
         case _:
-            changed.append(EVERYTHING)
+            return Footprint(rm, (EVERYTHING,), (EVERYTHING,), names_keys=False)
     return Footprint(rm, (*read, *changed), tuple(changed))
+
+
+def of_submission(rm: str, payload: bytes) -> Footprint:
+    """Return a footprint that conflicts with any use of the keys that ``payload`` names. It may be for any manager."""
+    footprint = of_payload(rm, payload)
+    named = footprint.used if footprint.names_keys else ()
+    return Footprint(rm, named, named)
 
 
 def of_query(message: QueryMessage) -> Footprint:
@@ -121,6 +130,14 @@ class FootprintIndex:
                 if footprint.conflicts_with(self._footprints[numbers[offset]]):
                     return numbers[offset]
         return 0
+
+    def take_conflicts(self, number: int, footprint: Footprint) -> list[int]:
+        """Remove and return all requests below ``number`` that conflict with ``footprint``."""
+        taken = []
+        while conflict := self.conflict_before(number, footprint):
+            self.discard(conflict)
+            taken.append(conflict)
+        return taken
 
 
 def _lists_of(footprint: Footprint) -> tuple[bytes | str, ...]:

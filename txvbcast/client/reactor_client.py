@@ -165,7 +165,9 @@ class Client(LoopClient):
 
     A call starts when it is awaited, or else at the end of the reactor turn, and writes start in order of creation.
     A read that nobody awaits yet follows this client's earlier writes. A later write that may change its keys waits for
-    its result, within the write's own timeout. ``submit`` and ``submit_many`` never wait.
+    its result, within the write's own timeout, and later writes queue behind it. One without a conflict overtakes it
+    only if it is awaited while that read still waits for an earlier write. ``submit`` and ``submit_many`` start at
+    once, after sending the held writes that name the same key.
 
     :ivar tls: the credentials presented to the nodes, or None for plaintext connections.
     """
@@ -180,7 +182,7 @@ class Client(LoopClient):
         forks.watch(self)
 
     def _begin_ordering(self) -> None:
-        self._held = HeldWrites(self._call_later)
+        self._held = HeldWrites(self._call_later, self._flush_later)
         self._unawaited = UnawaitedQueries(self._submissions, self._held)
 
     def on_forked(self) -> None:
@@ -248,7 +250,10 @@ class Client(LoopClient):
         call = self._new_call
         if call is not None and (held := self._hold(rm, payload, mode, timeout, request_id)) is not None:
             call.on_closed = partial(self._held.withdraw, held)
+            call.on_awaited = partial(self._held.on_awaited, held)
             return held.result
+        if self._held.has_unsent:
+            self._send_held(rm, [arguments.data("payload", payload)])
         committed: Deferred[Committed] = self._submit_one(rm, payload, mode, timeout, request_id, call is not None)
         if call is not None:
             call.on_closed = partial(self._withdraw, committed)
@@ -270,6 +275,9 @@ class Client(LoopClient):
         :raises ValueError: there are no payloads, the mode is unknown, the timeout is not positive, or a payload is too
             large.
         """
+        if self._held.has_unsent:
+            payloads = arguments.many_data("payloads", payloads)
+            self._send_held(rm, payloads)
         outcomes: Deferred[Outcomes] = self._submit_together(rm, payloads, mode, timeout, request_ids)
         return outcomes
 
@@ -302,17 +310,18 @@ class Client(LoopClient):
         self._new_call.on_awaited = partial(release, gate)
         self._new_call.on_ended = partial(self._held.on_read_ended, number)
         self._flush_later()
+        gate.addCallback(lambda _: self._held.on_read_started(number))
         return gate.addCallback(lambda _: ask(message, timeout_s))
 
     def _hold(
         self, rm: str, payload: bytes, mode: Mode | str, timeout_s: float, request_id: str | None
     ) -> HeldWrite | None:
-        """Hold a key-value write back if it would overtake a call that uses its keys. Otherwise return None."""
+        """Hold a key-value write back if it would overtake a held write or a read of its keys, or return None."""
         self._unawaited.protect_reads()
         if self._closed or not self._held.may_hold:
             return None
         number, footprint = next(self._tickets), footprints.of_payload(rm, payload)
-        if not self._held.blocker(number, footprint):
+        if not self._held.has_unsent and not self._held.blocker(number, footprint):
             return None
         if request_id is None:  # its timeout may end before the session reports an ID
             request_id = f"{self.session}/{number}"
@@ -322,12 +331,22 @@ class Client(LoopClient):
         self._held.hold(write, arguments.seconds("the timeout", timeout_s))
         return write
 
+    def _send_held(self, rm: str, payloads: Sequence[bytes]) -> None:
+        """Send the held writes that name a key of these payloads."""
+        self._check_thread()
+        named = (footprints.of_submission(rm, payload) for payload in payloads)
+        if self._held.send_before(next(self._tickets), named, self._flush):
+            self._flush()
+
     def _close_all(self) -> None:
         self._held.send_all()
         super()._close_all()
 
     def _send_queued(self) -> None:
         self._unawaited.end_turn(super()._send_queued)
+        if self._held.has_unsent:
+            self._held.send_awaited()
+            super()._send_queued()
 
     def _count(self, ticket: int, answered: int) -> None:
         super()._count(ticket, answered)
