@@ -22,7 +22,7 @@ from txvbcast.cli.session import root_options
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-#: The module and attribute of each command, in the order in which the help lists them.
+#: The module and attribute of each command, in the order of the command reference.
 COMMANDS: dict[str, tuple[str, str]] = {
     "demo": ("txvbcast.cli.demo.command", "demo"),
     "create": ("txvbcast.cli.hosts.create", "create"),
@@ -57,6 +57,26 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "completion": ("txvbcast.cli.about", "completion"),
 }
 
+#: The sections of the help, each with its commands.
+SECTIONS: dict[str, tuple[str, ...]] = {
+    "Setup": ("demo", "create", "join", "init", "check-config", "reset"),
+    "Data": ("kv", "submit"),
+    "Planned pauses": ("inactive", "hook", "platform"),
+    "Cluster": ("status", "members", "master", "reload", "action"),
+    "Security": ("cert", "user", "role"),
+    "Backup and recovery": ("backup", "restore", "verify", "new-disk"),
+    "Diagnosis": ("doctor", "events", "check-corruption", "support"),
+    "Other commands": ("bench", "conformance", "version", "completion"),
+}
+
+
+def _keep_summaries_whole(command: click.Command) -> None:
+    """Make click wrap the summaries of a command and its subcommands, instead of cutting them off."""
+    command.short_help = command.get_short_help_str(limit=sys.maxsize)
+    if isinstance(command, click.Group):
+        for inner in command.commands.values():
+            _keep_summaries_whole(inner)
+
 
 class LazyGroup(click.Group):
     """A click group that imports its commands on demand, and omits those whose module is not installed."""
@@ -76,7 +96,16 @@ class LazyGroup(click.Group):
             if error.name != module:
                 raise
             return None
+        _keep_summaries_whole(command)
         return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by section, with all summaries in one column."""
+        width = max(map(len, COMMANDS))
+        for title, names in SECTIONS.items():
+            found = {name: command for name in names if (command := self.get_command(ctx, name))}
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), each.get_short_help_str()) for name, each in found.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -114,7 +143,12 @@ class LazyGroup(click.Group):
 @click.version_option(__version__, prog_name="vbcast")
 @root_options
 def root() -> None:
-    """Manage and use a txvbcast cluster through any of its nodes.
+    """Manage and use txvbcast, a replicated log and etcd-compatible key-value store.
+
+    \b
+    To start a node on this machine:
+      vbcast init cluster --nodes 1
+      twistd -n vbcast --config cluster/node1.yaml
 
     \b
     Exit codes: 0 success; 1 rejected (aborted, not found); 2 usage error;
