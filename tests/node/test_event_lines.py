@@ -85,6 +85,18 @@ class LevelTests(unittest.SynchronousTestCase):
         warnings = {line["kind"] for line in logged if "kind" in line and line["log_level"] is LogLevel.warn}
         self.assertEqual(warnings, {"node_failed", "quorum_lost"})
 
+    def test_start_without_a_quorum_is_a_warning_only_after_the_bootstrap(self) -> None:
+        world = World(1, 3)
+        for expected in (LogLevel.info, LogLevel.warn):
+            world.network.isolate(1)
+            world.crash(1)
+            world.restart(1)
+            with capturedLogs() as logged:
+                world.run(30.0)
+            self.assertEqual({line["log_level"] for line in logged if line.get("kind") == "quorum_lost"}, {expected})
+            world.network.heal()
+            world.run_until(world.quiet, 30.0, "everything is settled")
+
     def test_probe_after_a_new_master_or_epoch_is_logged_at_info(self) -> None:
         """The core forgets when it last heard from a master if that master's process is gone."""
         levels = EventLevels(lambda: float("-inf"))

@@ -119,6 +119,12 @@ class ReplicaView:
         )
 
     @property
+    def awaits_bootstrap(self) -> bool:
+        """Whether this node is waiting to form a new cluster, whose other members may not have been started yet."""
+        replica = self._replica
+        return replica.context.stored.may_bootstrap and not replica.journal.tail and not self.has_had_master
+
+    @property
     def has_had_master(self) -> bool:
         """Whether this process has known a master at some time."""
         return bool(self._replica.watch.reported_master)

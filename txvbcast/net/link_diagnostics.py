@@ -36,6 +36,7 @@ class LinkDiagnostics:
     """Explains to the operator why links are down. It has no influence on which links exist.
 
     :ivar is_absent: returns whether a member, which may be this node, is in an announced absence.
+    :ivar awaits_bootstrap: returns whether the cluster is new, so that its members may not have been started yet.
     :param reactor: provides IReactorTime.
     :param unlinked_above: returns the IDs and addresses of the members that should dial this node but have no link.
     """
@@ -49,6 +50,7 @@ class LinkDiagnostics:
         unlinked_above: Callable[[], list[tuple[int, Address]]],
     ) -> None:
         self.is_absent: Callable[[int], bool] = lambda node_id: False
+        self.awaits_bootstrap: Callable[[], bool] = lambda: False
         self._node_id = config.node_id
         self._reactor = reactor
         self._log = log
@@ -73,7 +75,7 @@ class LinkDiagnostics:
 
     def unreachable(self, peer: int, reason: str) -> None:
         """Log a failed attempt to connect to ``peer``."""
-        self._log_problem(f"node {peer}", reason, self._is_loss_expected(peer))
+        self._log_problem(f"node {peer}", reason, self._is_loss_expected(peer) or self.awaits_bootstrap())
 
     def up(self, link: Link, hello: Hello) -> None:
         """Log a new link, and any mismatch of its peer's heartbeat settings."""

@@ -48,6 +48,7 @@ class Network:
     :param page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
     :param timeouts: the reactor for timeouts that judge a peer; by default ``reactor``.
     :param is_absent: returns whether a member, which may be this node, is in an announced absence.
+    :param awaits_bootstrap: returns whether the cluster is new. An unreachable member then causes no warning.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class Network:
         on_members_changed: Callable[[], None] = lambda: None,
         timeouts: Any = None,
         is_absent: Callable[[int], bool] = lambda node_id: False,
+        awaits_bootstrap: Callable[[], bool] = lambda: False,
     ) -> None:
         self.receiver = receiver
         self._address = config.listen.peer
@@ -84,6 +86,7 @@ class Network:
         self._links.on_new_members = self.set_members
         self._links.on_peer_up = lambda: self.on_members_changed()
         self._links.diagnostics.is_absent = is_absent
+        self._links.diagnostics.awaits_bootstrap = awaits_bootstrap
         self.traffic = self._links.traffic = self._datagrams.traffic = PeerTraffic(reactor.seconds, is_absent)
         self._links.admission.page_key = page_key
         self.on_members_changed = on_members_changed

@@ -682,9 +682,10 @@ class Driver:
         event = self.events.add(event, self._wall_s())
         self.pause_history.on_event(event)
         is_absent = self.pause_history.is_announced(event["time_s"])
-        summary, details = describe(event, is_absent)
+        is_new = event["kind"] == "quorum_lost" and self.view.awaits_bootstrap
+        summary, details = describe(event, is_absent, is_new)
         log.emit(
-            self._event_levels.level_of(event, is_absent),
+            self._event_levels.level_of(event, is_absent, is_new),
             "{summary}: {reason}{facts} [{kind}]",
             summary=summary,
             reason=event["reason"],

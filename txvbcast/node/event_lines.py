@@ -25,17 +25,20 @@ _ROLES: Final[Mapping[RoleName, str]] = {
 _STATED: Final = frozenset({"standing", "state", "role", "before", "master", "epoch", "suspect"})
 
 
-def describe(event: Event, is_absent: bool = False) -> tuple[str, str]:
+def describe(event: Event, is_absent: bool = False, is_new: bool = False) -> tuple[str, str]:
     """Return the summary that starts an event's log line, and the remaining details, which may be empty.
 
     :param is_absent: whether this node is in an announced absence.
+    :param is_new: whether a quorum is missing only because the cluster has yet to be bootstrapped.
     """
     details = {key: value for key, value in details_of(event).items() if key not in _STATED and value not in (None, "")}
-    summary = _line(event, is_absent).summary.format(node=event["node_id"])
+    summary = _line(event, is_absent, is_new).summary.format(node=event["node_id"])
     return summary, ", ".join(f"{key}={value}" for key, value in details.items())
 
 
-def _line(event: Event, is_absent: bool) -> LogLine:
+def _line(event: Event, is_absent: bool, is_new: bool) -> LogLine:
+    if event["kind"] == "quorum_lost" and is_new:
+        return LogLine("waiting for all members of the new cluster to start")
     if event["kind"] == "mastership" and "role" in event:
         return LogLine(_ROLES[event["role"]])
     if event["kind"] == "mastership" and "suspect" in event:
@@ -74,13 +77,13 @@ class EventLevels:
         self._last_probe: tuple[int | None, float] | None = None  # the epoch and master_heard_s when it began
         self._is_repeating = False
 
-    def level_of(self, event: Event, is_absent: bool = False) -> Any:
+    def level_of(self, event: Event, is_absent: bool = False, is_new: bool = False) -> Any:
         """Return the ``LogLevel`` at which to log an event. Call this once for every event, in order."""
         if event["kind"] == "master_changed":
             self._last_probe = None
         if event["kind"] == "mastership" and self._is_repeated_probe(event):
             return LogLevel.debug
-        return LogLevel.levelWithName(_line(event, is_absent).level)
+        return LogLevel.levelWithName(_line(event, is_absent, is_new).level)
 
     def _is_repeated_probe(self, event: Mastership) -> bool:
         if event.get("role") == "probing":

@@ -200,6 +200,7 @@ def make_node(
         on_members_changed=callbacks.members_changed,
         timeouts=components.timeouts,
         is_absent=lambda node_id: driver.absences.is_announced(node_id),
+        awaits_bootstrap=lambda: driver.view.awaits_bootstrap,
     )
     network.share_settings(components.compared_settings())
     config = components.config
