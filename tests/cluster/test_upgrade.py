@@ -213,6 +213,12 @@ class UpgradeFromLevel11Tests(UpgradeFromLevel7Tests):
     commit = "fa85c8e"
 
 
+class UpgradeFromLevel12Tests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.4.0."""
+
+    commit = "0e9a45a"
+
+
 @extended
 class OldDataDirectoryTests(UpgradeCase):
     """A data directory that the earlier version wrote reappears in an upgraded cluster."""

@@ -12,8 +12,8 @@ from tests.adapters import test_command_adapter, test_example_adapter
 from tests.client import test_example_client
 from tests.cluster import test_votes
 from tests.docs import test_development
-from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, tree_of
-from tests.tiers import extended
+from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, tree_of
+from tests.tiers import extended, thorough
 
 
 @extended
@@ -35,6 +35,12 @@ class Version03(Version01):
     """The examples that are not tested with this class are the same as in version 0.2."""
 
     commit = VERSION_0_3
+
+
+class Version04(Version01):
+    """The examples that are not tested with this class are the same as in version 0.3."""
+
+    commit = VERSION_0_4
 
 
 class Client01Tests(Version01, test_example_client.ExampleTests):
@@ -61,6 +67,10 @@ class OwnLibrary03Tests(OwnLibrary01Tests):
     commit = VERSION_0_3
 
 
+class OwnLibrary04Tests(OwnLibrary01Tests):
+    commit = VERSION_0_4
+
+
 class Counter01Tests(Version01, test_votes.CounterExampleTests):
     """``counter.py``."""
 
@@ -71,6 +81,11 @@ class Counter02Tests(Version02, test_votes.CounterExampleTests):
 
 class Counter03Tests(Version03, test_votes.CounterExampleTests):
     """``counter.py``."""
+
+
+@thorough
+class Counter04Tests(Version04, test_votes.CounterExampleTests):
+    """``counter.py``, which today's example still equals."""
 
 
 class UnitTest03Tests(Version03, SynchronousTestCase):
@@ -100,3 +115,8 @@ class Balloon02Tests(Version02, test_command_adapter.ExampleTests):
 
 class WebNode02Tests(Version02, test_development.WebNodeTests):
     """``web_node.tac``."""
+
+
+@thorough
+class WebNode04Tests(Version04, test_development.WebNodeTests):
+    """``web_node.tac``, which today's example still equals."""

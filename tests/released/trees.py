@@ -10,6 +10,7 @@ from tests.cluster.test_upgrade import unpack_earlier
 VERSION_0_1 = "af7ca40"
 VERSION_0_2 = "c62ac7f"
 VERSION_0_3 = "fa85c8e"
+VERSION_0_4 = "0e9a45a"
 
 
 @functools.cache
