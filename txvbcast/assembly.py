@@ -58,6 +58,7 @@ class NodeEnvironment:
     network: Transport
     threads: Threads | None = None
     timeouts: Clock | None = None
+    periodic: Clock | None = None
     cpu_s: Callable[[], float] = float
     queued_s: Callable[[], float] = float
     random: Callable[[], int] = fresh_random
@@ -116,6 +117,7 @@ def assemble_node(
     :param events: the event log to continue, or None to start a new one.
     """
     clock, store, network = environment.clock, environment.store, environment.network
+    periodic = environment.periodic or clock
     driver = Driver(
         config,
         environment.stored,
@@ -132,16 +134,17 @@ def assemble_node(
         queued_s=environment.queued_s,
         timeouts=environment.timeouts,
         random=environment.random,
+        periodic=environment.periodic,
     )
     driver.node_metrics.disk_writes = store.write_timer.durations
     leases = None
     if kv_managers:
-        leases = Lessor(driver, kv_managers[0], clock, network.send, config.node_id, leases_config.hold_max_s)
+        leases = Lessor(driver, kv_managers[0], periodic, network.send, config.node_id, leases_config.hold_max_s)
         driver.on_lease_message = leases.received
     return AssembledNode(
         environment=environment,
         driver=driver,
         leases=leases,
         limits_publishers=tuple(LimitsPublisher(driver, kv, clock) for kv in kv_managers),
-        disk_monitor=DiskMonitor(environment.data_dir, store, driver, clock, store.write_timer, environment.wall_s),
+        disk_monitor=DiskMonitor(environment.data_dir, store, driver, periodic, store.write_timer, environment.wall_s),
     )

@@ -13,6 +13,8 @@ from twisted.internet.base import DelayedCall, ReactorBase
 from twisted.internet.interfaces import IReactorTime
 from zope.interface import directlyProvides, providedBy
 
+from txvbcast.runtime.clock import aligned_delay_s
+
 #: The interval between checks for a backward step of the wall clock, and thus the time by which a step delays a timer.
 POLL_INTERVAL_S: Final = 0.05
 #: The smallest backward step that is corrected.
@@ -28,13 +30,13 @@ class _MonotonicSeconds:
     def __init__(self) -> None:
         self._offset_s = time.time() - time.monotonic()
 
-    def __call__(self) -> float:
+    def read(self) -> float:
         return time.monotonic() + self._offset_s
 
 
 def uses_monotonic_time(reactor: IReactorTime) -> bool:
     """Return whether :func:`use_monotonic_time` has been called for ``reactor``."""
-    return isinstance(reactor.seconds, _MonotonicSeconds)
+    return isinstance(getattr(reactor.seconds, "__self__", None), _MonotonicSeconds)
 
 
 def use_monotonic_time(reactor: IReactorTime | ModuleType) -> None:
@@ -57,7 +59,7 @@ def use_monotonic_time(reactor: IReactorTime | ModuleType) -> None:
     if clock.getDelayedCalls():
         raise RuntimeError("use_monotonic_time must be called before the first timer is set")
     # Every Twisted reactor reads the time through its own ``seconds``, so an instance attribute is enough.
-    clock.seconds = _MonotonicSeconds()
+    clock.seconds = _MonotonicSeconds().read
 
 
 def with_monotonic_timers(reactor: Any) -> Any:
@@ -122,7 +124,7 @@ class MonotonicReactor(_RetimedReactor):
     """
 
     def __init__(self, reactor: Any) -> None:
-        super().__init__(reactor, _MonotonicSeconds())
+        super().__init__(reactor, _MonotonicSeconds().read)
         self._lead_s = -math.inf  # the furthest that the reactor's clock was ahead when a timer was set
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="txvbcast-clock", daemon=True)
@@ -189,7 +191,8 @@ class RunningTimeReactor(_RetimedReactor):
 
     def _sample(self) -> None:
         self._running_s()
-        self._next_sample = self._reactor.callLater(SAMPLE_INTERVAL_S, self._sample)
+        delay_s = aligned_delay_s(self._sampled_s, SAMPLE_INTERVAL_S)
+        self._next_sample = self._reactor.callLater(delay_s, self._sample)
 
     def _running_s(self) -> float:
         now_s: float = self._reactor.seconds()

@@ -1,11 +1,13 @@
-"""Tests of the end-of-turn callback queue."""
+"""Tests of the end-of-turn callback queue, and of the clock for periodic timers."""
 
 from __future__ import annotations
+
+from itertools import pairwise
 
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
-from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.runtime.clock import EndOfTurnQueue, PeriodicClock
 
 
 class EndOfTurnQueueTests(unittest.TestCase):
@@ -51,3 +53,24 @@ class EndOfTurnQueueTests(unittest.TestCase):
         self.queue("b")
         self.clock.advance(0)
         self.assertEqual(self.called, ["a", "b"])
+
+
+class PeriodicClockTests(unittest.SynchronousTestCase):
+    def test_timers_keep_their_intervals_and_come_to_share_wakeups(self) -> None:
+        clock = Clock()
+        periodic = PeriodicClock(clock)
+        times: dict[float, list[float]] = {0.05: [], 0.25: []}
+
+        def repeat(interval_s: float) -> None:
+            times[interval_s].append(round(clock.seconds(), 5))
+            periodic.callLater(interval_s, repeat, interval_s)
+
+        for interval_s in times:
+            clock.advance(0.037)
+            repeat(interval_s)
+        while clock.seconds() < 5:
+            clock.advance(min(call.getTime() for call in clock.getDelayedCalls()) - clock.seconds())
+        self.assertLessEqual(set(times[0.25][5:-1]), set(times[0.05]))
+        for interval_s, fired in times.items():
+            gaps = [round((after - before) / interval_s, 3) for before, after in pairwise(fired)]
+            self.assertEqual((min(gaps), max(gaps), set(gaps[5:])), (0.8, 1, {1}))

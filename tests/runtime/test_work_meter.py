@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from twisted.trial import unittest
@@ -36,6 +37,14 @@ class RunQueueTests(unittest.SynchronousTestCase):
         self.reach(10.0, 3.0)
         self.meter.expect(10.0, 0.1)
         self.assertFalse(self.meter.was_busy(11.0, 10.3))
+
+    def test_file_stays_open_only_for_the_thread_that_opened_it(self) -> None:
+        self.reach(0.0, 1.0)
+        run_queue_s()
+        self.file.unlink()
+        self.reach(0.0, 2.0)
+        with ThreadPoolExecutor() as threads:
+            self.assertEqual((run_queue_s(), threads.submit(run_queue_s).result()), (1.0, 2.0))
 
     def test_failed_reading_hides_no_pause_and_affects_only_one_timer(self) -> None:
         self.assertTrue(math.isnan(run_queue_s()))

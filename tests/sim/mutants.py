@@ -1334,7 +1334,7 @@ def lone_coordinator_does_not_vote() -> Iterator[None]:
 @mutant(25, profile="lasting faults")
 def stalled_link_not_reopened() -> Iterator[None]:
     """A link counts as working for as long as it is open."""
-    with replaced(LinkMonitor, "on_tick", lambda self, now_s: None):
+    with replaced(LinkMonitor, "on_tick", lambda self, now_s, omitted_s: None):
         yield
 
 

@@ -26,6 +26,7 @@ from txvbcast.adapters.uevents import Uevents
 from txvbcast.adapters.vmclock import VmclockPage
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime import machine_id
+from txvbcast.runtime.clock import aligned_delay_s
 from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.runtime.work_meter import WorkMeter, run_queue_s
 
@@ -188,13 +189,15 @@ class PauseAdapter:
         if self._next is not None and self._next.active():
             self._next.cancel()
         now_s = self._clocks.monotonic_s()
-        self._expected_s = now_s + self._settings.interval_s
-        self._work.expect(now_s, self._settings.interval_s)
-        self._next = self._reactor.callLater(self._settings.interval_s, self._tick)
+        delay_s = aligned_delay_s(self._reactor.seconds(), self._settings.interval_s)
+        self._expected_s = now_s + delay_s
+        self._work.expect(now_s, delay_s)
+        self._next = self._reactor.callLater(delay_s, self._tick)
 
     def _tick(self) -> None:
-        with suppress(PlatformUnreachable):  # the next poll reports the error if it persists
-            self._check_page()
+        if self._page is not None:
+            with suppress(PlatformUnreachable):  # the next poll reports the error if it persists
+                self._check_page()
         self._report()
 
     def _report(self) -> None:

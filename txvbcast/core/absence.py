@@ -208,6 +208,13 @@ class AbsenceProtocol:
         self._accepted, self._has_ended = frozenset(), True
         self.own.machine.changes_over()
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether all members are normal, and this node has neither a VM change nor a recent pause."""
+        if not self.own.is_normal or self.changes.in_progress or self._has_just_resumed:
+            return False
+        return all(peer.core.standing is Standing.NORMAL for peer in self.peers.values())
+
     def on_tick(self) -> None:
         """End overdue VM changes, and become inactive if outstanding transactions have not finished in time."""
         self._ticks_since_pause += 1
@@ -419,10 +426,10 @@ class AbsenceProtocol:
 
         :param ordered: the last seq of the master's log, in which this node is normal.
         """
-        journal = self.journal
-        member = journal.applied_table[self.context.me]
         if not self.own.is_returning or not self.disks.is_self_registered:
             return
+        journal = self.journal
+        member = journal.applied_table[self.context.me]
         known = self.follower.adopted and journal.tail >= ordered
         if not known or journal.table[self.context.me] != member:
             return  # entries still to be fetched or applied may change this node's standing

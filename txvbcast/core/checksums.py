@@ -70,6 +70,8 @@ class CheckResults:
         :raises StateDiffers: the previous heartbeat showed that this node's checksum differs from the majority's. The
             master stops only after sending that heartbeat, so that the other nodes know why.
         """
+        if not (self.own or self.published or reports.check_sums):
+            return UNSET
         _stop_if_outvoted(self.own, self._agreed())
         self.on_reply(reports, self.context.me, self.own or UNSET)
         collected, reports.check_sums = reports.check_sums, {}
@@ -192,7 +194,7 @@ class SnapshotChecksums:
         Only normal members that hold data are counted. The latest snapshot on which a member disagrees with the
         majority is chosen. If all members agree, the latest snapshot is chosen.
         """
-        if not self._may_send:
+        if not self.own or not self._may_send:
             return UNSET
         rows = self.journal.committed_table.members
         present = sum(row.standing is Standing.NORMAL and row.role is not Role.WITNESS for row in rows)

@@ -88,6 +88,8 @@ class Compaction:
         The entries just before the latest compaction point are retained, so that a member can recover from a brief
         outage without a snapshot.
         """
+        if len(self.journal.marks) < 2:
+            return
         if self.journal.committed_table.level < SNAPSHOTS_LEVEL:
             return
         covered = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.journal.snapshot_seq]

@@ -293,7 +293,8 @@ class Coordinator:
 
     def recall_forwarded(self, master: int) -> None:
         """Requeue the overdue transactions of members that may be paused; see :meth:`Forwarding.recall`."""
-        self._resubmit(self.forwarding.recall(self.absent_s, master))
+        if self.forwarding.in_progress:
+            self._resubmit(self.forwarding.recall(self.absent_s, master))
 
     def on_rolled_back(self) -> None:
         """Report an unknown outcome for all pending transactions.
@@ -466,6 +467,8 @@ class Coordinator:
 
     def on_tick(self) -> None:
         """Enforce the vote timeouts and the clients' deadlines."""
+        if not (self.in_progress or self.queued or self.forwarding.in_progress):
+            return
         now_s = self.context.now_s
         self._excuse_absent()
         timeout_s = self.context.config.response_timeout.normal_s

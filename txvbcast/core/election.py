@@ -235,11 +235,11 @@ class Election:
                 waiting.until_s = excused(waiting.until_s - timeout_s) + timeout_s
 
     def _maybe_suspect(self) -> None:
-        me, table, now_s = self.context.me, self.journal.table, self.context.now_s
         if self.hears_master() or not self._may_campaign or self._awaits_claim:
             return
         if self._may_belong_to_larger_cluster:
             return
+        me, table, now_s = self.context.me, self.journal.table, self.context.now_s
         master = self.follower.master if self.follower.master != me else 0
         core = self.mastership.core
         stagger_s = self.context.config.heartbeat.interval_s * claim_rank(table, me, without=master)
@@ -580,7 +580,7 @@ class Election:
                 self.mastership.machine.stand_down(f"the disk of node {peer} changed during the bootstrap")
                 return
         self.advance()
-        self._maybe_hand_back(term)
+        self.maybe_hand_back(term)
 
     def _why_no_quorum(self) -> str:
         cut_off = [f"node {k}" for k in self.context.others if self.liveness.has_link_fault(k, self.context.now_s)]
@@ -609,7 +609,8 @@ class Election:
         backoff.on_returned(self.context.now_s)  # a deposed master may never have been marked failed
         return backoff.delays_handback(self.context.now_s)
 
-    def _maybe_hand_back(self, term: MasterTerm) -> None:
+    def maybe_hand_back(self, term: MasterTerm) -> None:
+        """Plan a handback once a voter with a lower ID has been back for long enough. Call this on each tick."""
         lower = self._returned_lower()
         if not term.opened or term.paused or term.plan is not None or not lower:
             if term.handback is not None:
@@ -633,7 +634,9 @@ class Election:
         term, table = self.mastership.term, self.journal.table
         if term is None or term.sticky or not self.context.config.master.handback:
             return 0
-        if not self.own.is_normal or table.ids_of(Standing.INACTIVE, Standing.CATCHING_UP):
+        if min(self.context.others, default=inf) > self.context.me:
+            return 0
+        if not self.own.is_normal or table.away:
             if 0 < self.successor() < self.context.me:
                 self.context.reach(CoverageProbe.HANDBACK_WAITS_FOR_ABSENT)
             return 0  # a handback is optional, so it waits while any member is inactive or catching up

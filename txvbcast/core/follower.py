@@ -349,7 +349,7 @@ class Follower:
             if self.committed > self.journal.committed:
                 self.context.reach(CoverageProbe.COMMITTED_BEFORE_ADOPTION)
             return
-        if not self.journal.is_full:
+        if self.ahead and not self.journal.is_full:
             self.journal.append(self._take_window())
         if is_awaited or not self.journal.writing:
             self.advance_commit()
@@ -419,7 +419,6 @@ class Follower:
     def on_tick(self, timeout_s: float) -> None:
         """Fetch missing entries if the log has not grown since the last tick, and retry a fetch that timed out."""
         stuck, self.tail_at_tick = self.tail_at_tick == self.journal.tail, self.journal.tail
-        stuck = stuck and not self.journal.is_full
         if self.transfer is not None:
             if max(self.journal.stored, 0) < self.journal.tail:  # the next request is only sent after the write
                 self.transfer.asked_s = max(self.transfer.asked_s, self.context.now_s)
@@ -427,7 +426,8 @@ class Follower:
                 self.context.reach(CoverageProbe.FETCHED_AGAIN_AFTER_TIMEOUT)
                 self._ask_again(self.transfer)
             return
-        if self.adopted and self.master != self.context.me and self.ordered > self.journal.tail and stuck:
+        stuck = stuck and self.ordered > self.journal.tail and not self.journal.is_full
+        if stuck and self.adopted and self.master != self.context.me:
             self.context.reach(CoverageProbe.STUCK_LOG_FETCHED)
             self._forget_appended()
             self._fetch_missing()

@@ -72,7 +72,7 @@ class Heartbeats:
         """Send heartbeats if this node is the master. Otherwise, resend any unanswered absence announcement."""
         term = self.mastership.core.term
         if term is None:
-            if self.watch.master:
+            if self.own.core.announced and self.watch.master:
                 self.absence.resend_announcement(self.watch.master)
             return
         self.beat += 1
@@ -81,8 +81,8 @@ class Heartbeats:
         check_sums = self.checksums.checks.publish(term.reports)
         lags = self._highest_lags()
         for peer in self.context.others:
-            heartbeat = msgspec.structs.replace(self._make(term, peer), state_sum=agreed, check_sums=check_sums)
-            heartbeat = msgspec.structs.replace(heartbeat, lags=lags)
+            heartbeat = self._make(term, peer)
+            heartbeat = msgspec.structs.replace(heartbeat, state_sum=agreed, check_sums=check_sums, lags=lags)
             self.context.out.append(SendDatagram(peer, heartbeat))
             if self._may_be_losing_datagrams(peer):
                 self.context.send(peer, msgspec.structs.replace(heartbeat, urgent=True))

@@ -72,8 +72,10 @@ class KnownDisks:
         if known := self.by_id.get(disk_id):
             if log_epoch == self.journal.log_epoch:
                 committed = max(committed, min(seq, self.journal.committed))
-            durable = known.durable.raised(promised, (log_epoch, seq), committed)
-            self.by_id[disk_id] = msgspec.structs.replace(known, durable=durable)
+            before = known.durable
+            if promised > before.promised or (log_epoch, seq) > before.log or committed > before.committed:
+                durable = before.raised(promised, (log_epoch, seq), committed)
+                self.by_id[disk_id] = msgspec.structs.replace(known, durable=durable)
 
     def _on_pending(self, peer: int, epoch: int, log: tuple[int, int]) -> None:
         identity = self.context.links.get(peer)

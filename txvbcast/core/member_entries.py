@@ -7,7 +7,7 @@ from itertools import chain
 import msgspec
 from msgspec import UNSET
 
-from txvbcast.core.addresses import advertised_by, with_addresses
+from txvbcast.core.addresses import advertised_by, own_addresses, with_addresses
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.inputs import Identity
@@ -27,9 +27,23 @@ from txvbcast.wire.messages import (
 
 def next_members_entry(disks: DiskRegistry) -> MembersEntry | None:
     """Return the next such entry that the master must append, or None if the log is up to date."""
+    if _is_up_to_date(disks):
+        return None
     members = disks.journal.table.members
     changed = chain((admission_entry(disks, each) for each in members), (changed_role(disks, each) for each in members))
     return next(filter(None, changed), None) or raised_level(disks) or changed_addresses(disks)
+
+
+def _is_up_to_date(disks: DiskRegistry) -> bool:
+    """Return whether the log has exactly what each member last stated. This is the usual case at a tick."""
+    context, table = disks.context, disks.journal.table
+    for member in table.members:
+        identity = disks.identities.get(member.node_id)
+        if identity is not None:
+            recorded = (member.disk_id, member.role is Role.WITNESS, member.advertised)
+            if recorded != (identity.disk_id, identity.witness, identity.addresses):
+                return False
+    return table.level >= LEVEL and table[context.me].advertised == own_addresses(context.config)
 
 
 def admission_entry(disks: DiskRegistry, member: Member) -> MembersEntry | None:

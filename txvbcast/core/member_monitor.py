@@ -73,11 +73,12 @@ class MemberMonitor:
                 return  # no entry may follow until this one is committed
         for node_id in [member.node_id for member in self.journal.table.members]:
             member = self.journal.table[node_id]  # includes the entries ordered earlier in this loop
-            about = {each for entry in self.journal.open_standings for each in members_of(entry)}
             wanted = self._wanted(member, term)
-            if wanted is None or about - {wanted.node_id}:
-                if wanted is not None:
-                    self.context.reach(CoverageProbe.STANDING_HELD_BACK)
+            if wanted is None:
+                continue
+            about = {each for entry in self.journal.open_standings for each in members_of(entry)}
+            if about - {wanted.node_id}:
+                self.context.reach(CoverageProbe.STANDING_HELD_BACK)
                 continue
             if about:
                 self.context.reach(CoverageProbe.MORE_STANDINGS_OF_ONE_MEMBER)
@@ -120,8 +121,8 @@ class MemberMonitor:
             return absent
         if self._is_back(member, term):
             return self._entry(member, Standing.CATCHING_UP, "resumed and is catching up", self._back_key(member, term))
-        caught_up = term.pace.has_caught_up(term, member.node_id)
-        if member.standing is Standing.CATCHING_UP and caught_up and self._may_return(member):
+        caught_up = member.standing is Standing.CATCHING_UP and term.pace.has_caught_up(term, member.node_id)
+        if caught_up and self._may_return(member):
             if not member.voter and member.role is not Role.LEARNER:
                 self.context.reach(CoverageProbe.VOTE_RESTORED)
             return self._entry(member, Standing.NORMAL, "caught up with the log", voter=member.role is not Role.LEARNER)

@@ -229,6 +229,11 @@ class MembershipTable:
         return frozenset(self.ids_of(Standing.NORMAL))
 
     @cached_property
+    def away(self) -> tuple[int, ...]:
+        """Ids of the members that are inactive or catching up."""
+        return self.ids_of(Standing.INACTIVE, Standing.CATCHING_UP)
+
+    @cached_property
     def digest(self) -> str:
         """A short hash of the membership table, which is equal on all nodes that have applied the same entries."""
         rows: list[tuple[object, ...]] = [

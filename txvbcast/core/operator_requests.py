@@ -151,8 +151,15 @@ class OperatorRequests:
         if self.stopping and not handing_over and not unanswered:
             self.context.out.append(StopAllowed())
 
+    @property
+    def are_pending(self) -> bool:
+        """Whether any request is in progress."""
+        return bool(self.moves or self.replaces or self.stopping)
+
     def on_tick(self) -> None:
         """Time out pending requests, and check whether a requested shutdown may proceed."""
+        if not self.are_pending:
+            return
         for ticket, (to, until_s) in tuple(self.moves.items()):
             if until_s + self.election.mastership.core.backoff.extra_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.MOVE_NOT_DONE_IN_TIME)

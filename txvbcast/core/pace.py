@@ -8,7 +8,6 @@ import attrs
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.journal import Journal
-from txvbcast.wire.messages import Standing
 
 #: Two rounds are equally long if they differ by at most this fraction, or by at most this many heartbeat timeouts.
 EQUAL_FRACTION = 0.125
@@ -82,7 +81,7 @@ class Pace:
         self.tail_before, self.tail_now = self.tail_now, term.journal.tail
         self.rounds = {
             node_id: self._advance(self.rounds.get(node_id), term.stored.get(node_id, -1))
-            for node_id in term.journal.table.ids_of(Standing.INACTIVE, Standing.CATCHING_UP)
+            for node_id in term.journal.table.away
             if term.stored.get(node_id, -1) < self.tail_before
         }
 

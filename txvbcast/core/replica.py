@@ -7,6 +7,7 @@ messages and signals to the components that implement each part of the protocol.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 import msgspec
@@ -17,7 +18,7 @@ from txvbcast.core.absence import AbsenceProtocol
 from txvbcast.core.catchup import FetchServer
 from txvbcast.core.checksums import SnapshotChecksums
 from txvbcast.core.compaction import Compaction
-from txvbcast.core.context import COMMIT_NOTIFY, TICK, TURN, ReplicaContext
+from txvbcast.core.context import COMMIT_NOTIFY, IDLE_TICK, TICK, TURN, ReplicaContext
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.disk_identity import UNKNOWN_FLIGHT, DiskRegistry
@@ -490,6 +491,8 @@ class Replica:
     def _on_timer(self, event: inputs.TimerFired) -> None:
         if event.key == TICK:
             self._on_tick()
+        elif event.key == IDLE_TICK:
+            self._on_idle_tick()
         elif event.key == TURN:
             self.context.turn_armed = False
             self._on_turn()
@@ -521,25 +524,78 @@ class Replica:
         self.absence.on_tick()
         self.proxy.on_tick()
         for node_id, peer in self.peers.items():
-            peer.on_tick(self.journal.table[node_id].standing)
-        if self.term is not None:
-            self.term.responsiveness.on_tick(self.term, self.liveness, self.peers)
-            self.term.pace.on_tick(self.term)
-        self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
+            if peer.core.standing is Standing.INACTIVE:
+                peer.on_tick(self.journal.table[node_id].standing)
+        if (term := self.term) is not None:
+            term.responsiveness.on_tick(term, self.liveness, self.peers)
+            term.pace.on_tick(term)
+            self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
         self.election.on_tick()
         self.participant.on_tick()
         self.coordinator.on_tick()
         self.coordinator.recall_forwarded(self.follower.master)
-        self.reads.on_tick(self.election.hears_master())
+        if self.reads.gathering or self.reads.batches:
+            self.reads.on_tick(self.election.hears_master())
         self.follower.on_tick(self.liveness.timeout_s)
         self.compaction.on_tick()
         self.recovery.on_tick()
         self.witness_snapshots.on_tick()
         self.operator_requests.on_tick()
-        self.membership.on_tick(self.master)
+        if self.membership.requests:
+            self.membership.on_tick(self.master)
         self.watch.on_tick()
         if self._ticks % TICKS_PER_HEARTBEAT == 0:
             self.heartbeats.send()
+
+    def _on_idle_tick(self) -> None:
+        """Run a tick without the checks whose outcome cannot have changed since :attr:`may_omit_tick` was true."""
+        self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
+        self.omit_tick(self.context.now_s)
+        if (term := self.term) is not None:
+            term.pace.on_tick(term)
+            self.election.maybe_hand_back(term)
+        self.follower.on_tick(self.liveness.timeout_s)
+        self.compaction.on_tick()
+        self.recovery.on_tick()
+        self.witness_snapshots.on_tick()
+        self.heartbeats.send()
+
+    @property
+    def may_omit_tick(self) -> bool:
+        """Whether the next tick has nothing to do, unless an input other than a heartbeat or its reply precedes it.
+
+        That tick lies between two heartbeats, no request or absence is in progress, and no peer is near its timeout.
+        """
+        if self._ticks % TICKS_PER_HEARTBEAT or not self.watch.known[0] or self._has_deadlines:
+            return False
+        liveness, heartbeat, term = self.liveness, self.context.config.heartbeat, self.term
+        if term is None:
+            is_settled, heard_s = self.follower.ordered <= self.journal.tail, self.election.master_heard_s
+        else:
+            is_settled = term.opened and not self.journal.table.lacks_votes
+            heard_s = min((liveness.heard_s.get(k, inf) for k in self.context.others), default=inf)
+        is_heard = self.context.now_s + 2 * heartbeat.interval_s < heard_s + heartbeat.timeout_s
+        return is_settled and is_heard and not liveness.unlinked_s
+
+    @property
+    def _has_deadlines(self) -> bool:
+        return bool(
+            self._is_waiting
+            or self.journal.writing
+            or self.coordinator.queued
+            or self.coordinator.forwarding.in_progress
+            or self.reads.gathering
+            or self.follower.transfer
+            or self.proxy.announcements
+            or self.membership.requests
+            or self.operator_requests.are_pending
+            or not self.absence.is_settled
+        )
+
+    def omit_tick(self, due_s: float) -> None:
+        """Count the tick that was due at ``due_s`` as punctual, without running it; see :attr:`may_omit_tick`."""
+        self.liveness.on_tick(due_s)
+        self._ticks += 1
 
     def _skip_to_heartbeat(self) -> None:
         """Make the next tick send the heartbeats, because a throttled node may get only one tick between two stops."""

@@ -250,6 +250,8 @@ class VmChanges:
 
     def overdue(self) -> tuple[int, ...]:
         """Return the ids of the changes that have exceeded their estimate times ``inactivity.margin``."""
+        if not self.in_progress:
+            return ()
         return tuple(change.change_id for change in self.in_progress.values() if change.overdue_s <= self.context.now_s)
 
     def answer(self, upto_number: int, unsafe: str) -> None:

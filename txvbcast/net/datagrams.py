@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from txvbcast.config import Address, Config
 from txvbcast.config.addresses import parse_address
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.net.resolver import is_ipv6, is_literal, resolve
+from txvbcast.net.resolver import is_literal, resolve
 from txvbcast.net.tls import Encryption
 from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime.callbacks import periodic
@@ -73,7 +73,7 @@ class _Socket(DatagramProtocol):
 
     def target(self, host: str) -> str | None:
         """Return the IP address ``host`` in the form that this socket needs, or None if the socket cannot reach it."""
-        if is_ipv6(host) == is_ipv6(self.host):
+        if (":" in host) == (":" in self.host):  # both are IPv4, or both are IPv6
             return host
         return f"{_MAPPED}{host}" if self.host == "::" else None
 

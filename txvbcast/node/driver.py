@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from txvbcast import errors
 from txvbcast.config import ProtocolConfig
 from txvbcast.core import effects, inputs
-from txvbcast.core.context import TICK, TURN
+from txvbcast.core.context import IDLE_TICK, TICK, TURN
 from txvbcast.core.inputs import Identity, Input, KnownDisk, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.core.view import ReplicaView
@@ -49,6 +49,8 @@ from txvbcast.wire.messages import (
     DrainMessage,
     Entry,
     Fetch,
+    Heartbeat,
+    HeartbeatReply,
     LeaseMessage,
     MemberLine,
     Message,
@@ -121,6 +123,7 @@ class Driver:
     :param timeouts: the clock for timeouts that judge a peer; by default ``clock``.
     :param queued_s: returns the time for which the reactor thread has waited for a CPU, which is no pause either.
     :param random: returns 63 random bits that do not recur after a VM revert.
+    :param periodic: a clock that saves wakeups. If given, it runs the ticks, and those without work are omitted.
     :ivar view: the replica's state, for the node's other components.
     :ivar submissions: serves clients' transactions and read barriers.
     :ivar admin: serves operators' requests and status reports.
@@ -148,6 +151,7 @@ class Driver:
         timeouts: Clock | None = None,
         queued_s: Callable[[], float] = float,
         random: Callable[[], int] = fresh_random,
+        periodic: Clock | None = None,
     ) -> None:
         self.config = config
         self.replica = Replica(config, stored, random)
@@ -164,6 +168,8 @@ class Driver:
         self._store = store
         self._network = network
         self._clock = clock
+        self._periodic = periodic
+        self._omitted_tick_s: float | None = None
         self._turn = turn or EndOfTurnQueue(clock)
         self._turns = 0
         self._work = WorkMeter(cpu_s, queued_s, clock.seconds)
@@ -377,6 +383,8 @@ class Driver:
         try:
             while self._inputs:
                 now_s = self._step_s = self._clock.seconds()
+                if self._omitted_tick_s is not None:
+                    self._review_omitted_tick(self._omitted_tick_s, now_s)
                 was_busy = now_s > self.view.paused_after_s and self._was_busy(now_s)
                 event = inputs.WasBusy() if was_busy else self._inputs.popleft()
                 produced = self.replica.step(now_s, event)
@@ -508,13 +516,35 @@ class Driver:
         if effect.key == TURN:
             self._turn.at_end(self._turn_over)
             return
-        if effect.key == TICK:
-            self._link_monitor.on_tick(self._clock.seconds())
-            self._work.expect(self._step_s, effect.delay_s)
-        earlier = self._timers.get(effect.key)
+        if effect.key != TICK:
+            self._start_timer(self._clock, effect.key, effect.delay_s)
+            return
+        saved_s = effect.delay_s if self._periodic is not None and self.replica.may_omit_tick else 0.0
+        self._omitted_tick_s = self._step_s + saved_s if saved_s else None
+        self._link_monitor.on_tick(self._clock.seconds(), saved_s)
+        self._work.expect(self._step_s, effect.delay_s + saved_s)
+        self._start_timer(self._periodic or self._clock, TICK, effect.delay_s + saved_s)
+
+    def _start_timer(self, clock: Clock, key: str, delay_s: float) -> None:
+        earlier = self._timers.get(key)
         if earlier is not None and earlier.active():
             earlier.cancel()
-        self._timers[effect.key] = self._clock.callLater(effect.delay_s, self._step, inputs.TimerFired(effect.key))
+        self._timers[key] = clock.callLater(delay_s, self._step, inputs.TimerFired(key))
+
+    def _review_omitted_tick(self, due_s: float, now_s: float) -> None:
+        """Count an omitted tick once its time has passed, or set its timer if the next input may give it work."""
+        event = self._inputs[0]
+        if now_s > self.view.paused_after_s:  # the pause may have begun before that tick
+            self._omitted_tick_s = None
+        elif now_s >= due_s:
+            self._omitted_tick_s = None
+            self.replica.omit_tick(due_s)
+            if event == inputs.TimerFired(TICK) and not self.replica.liveness.is_late(now_s):
+                self._inputs[0] = inputs.TimerFired(IDLE_TICK)
+        elif type(event) is not inputs.Received or type(event.message) not in (Heartbeat, HeartbeatReply):
+            self._omitted_tick_s = None
+            self._work.expect(now_s, due_s - now_s)
+            self._start_timer(self._clock, TICK, due_s - now_s)
 
     def _turn_over(self) -> None:
         self._turns += 1

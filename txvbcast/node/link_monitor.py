@@ -159,6 +159,8 @@ class LinkMonitor:
         If this master's large packets are the ones that are dropped, it must step down instead of shutting out a
         healthy member. Only the member that sent such a packet may have seen the link stall.
         """
+        if not self._lost:
+            return
         running = {peer for peer in self._lost if peer in self.heard or peer in self._progress}
         self._lost = self._lost.intersection(self._view.member_ids) - running
         if running and self._view.term is not None:
@@ -171,10 +173,10 @@ class LinkMonitor:
         heartbeat = self._view.config.heartbeat
         return max(heartbeat.timeout_s / POLLS_PER_TIMEOUT, heartbeat.interval_s)
 
-    def on_tick(self, now_s: float) -> None:
-        """Poll the links if that is due."""
+    def on_tick(self, now_s: float, omitted_s: float = 0.0) -> None:
+        """Poll the links if that is due now, or at a tick after ``omitted_s`` that will be omitted."""
         elapsed_s, poll_s = now_s - self._polled_s, self._poll_s
-        if elapsed_s < poll_s - self._view.tick_s / 2:
+        if elapsed_s + omitted_s < poll_s - self._view.tick_s / 2:
             return
         self._polled_s, before = now_s, self._silent_polls
         self._silent_polls = {k: 0 if k in self.heard else before.get(k, 0) + 1 for k in self._view.member_ids}
@@ -191,7 +193,8 @@ class LinkMonitor:
         if sample is None:
             return
         progress.update(sample, elapsed_s, is_heard=self._silent_polls.get(peer, 0) <= 1)
-        if reason := self._stall_reason(peer, progress, self._response_s(peer, progress)):
+        is_late = progress.idle_s > RESPONSE_S_MIN or progress.unacknowledged_s > RESPONSE_S_MIN
+        if is_late and (reason := self._stall_reason(peer, progress, self._response_s(peer, progress))):
             del self._progress[peer]
             self._step(LinkStalled(peer))
             self._links.reopen_link(peer, f"{reason}; reopening it")

@@ -6,9 +6,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from threading import get_ident
-from typing import Protocol
+from typing import Final, Protocol
 
 from twisted.python import threadable
+
+#: The largest part of an interval that a periodic timer skips, so that it never fires twice in quick succession.
+ALIGNMENT_FRACTION: Final = 0.2
+_ROUNDING_S: Final = 1e-6
 
 
 class Timer(Protocol):
@@ -46,6 +50,24 @@ class MonotonicClock:
     def callLater(self, delay_s: float, call: Callable[..., object], /, *args: object) -> Timer:
         """Call ``call`` after ``delay_s`` seconds."""
         return self._reactor.callLater(delay_s, call, *args)
+
+
+def aligned_delay_s(now_s: float, interval_s: float) -> float:
+    """Return the time until the next multiple of ``interval_s``. Timers that are due together share one wakeup."""
+    delay_s = interval_s and interval_s - now_s % interval_s
+    return delay_s if delay_s > _ROUNDING_S else interval_s
+
+
+class PeriodicClock(MonotonicClock):
+    """A clock for periodic timers, which it aligns with each other, because waking up costs more than most polls.
+
+    Each delay is shortened by up to :data:`ALIGNMENT_FRACTION`, until the timer fires at the multiples of its interval.
+    """
+
+    def callLater(self, delay_s: float, call: Callable[..., object], /, *args: object) -> Timer:
+        """Call ``call`` after ``delay_s`` seconds, or slightly earlier."""
+        aligned_s = aligned_delay_s(self._reactor.seconds(), delay_s)
+        return self._reactor.callLater(max(aligned_s, (1 - ALIGNMENT_FRACTION) * delay_s), call, *args)
 
 
 class EndOfTurnQueue:

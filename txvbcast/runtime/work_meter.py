@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import weakref
 from collections.abc import Callable
+from functools import lru_cache
 from math import inf, nan
+from threading import get_native_id
 from typing import Final
 
 #: The part of a delay that must have been spent computing. It is low because other threads and guests share the CPU.
@@ -13,12 +17,27 @@ BUSY_S_MAX: Final = 5.0
 SCHEDSTAT: Final = "/proc/thread-self/schedstat"
 
 
+class _OpenFile:
+    """A file descriptor that is closed with this object."""
+
+    def __init__(self, path: str) -> None:
+        self.fd = os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, self.fd)
+
+
+@lru_cache(maxsize=1)
+def _opened(path: str, thread_id: int) -> _OpenFile:
+    """Keep the file open between ticks. It describes the thread that opened it, so a fork needs its own."""
+    return _OpenFile(path)
+
+
 def run_queue_s() -> float:
     """Return the total time for which the calling thread has waited for a CPU, or NaN if that is unknown."""
     try:
-        with open(SCHEDSTAT, "rb", buffering=0) as file:
-            return int(file.read(128).split()[1]) / 1e9
+        file = _opened(SCHEDSTAT, get_native_id())
+        return int(os.pread(file.fd, 128, 0).split()[1]) / 1e9
     except (OSError, IndexError, ValueError):
+        _opened.cache_clear()
         return nan
 
 

@@ -26,7 +26,7 @@ from txvbcast.node.managers.manager_methods import missing_methods
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.managers.witness import Witness
 from txvbcast.node.processes.hooks import Hooks
-from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock
+from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock, PeriodicClock
 from txvbcast.runtime.memory import memory_limit_bytes
 from txvbcast.security import credentials, etcd_credentials, identity
 from txvbcast.security.expiry import ExpiryMonitor, client_hosts, now
@@ -78,6 +78,7 @@ class Components:
         self.reactor = reactor = with_monotonic_timers(reactor)
         self.timeouts: Any = RunningTimeReactor(reactor)
         self.clock = MonotonicClock(reactor)
+        self.periodic = PeriodicClock(reactor)
         self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()
         self.memory_bytes = memory_limit_bytes()

@@ -144,7 +144,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             network=network,
             driver=driver,
             assembled=assembled,
-            progress=ProgressMonitor(driver, components.turn, components.clock, callbacks.halted),
+            progress=ProgressMonitor(driver, components.turn, components.periodic, callbacks.halted),
             slowness=SlownessMonitor(
                 driver.view, store.write_timer.durations, network.sample_link, components.clock, time.thread_time
             ),
@@ -214,6 +214,7 @@ def make_node(
         network=network,
         threads=Threads(start_thread, components.reactor.callFromThread),
         timeouts=components.timeouts,
+        periodic=components.periodic,
         cpu_s=time.thread_time,
         queued_s=run_queue_s,
     )

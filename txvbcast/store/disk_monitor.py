@@ -171,10 +171,13 @@ class DiskMonitor:
     def _on_tick(self) -> None:
         self._timer = self._clock.callLater(self._heartbeat.interval_s, self._on_tick)
         self._write_timer.tick(self._heartbeat.interval_s)
-        was_stalled, work = self._is_stalled, self._store.work
         if (stored := self._driver.view.stored) >= 0:  # it is unknown while a log is being adopted
             self._stored = stored
-        if work and work == self._work:
+        work = self._store.work
+        if not work and not self._work:
+            return
+        was_stalled = self._is_stalled
+        if work == self._work:
             self._ticks += 1
             others = self._driver.view.other_disks()
             self._latency.on_tick(others)

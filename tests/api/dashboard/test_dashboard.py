@@ -180,7 +180,7 @@ class StreamTests(DashboardCase):
         client = await self.watch()
         self.api.close()
         await until(lambda: client.got.endswith(b"0\r\n\r\n"))
-        self.assertFalse(self.api._dashboard.live._sampling.running)
+        self.assertFalse(self.api._dashboard.live._next_sample.active())
 
 
 class ViewerLimitTests(DashboardCase):

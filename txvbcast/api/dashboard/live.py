@@ -15,7 +15,7 @@ from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
 from txvbcast.events import Event
 from txvbcast.node.interfaces import AdminNode
-from txvbcast.runtime.callbacks import periodic
+from txvbcast.runtime.clock import PeriodicClock, Timer
 from txvbcast.runtime.version import VERSION
 from txvbcast.security.visibility import without_keys
 from txvbcast.wire.status import MemberStatus, NodeStatus
@@ -71,7 +71,8 @@ class LiveFeed:
         self._published_s = float("-inf")
         self._soon: IDelayedCall | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
-        self._sampling = periodic(clock, self._sample)
+        self._periodic = PeriodicClock(clock)
+        self._next_sample: Timer | None = None
 
     def start(self) -> None:
         """Start recording throughput, latency and each member's standing."""
@@ -79,16 +80,15 @@ class LiveFeed:
             self._events.add(event)
         self._unsubscribe = self._node.events.subscribe(self._on_event)
         self._observe()
-        self._sampling.start(SAMPLE_S)
+        self._sample()
 
     def stop(self) -> None:
         """Stop recording."""
         self._unsubscribe()
         self._unsubscribe = lambda: None
-        if self._sampling.running:
-            self._sampling.stop()
-        if self._soon is not None and self._soon.active():
-            self._soon.cancel()
+        for timer in (self._next_sample, self._soon):
+            if timer is not None and timer.active():
+                timer.cancel()
 
     def subscribe(self, listener: Listener) -> Callable[[], None]:
         """Call ``listener`` with each update.  Return a function that unsubscribes."""
@@ -107,6 +107,7 @@ class LiveFeed:
     # --- internals ---
 
     def _sample(self) -> None:
+        self._next_sample = self._periodic.callLater(SAMPLE_S, self._sample)
         self._work.sample(self._now_ms(), self._takes_part)
         self._samples += 1
         if self._samples % (UPDATE_SAMPLES if self._listeners else QUIET_SAMPLES) == 0:

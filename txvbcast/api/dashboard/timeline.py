@@ -47,9 +47,8 @@ class WorkSamples:
     def _answered(self) -> tuple[list[int], float]:
         """Return the latency histogram and the total latency, summed over all commit modes."""
         modes = self._metrics.committed.values()
-        return [sum(counts) for counts in zip(*(mode.flights for mode in modes), strict=True)], sum(
-            mode.sum_s for mode in modes
-        )
+        buckets = zip(*(mode.flights for mode in modes), strict=True)
+        return list(map(sum, buckets)), sum(mode.sum_s for mode in modes)
 
     def sample(self, now_ms: int, takes_part: bool = True) -> None:
         """Record the throughput and commit latency since the previous sample.
@@ -59,7 +58,8 @@ class WorkSamples:
         """
         applied = self._metrics.performed
         flights, sum_s = self._answered()
-        answered = [now - before for now, before in zip(flights, self._flights, strict=True)]
+        is_idle = flights == self._flights
+        answered = [] if is_idle else [now - before for now, before in zip(flights, self._flights, strict=True)]
         count = sum(answered)
         mean_us = round((sum_s - self._sum_s) / count * 1_000_000) if count else 0
         if takes_part:
