@@ -8,6 +8,7 @@ from math import inf
 import attrs
 
 from txvbcast.core import epochs
+from txvbcast.core.context import IDLE_TICK, TICK
 from txvbcast.core.effects import Apply, Install, Persist, Send
 from txvbcast.core.inputs import LinkRecovered, LinkStalled, PeerDown, PeerUp, Received, SnapshotLoaded, TimerFired
 from txvbcast.core.liveness import LONG_STOP_S, RECURRING_TIMEOUTS
@@ -141,7 +142,7 @@ class AbsenceCheck(Check):
     # --- received announcements ------------------------------------------------------------------
 
     def _on_timer(self, node: SimNode, event: TimerFired) -> None:
-        if event.key != "tick":
+        if event.key not in (TICK, IDLE_TICK):
             return
         observed, heartbeat = self._observed[node.node_id], self.world.config.heartbeat
         now_s = node.clock.seconds()

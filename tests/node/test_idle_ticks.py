@@ -1,0 +1,91 @@
+"""An idle node omits the ticks that have no work, and still sends heartbeats and detects failures on time."""
+
+from collections import Counter
+
+from twisted.trial import unittest
+
+from txvbcast import assembly
+from txvbcast.core.context import IDLE_TICK, TICK
+from txvbcast.core.effects import SetTimer
+from txvbcast.core.inputs import Received, TimerFired
+from txvbcast.sim.campaign import run_seed
+from txvbcast.sim.watch import Watcher
+from txvbcast.sim.world import World
+from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Standing
+
+
+class Steps(Watcher):
+    def __init__(self):
+        self.ticks, self.heartbeats = Counter(), Counter()
+
+    def on_step(self, node, event, effects):
+        self.ticks[node.node_id] += event in (TimerFired(TICK), TimerFired(IDLE_TICK))
+        self.heartbeats[node.node_id] += isinstance(event, Received) and isinstance(event.message, Heartbeat)
+
+
+class OmissibleTicks(Watcher):
+    """Collects the effects of the punctual ticks that a real node would have omitted."""
+
+    def __init__(self):
+        self.due_s, self.effects = {}, []
+
+    def on_step(self, node, event, effects):
+        replica = node.driver.replica
+        if event == TimerFired(TICK):
+            if replica.context.now_s < self.due_s.pop(replica, -1) + 0.001:
+                self.effects += effects
+            if replica.may_omit_tick:
+                self.due_s[replica] = replica.context.now_s + replica.liveness.tick_s
+        elif not (isinstance(event, Received) and isinstance(event.message, (Heartbeat, HeartbeatReply))):
+            self.due_s.pop(replica, None)
+
+
+class OmittedTickTests(unittest.SynchronousTestCase):
+    def setUp(self):
+        environment = assembly.NodeEnvironment
+        self.patch(assembly, "NodeEnvironment", lambda **parts: environment(periodic=parts["clock"], **parts))
+        self.steps = Steps()
+        self.world = World(1, 3, watchers=[self.steps])
+        self.world.run_until(self.world.quiet, 30, "settled")
+        self.world.run(1)
+        self.master = self.world.nodes[1].driver
+        self.heartbeat = self.master.config.heartbeat
+
+    def test_idle_node_ticks_once_per_heartbeat_without_extending_its_timeouts(self):
+        self.steps.__init__()
+        self.world.run(100 * self.heartbeat.interval_s)
+        for count in (*self.steps.ticks.values(), self.steps.heartbeats[2]):
+            self.assertAlmostEqual(count, 100, delta=1)
+        self.assertAlmostEqual(self.master.replica.liveness.leeway_s, 0)
+
+    def test_request_restores_the_omitted_tick(self):
+        ticks = self.steps.ticks[1]
+        self.world.run_until(lambda: self.steps.ticks[1] > ticks, 1, "a tick")
+        self.world.read(1, b"key")
+        self.world.run(self.master.view.tick_s)
+        self.assertEqual(self.steps.ticks[1], ticks + 2)
+
+    def test_silent_member_fails_within_a_tick_of_its_timeout(self):
+        self.world.freeze(3)
+        self.world.run_until(lambda: self.master.view.table[3].standing is Standing.FAILED, 5, "failed")
+        replica = self.master.replica
+        silence_s = replica.liveness.silence_s(3, replica.context.now_s)
+        self.assertLess(silence_s, self.heartbeat.timeout_s + self.master.view.tick_s + 0.002)
+
+    def test_idle_master_hands_back(self):
+        self.world.crash(1)
+        self.world.run_until(lambda: self.world.master() == 2, 5, "replaced", every_s=0.1)
+        self.world.restart(1)
+        self.world.run_until(lambda: self.world.master() == 1, 60, "handed back", every_s=0.1)
+
+    def test_invariants_hold_under_random_faults(self):
+        for seed in (0, 1, 3):
+            self.assertEqual(run_seed(seed).violation, "")
+
+
+class OmissibleTickTests(unittest.SynchronousTestCase):
+    def test_omissible_ticks_have_no_effect_under_random_faults(self):
+        watcher = OmissibleTicks()
+        for seed in (0, 1, 3):
+            self.assertEqual(run_seed(seed, watchers=[watcher]).violation, "")
+        self.assertEqual(set(map(type, watcher.effects)), {SetTimer})
