@@ -1,5 +1,7 @@
 """The lists of commands in the help."""
 
+import re
+
 import click
 from twisted.trial import unittest
 
@@ -22,6 +24,10 @@ class HelpTests(unittest.SynchronousTestCase):
     def test_each_command_is_in_one_section(self):
         self.assertCountEqual([name for names in SECTIONS.values() for name in names], COMMANDS)
         self.assertIn("Planned pauses:\n  inactive ", help_of(root))
+
+    def test_scripts_find_all_commands_after_the_usual_heading(self):
+        listing = help_of(root).partition("\nCommands:\n")[2]
+        self.assertCountEqual(re.findall(r"(?m)^  (\S+)", listing), COMMANDS)
 
     def test_no_summary_is_cut_off(self):
         for group in groups(root):

@@ -66,7 +66,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
     "Security": ("cert", "user", "role"),
     "Backup and recovery": ("backup", "restore", "verify", "new-disk"),
     "Diagnosis": ("doctor", "events", "check-corruption", "support"),
-    "Other commands": ("bench", "conformance", "version", "completion"),
+    "Other": ("bench", "conformance", "version", "completion"),
 }
 
 
@@ -102,9 +102,10 @@ class LazyGroup(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section, with all summaries in one column."""
         width = max(map(len, COMMANDS))
+        formatter.write("\nCommands:\n")  # scripts find the commands after this heading, indented by two spaces
         for title, names in SECTIONS.items():
             found = {name: command for name in names if (command := self.get_command(ctx, name))}
-            with formatter.section(title):
+            with formatter.section(f" {title}"):
                 formatter.write_dl([(name.ljust(width), each.get_short_help_str()) for name, each in found.items()])
 
     def resolve_command(
