@@ -144,7 +144,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             network=network,
             driver=driver,
             assembled=assembled,
-            progress=ProgressMonitor(driver, components.turn, components.clock, callbacks.halted),
+            progress=ProgressMonitor(driver, components.turn, components.periodic, callbacks.halted),
             slowness=SlownessMonitor(
                 driver.view, store.write_timer.durations, network.sample_link, components.clock, time.thread_time
             ),
@@ -200,6 +200,7 @@ def make_node(
         on_members_changed=callbacks.members_changed,
         timeouts=components.timeouts,
         is_absent=lambda node_id: driver.absences.is_announced(node_id),
+        awaits_bootstrap=lambda: driver.view.awaits_bootstrap,
     )
     network.share_settings(components.compared_settings())
     config = components.config
@@ -213,6 +214,7 @@ def make_node(
         network=network,
         threads=Threads(start_thread, components.reactor.callFromThread),
         timeouts=components.timeouts,
+        periodic=components.periodic,
         cpu_s=time.thread_time,
         queued_s=run_queue_s,
     )
