@@ -178,10 +178,19 @@ class RetentionTests(unittest.SynchronousTestCase):
             self.assertNotIn(SECRET, self.node.in_memory())
 
     def test_limits_of_the_history_apply_to_compacted_events(self):
+        self.patch(history, "PART_CHANGES", 4)
         self.node.store.set_limits(StoreLimits(history_changes=5))
         for revision in range(4, 40):
             self.node.do(PutOp(b"b", b""), Compact(revision))
         self.assertEqual(len(list(self.node.store.history.since(0))), 5)
+
+    def test_compaction_spares_the_latest_results_although_they_exceed_the_limits(self):
+        node, value = self.node, bytes(4 * history.PART_BYTES)
+        node.store.set_limits(StoreLimits(history_bytes=history.PART_BYTES))
+        node.do(PutOp(b"a", value), DELETE)
+        for revision in (6, 7):
+            node.do(PutOp(b"b", b""), Compact(revision))
+            self.assertEqual(next(node.reader.events(3, 1)).before.value, value)
 
     def test_open_listing_outlasts_the_release(self):
         listing = finish(self.node.reader.range_at(b"", None, 1))

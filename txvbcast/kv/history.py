@@ -291,8 +291,17 @@ class KeyHistory:
         self._limit_unreleased()
 
     def _limit_unreleased(self) -> None:
-        if self._head:
-            self.release(self.parts[self._excess(self.parts, _finished_bytes(self.parts))].first)
+        """Release the compacted events that exceed the limits, but keep the equivalent of one full part.
+
+        A compaction finishes small parts, which must not displace the results of a large entry just before them.
+        """
+        if not self._head:
+            return
+        parts, kept, kept_bytes = self.parts, len(self.parts) - 1, 0
+        while kept and kept_bytes < PART_BYTES and self.latest.first - parts[kept].first < PART_CHANGES:
+            kept -= 1
+            kept_bytes += parts[kept].size_bytes
+        self.release(parts[self._excess(parts[: kept + 2], _finished_bytes(parts))].first)
 
     def _excess(self, parts: Sequence[HistoryPart], size_bytes: int) -> int:
         """Return how many of the first ``parts`` exceed the limits, given the size of the finished ones.
