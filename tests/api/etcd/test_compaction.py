@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred
 from tests.api.etcd.test_services import ServicesCase
 from tests.api.grpc.in_memory_port import COMPACT, DELETE, PUT, TXN
 from txvbcast.api.etcd.rpcs import DEFRAGMENT
-from txvbcast.errors import StoreError
+from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.interfaces import Tx
 from txvbcast.wire.kv_operations import Compact, encode_command
 from txvbcast.wire.messages import REVERTS_LEVEL, Mode
@@ -35,6 +35,14 @@ class CompactionTests(ServicesCase):
         self.assertEqual(self.ask(TXN, success=steps).responses[1].response_range.kvs[0].value, b"2")
         self.assertEqual(self.ask(DELETE, key=b"a", prev_kv=True).prev_kvs[0].value, b"3")
         self.assertEqual(store.compacted_at, 5)
+
+    def test_defragment_fails_on_a_node_that_is_behind_its_master_but_needs_no_quorum(self):
+        for master, code in ((1, 14), (0, 0)):
+            self.driver.view.master, self.driver.holding = master, []
+            stream = self.client.call(DEFRAGMENT.path, DEFRAGMENT.request())
+            self.driver.holding.pop().errback(NoQuorum("timed out"))
+            self.client.pump()
+            self.assertEqual(self.client.status(stream)[0], code)
 
     def test_defragment_waits_for_the_snapshot_only_after_a_compaction_and_reports_its_failure(self):
         rewritten = Deferred()

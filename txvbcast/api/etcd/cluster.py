@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final, NoReturn
@@ -173,8 +172,11 @@ class ClusterService:
         """Rewrite this node's snapshot, so that its backups lack the compacted values."""
         driver = self._node.driver
         if not driver.lacks_master:
-            with suppress(NoQuorum):  # as in etcd, the call needs no quorum
+            try:
                 await driver.read_barrier(CATCH_UP_S)
+            except NoQuorum as error:
+                if driver.view.master:  # otherwise, as in etcd, the call needs no quorum
+                    raise TIMED_OUT from error
         if self._node.kv.has_discarded:
             try:
                 with etcd_errors():
