@@ -228,9 +228,9 @@ class CandidateTests(CatchupCase):
 class SnapshotTests(CatchupCase):
     """Requests for compacted entries are answered with a snapshot."""
 
-    def snapshot(self, seq: int, epoch: int) -> SnapshotInfo:
+    def snapshot(self, seq: int, epoch: int, level: int = 1) -> SnapshotInfo:
         """Return a snapshot that covers entries of a single epoch."""
-        rows = tuple(membership_table.Member(node_id) for node_id in (1, 2, 3))
+        rows = tuple(membership_table.Member(node_id, level=level) for node_id in (1, 2, 3))
         return SnapshotInfo(CompactedPrefix(seq, 0, (Run(1, epoch),), rows, ()), "file")
 
     def chunk(self, state: SnapshotInfo, offset: int = 0) -> SnapshotChunk:
@@ -248,6 +248,11 @@ class SnapshotTests(CatchupCase):
             if not offset:
                 self.assertEqual(self.sent(out, FetchSnapshot), wanted)
         return out
+
+    def test_installation_reports_a_higher_feature_level(self) -> None:
+        self.take(1, Start(THIRD, 0, (Run(1, SECOND),), 9))
+        out = self.load_snapshot(self.snapshot(6, SECOND, level=3))
+        self.assertEqual(only(Install, out), [Install(6, new_level=3)])
 
     def test_snapshot_replaces_the_log_in_one_write_and_the_rest_is_fetched(self) -> None:
         self.own(2)

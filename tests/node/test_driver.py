@@ -170,7 +170,14 @@ class FeatureLevelTests(ScriptedCase):
     def test_new_level_is_logged_with_its_consequence(self) -> None:
         with capturedLogs() as events:
             self.execute(effects.LevelReached(13, 7))
-        self.assertRegex("\n".join(map(formatEvent, events)), "feature level 13 at seq 7.*cannot be downgraded")
+        self.assertRegex("\n".join(map(formatEvent, events)), "feature level 13 by seq 7.*cannot be downgraded")
+
+    def test_level_of_an_installed_snapshot_is_logged_only_if_it_is_new(self) -> None:
+        self.patch(self.driver.snapshotter, "install", lambda seq: None)
+        with capturedLogs() as events:
+            self.execute(effects.Install(7, new_level=13), effects.Install(9))
+        (line,) = map(formatEvent, events)
+        self.assertRegex(line, "feature level 13 by seq 7.*cannot be downgraded")
 
 
 class InputTests(ScriptedCase):

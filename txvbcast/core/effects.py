@@ -145,9 +145,13 @@ class RetainSnapshot(msgspec.Struct, frozen=True):
 
 
 class Install(msgspec.Struct, frozen=True):
-    """Replace the resource managers' state with the received snapshot at ``seq``, which is already loaded."""
+    """Replace the resource managers' state with the received snapshot at ``seq``, which is already loaded.
+
+    :ivar new_level: the snapshot's feature level if that is higher than the one applied so far, and otherwise 0.
+    """
 
     seq: int
+    new_level: int = 0
 
 
 class Prepare(msgspec.Struct, frozen=True):

@@ -475,8 +475,10 @@ class Journal:
         """Replace the whole log with a snapshot."""
         self._truncate(self.committed + 1)  # the snapshot includes everything that is committed here
         self.begin = prefix.seq
+        before = self.applied_table.level
         self.begin_with(prefix, self._context.now_s)
-        self._context.out.append(Install(prefix.seq))
+        level = self.applied_table.level
+        self._context.out.append(Install(prefix.seq, level if level > before else 0))
         self._context.signal(SnapshotInstalled())
 
     def promise(self, epoch: int) -> None:

@@ -556,6 +556,8 @@ class Driver:
         if not self.halted:
             self._check.abandon()
             self.snapshotter.install(effect.seq)
+            if effect.new_level:
+                self._log_level(effect.new_level, effect.seq)
 
     # --- the log -----------------------------------------------------------------------
 
@@ -716,11 +718,14 @@ class Driver:
 
     def _on_level(self, reached: effects.LevelReached) -> None:
         self.resource_managers.on_level(reached.level, reached.seq)
+        self._log_level(reached.level, reached.seq)
+
+    def _log_level(self, level: int, seq: int) -> None:
         log.info(
-            "the cluster reached feature level {feature_level} at seq {seq}; "
+            "the cluster reached feature level {feature_level} by seq {seq}; "
             "its nodes cannot be downgraded to a version with a lower level",
-            feature_level=reached.level,
-            seq=reached.seq,
+            feature_level=level,
+            seq=seq,
         )
 
     def emit_event(self, event: Event) -> None:
