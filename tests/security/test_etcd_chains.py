@@ -9,7 +9,7 @@ from typing import Any
 
 import attrs
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL import SSL
@@ -56,7 +56,9 @@ def issue(issuer: Holder | None, name: str, *extensions: Any, days=(-2, 2), key:
     )
     for extension in extensions:
         builder = builder.add_extension(extension, critical=extension is UNKNOWN)
-    return Holder(key, [builder.sign(issuer.key if issuer else key, SHA256()), *(issuer.chain if issuer else ())])
+    signer = issuer.key if issuer else key
+    digest = None if isinstance(signer, ed25519.Ed25519PrivateKey) else SHA256()
+    return Holder(key, [builder.sign(signer, digest), *(issuer.chain if issuer else ())])
 
 
 def forms(issuer: Holder, *extensions: Any, **options: Any) -> list[Holder]:
@@ -233,3 +235,9 @@ class RehearsalTests(ChainCase):
             self.assert_refused(holders, reason, port(ca))
             for holder in holders:
                 self.assertIn(reason, self.warnings(holder, ca))
+
+    def test_ca_with_which_neither_form_works_is_named_without_a_sample_of_them(self):
+        edwards = issue(None, "CN=edwards", IS_CA, key=ed25519.Ed25519PrivateKey.generate())
+        self.assert_refused(forms(edwards)[:1], "client_ca: Forbidden public key algorithm(?!:)", port(edwards))
+        for ca in (edwards, issue(None, "CN=no extensions")):
+            self.assertRegex(self.warnings(issue(ca, "CN=app"), ca), "ca.pem is not an X.509 v3 CA")

@@ -13,7 +13,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from txvbcast.deploy.etcd_certificates import EtcdCertificates
 from txvbcast.errors import ConfigError
 from txvbcast.security import certificate_forms as forms
-from txvbcast.security.etcd_chains import verify_client
+from txvbcast.security.etcd_chains import is_supported_ca, verify_client
 from txvbcast.security.expiry import now
 from txvbcast.security.files import read_certificates
 
@@ -33,6 +33,11 @@ def certificate_warnings(certificates: EtcdCertificates, has_policy: bool) -> It
     cert, ca = certificates.sources["cert"], certificates.sources["client_ca"]
     if any(map(forms.has_weak_key, authorities)):
         yield f"the client certificates of a CA in {ca} are refused, because it {forms.WEAK_KEY}; replace that CA first"
+    if not all(map(is_supported_ca, authorities)):
+        yield (
+            f"a certificate in {ca} is not an X.509 v3 CA with an RSA or ECDSA key; reissue any of its client "
+            f"certificates that has the CA's subject or {forms.CANNOT_SIGN}, or that client may be refused"
+        )
     refused: dict[str, list[Path]] = {}
     for path in dict.fromkeys([cert, *_files_in(cert.parent), *_files_in(ca.parent)]):
         with suppress(ConfigError):  # a key, or another user's file

@@ -11,10 +11,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from cryptography.x509.verification import Criticality, ExtensionPolicy, PolicyBuilder, Store, VerificationError
 
 from txvbcast.runtime.text import printable
+from txvbcast.security.credentials import is_authority
 
 _REASON_CHARS_MAX: Final = 300
 
@@ -45,6 +47,11 @@ _LEAF_POLICY: Final = (
 )
 
 
+def is_supported_ca(authority: x509.Certificate) -> bool:
+    """Return whether a CA has the extension and the kind of key that :func:`verify_client` needs."""
+    return is_authority(authority) and isinstance(authority.public_key(), rsa.RSAPublicKey | ec.EllipticCurvePublicKey)
+
+
 def verify_client(
     presented: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate], now: datetime.datetime
 ) -> list[x509.Certificate]:
@@ -64,7 +71,7 @@ def verify_client(
 
 def _reason(error: Exception) -> str:
     """Return the cause from the library's nested message."""
-    text = str(error).partition(" (encountered processing")[0]
+    text = str(error).partition(" (encountered processing")[0].partition(": AlgorithmIdentifier")[0]
     for wrapper in ("validation failed: ", "candidates exhausted: ", "Python extension validator failed: ValueError: "):
         text = text.replace(wrapper, "")
     return "another CA has issued it" if "no interior errors" in text else printable(text[:_REASON_CHARS_MAX])
