@@ -34,7 +34,18 @@ from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.submissions import _DeferredSink
 from txvbcast.store.memory import MemoryFiles
-from txvbcast.wire.messages import OPERATIONS_LEVEL, Entry, FlightId, Label, Message, Mode, Read, Refusal, Standing
+from txvbcast.wire.messages import (
+    LEVEL,
+    OPERATIONS_LEVEL,
+    Entry,
+    FlightId,
+    Label,
+    Message,
+    Mode,
+    Read,
+    Refusal,
+    Standing,
+)
 
 STOPPED = "this node has stopped"
 Script = list[Effect] | Callable[[Any], list[Effect]] | Exception
@@ -171,6 +182,13 @@ class FeatureLevelTests(ScriptedCase):
         with capturedLogs() as events:
             self.execute(effects.LevelReached(13, 7))
         self.assertRegex("\n".join(map(formatEvent, events)), "feature level 13 by seq 7.*cannot be downgraded")
+
+    def test_replay_of_an_earlier_level_is_not_logged(self) -> None:
+        self.patch(self.driver, "_stored", stored(last_seq=7))
+        for level, seq, lines in ((LEVEL - 1, 7, 0), (LEVEL - 1, 8, 1), (LEVEL, 7, 1)):
+            with capturedLogs() as events:
+                self.execute(effects.LevelReached(level, seq))
+            self.assertEqual(len(events), lines)
 
     def test_level_of_an_installed_snapshot_is_logged_only_if_it_is_new(self) -> None:
         self.patch(self.driver.snapshotter, "install", lambda seq: None)

@@ -43,6 +43,7 @@ from txvbcast.runtime.randomness import fresh_random
 from txvbcast.runtime.steps import Steps
 from txvbcast.runtime.work_meter import WorkMeter
 from txvbcast.wire.messages import (
+    LEVEL,
     Claim,
     Clients,
     Draining,
@@ -718,7 +719,9 @@ class Driver:
 
     def _on_level(self, reached: effects.LevelReached) -> None:
         self.resource_managers.on_level(reached.level, reached.seq)
-        self._log_level(reached.level, reached.seq)
+        # The first upgraded node replays the previous level, and must not suggest that it is too late to roll back.
+        if reached.level == LEVEL or reached.seq > self._stored.last_seq:
+            self._log_level(reached.level, reached.seq)
 
     def _log_level(self, level: int, seq: int) -> None:
         log.info(
