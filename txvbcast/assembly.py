@@ -134,7 +134,7 @@ def assemble_node(
         queued_s=environment.queued_s,
         timeouts=environment.timeouts,
         random=environment.random,
-        periodic=environment.periodic,
+        periodic=periodic,
     )
     driver.node_metrics.disk_writes = store.write_timer.durations
     leases = None

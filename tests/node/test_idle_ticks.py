@@ -4,10 +4,10 @@ from collections import Counter
 
 from twisted.trial import unittest
 
-from txvbcast import assembly
 from txvbcast.core.context import IDLE_TICK, TICK
 from txvbcast.core.effects import SetTimer
 from txvbcast.core.inputs import Received, TimerFired
+from txvbcast.core.replica import Replica
 from txvbcast.sim.campaign import run_seed
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
@@ -24,17 +24,18 @@ class Steps(Watcher):
 
 
 class OmissibleTicks(Watcher):
-    """Collects the effects of the punctual ticks that a real node would have omitted."""
+    """Collects the effects of the punctual ticks that a node would have omitted."""
 
     def __init__(self):
         self.due_s, self.effects = {}, []
+        self.may_omit_tick = Replica.may_omit_tick.fget
 
     def on_step(self, node, event, effects):
         replica = node.driver.replica
         if event == TimerFired(TICK):
             if replica.context.now_s < self.due_s.pop(replica, -1) + 0.001:
                 self.effects += effects
-            if replica.may_omit_tick:
+            if self.may_omit_tick(replica):
                 self.due_s[replica] = replica.context.now_s + replica.liveness.tick_s
         elif not (isinstance(event, Received) and isinstance(event.message, (Heartbeat, HeartbeatReply))):
             self.due_s.pop(replica, None)
@@ -42,8 +43,6 @@ class OmissibleTicks(Watcher):
 
 class OmittedTickTests(unittest.SynchronousTestCase):
     def setUp(self):
-        environment = assembly.NodeEnvironment
-        self.patch(assembly, "NodeEnvironment", lambda **parts: environment(periodic=parts["clock"], **parts))
         self.steps = Steps()
         self.world = World(1, 3, watchers=[self.steps])
         self.world.run_until(self.world.quiet, 30, "settled")
@@ -78,14 +77,23 @@ class OmittedTickTests(unittest.SynchronousTestCase):
         self.world.restart(1)
         self.world.run_until(lambda: self.world.master() == 1, 60, "handed back", every_s=0.1)
 
-    def test_invariants_hold_under_random_faults(self):
-        for seed in (0, 1, 3):
-            self.assertEqual(run_seed(seed).violation, "")
+    def test_delay_after_an_omitted_tick_is_no_pause_for_the_node_or_the_invariants(self):
+        self.world.freeze(3)
+        ticks, tick_s = self.steps.ticks[1], self.master.view.tick_s
+        self.world.run_until(lambda: self.steps.ticks[1] > ticks + 3, 1, "four ticks", every_s=0.001)
+        self.world.run(1.5 * tick_s)
+        self.world.read(1, b"key")
+        self.world.freeze(1)
+        self.world.run(self.heartbeat.timeout_s / 2)
+        self.world.thaw(1)
+        self.world.run(self.heartbeat.timeout_s)
+        self.assertIs(self.master.view.table[3].standing, Standing.FAILED)
 
 
 class OmissibleTickTests(unittest.SynchronousTestCase):
     def test_omissible_ticks_have_no_effect_under_random_faults(self):
         watcher = OmissibleTicks()
+        self.patch(Replica, "may_omit_tick", False)
         for seed in (0, 1, 3):
             self.assertEqual(run_seed(seed, watchers=[watcher]).violation, "")
         self.assertEqual(set(map(type, watcher.effects)), {SetTimer})

@@ -53,7 +53,7 @@ class FormulaTests(unittest.SynchronousTestCase):
                 self.assertEqual(cost.steps, via_master, mode)
                 self.assertEqual(cluster.flight(mode, OTHER).steps, via_other, mode)
                 self.assertLessEqual(cost.busiest_steps, 2 * nodes + 6)
-            self.assertEqual(cluster.beat().steps, 4 * nodes - 2)
+            self.assertEqual(cluster.beat().steps, 3 * nodes - 2)
 
     def test_concurrent_transactions_share_messages(self) -> None:
         cluster = QuietCluster(5)

@@ -123,7 +123,7 @@ class Driver:
     :param timeouts: the clock for timeouts that judge a peer; by default ``clock``.
     :param queued_s: returns the time for which the reactor thread has waited for a CPU, which is no pause either.
     :param random: returns 63 random bits that do not recur after a VM revert.
-    :param periodic: a clock that saves wakeups. If given, it runs the ticks, and those without work are omitted.
+    :param periodic: the clock for ticks, which may fire early to share a wakeup; by default ``clock``.
     :ivar view: the replica's state, for the node's other components.
     :ivar submissions: serves clients' transactions and read barriers.
     :ivar admin: serves operators' requests and status reports.
@@ -168,7 +168,7 @@ class Driver:
         self._store = store
         self._network = network
         self._clock = clock
-        self._periodic = periodic
+        self._periodic = periodic or clock
         self._omitted_tick_s: float | None = None
         self._turn = turn or EndOfTurnQueue(clock)
         self._turns = 0
@@ -519,11 +519,11 @@ class Driver:
         if effect.key != TICK:
             self._start_timer(self._clock, effect.key, effect.delay_s)
             return
-        saved_s = effect.delay_s if self._periodic is not None and self.replica.may_omit_tick else 0.0
+        saved_s = effect.delay_s if self.replica.may_omit_tick else 0.0
         self._omitted_tick_s = self._step_s + saved_s if saved_s else None
         self._link_monitor.on_tick(self._clock.seconds(), saved_s)
         self._work.expect(self._step_s, effect.delay_s + saved_s)
-        self._start_timer(self._periodic or self._clock, TICK, effect.delay_s + saved_s)
+        self._start_timer(self._periodic, TICK, effect.delay_s + saved_s)
 
     def _start_timer(self, clock: Clock, key: str, delay_s: float) -> None:
         earlier = self._timers.get(key)

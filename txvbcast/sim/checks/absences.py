@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from math import inf
 
 import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.context import IDLE_TICK, TICK
-from txvbcast.core.effects import Apply, Install, Persist, Send
-from txvbcast.core.inputs import LinkRecovered, LinkStalled, PeerDown, PeerUp, Received, SnapshotLoaded, TimerFired
-from txvbcast.core.liveness import LONG_STOP_S, RECURRING_TIMEOUTS
+from txvbcast.core.effects import Apply, Effect, Install, Persist, Send
+from txvbcast.core.inputs import (
+    Input,
+    LinkRecovered,
+    LinkStalled,
+    PeerDown,
+    PeerUp,
+    Received,
+    SnapshotLoaded,
+    TimerFired,
+)
+from txvbcast.core.liveness import LONG_STOP_S, RECURRING_TIMEOUTS, TICKS_PER_HEARTBEAT
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
@@ -125,6 +134,13 @@ class AbsenceCheck(Check):
         """Reset the record of received messages and announcements when a node starts."""
         now_s = node.clock.seconds()
         self._observed[node.node_id] = ObservedAnnouncements(now_s, now_s)
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        """Count an omitted tick once the node has run after it was due, without a pause in between."""
+        observed, heartbeat = self._observed[node.node_id], self.world.config.heartbeat
+        tick_s = heartbeat.interval_s / TICKS_PER_HEARTBEAT
+        if 0 <= node.clock.seconds() - (observed.tick_s + tick_s) <= heartbeat.timeout_s / 2:
+            observed.tick_s += tick_s
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
         """Record any message as proof that its sender is alive."""

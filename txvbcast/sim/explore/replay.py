@@ -258,8 +258,9 @@ class ReplayNode:
 
     def on_beat(self) -> None:
         """Advance time to the next heartbeat."""
+        beats = self.driver.replica._ticks // 2  # an omitted tick is counted only at the next input
         self.tick()
-        if self.driver.replica._ticks % 2:
+        if self.driver.replica._ticks // 2 == beats:
             self.tick()
 
     def on_wake(self) -> None:
