@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import bcrypt
+from msgspec.structs import replace
 from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -68,6 +69,16 @@ class InheritanceTests(SynchronousTestCase):
         self.assertEqual(self.inherit("192.0.2.1:2379", "172.17.0.1:2379"), ("192.0.2.2:2379", ""))
         self.assertIn("172.17.0.1:2379 has no counterpart", self.warnings[0])
         self.assertIn("another network", str(self.assertRaises(ConfigError, self.inherit, "", "172.17.0.1:2379")))
+
+    def test_authentication_that_was_turned_off_after_the_move_stays_off(self) -> None:
+        signer = replace(offer("", "192.0.2.1:2379"), had_auth=True)
+        self.assertIs(
+            inherited_port(signer, node_at(2, "192.0.2.2", 9000), False, "")[0].settings.authentication, False
+        )
+        file = EtcdFiles(Path(self.mktemp()).absolute()).write("listen-client-urls: http://192.0.2.2:2379")
+        plain, admitting = (EtcdSource(file, read_flags(file), False, each, False, False) for each in (False, True))
+        self.assertIs(JoiningPort.taken_over(plain, signer).port.settings.authentication, False)
+        self.assertRaises(ConfigError, JoiningPort.taken_over, admitting, signer)
 
     def test_admission_is_not_inherited_but_reported(self) -> None:
         signer = EtcdOffer(False, EtcdConfig(admit_plaintext=True).compared())

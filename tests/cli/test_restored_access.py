@@ -102,13 +102,26 @@ class RestoreTests(SynchronousTestCase):
         self.assertEqual(self.host.config().etcd, EtcdConfig())
 
     def test_file_cannot_undo_a_restriction_without_the_option(self) -> None:
-        def refusal(offer: EtcdOffer, *options: str) -> str:
-            return self.assertRaises(CommandError, self.restore, offer, "--from-etcd", self.etcd.file, *options).message
+        for number, (text, has_auth, *options) in enumerate((
+            (YAML_FILE, True),
+            (YAML_FILE, False, "--admit-certificates"),
+            (f"listen-client-urls: http://{self.address}", False, "--admit-plaintext"),
+        )):  # fmt: skip
+            self.host = Host(self.folder / f"home{number}")
+            file = self.etcd.file if text == YAML_FILE else self.etcd.write(text)
+            result = self.restore(self.offer(authentication=has_auth), "--from-etcd", file, *options)
+            self.assertIn("that the backed-up node refused", result.stdout)
+            self.assertRegex(result.stderr, "will not be served.*--keep-access")
+            etcd = self.host.config().etcd
+            self.assertEqual((etcd.client_ca, etcd.admit_certificates, etcd.admit_plaintext), (None, False, False))
+            self.assertEqual(bool(etcd.key and etcd.key.exists()), text == YAML_FILE)
 
-        self.assertIn("accepts TLS clients", refusal(self.offer()))
-        self.assertIn("would bypass", refusal(self.offer(), "--admit-certificates"))
-        self.etcd.write(f"listen-client-urls: http://{self.address}")
-        self.assertIn("accepts plaintext clients", refusal(self.offer(authentication=False), "--admit-plaintext"))
+    def test_admission_within_the_saved_policy_is_kept_but_cannot_bypass_authentication(self) -> None:
+        self.ca, options = (self.etcd.pki / "ca.pem").read_text(), ("--from-etcd", self.etcd.file)
+        error = self.assertRaises(CommandError, self.restore, self.offer(), *options, "--admit-certificates")
+        self.assertIn("would bypass", error.message)
+        self.restore(self.offer(authentication=False), *options, "--admit-certificates")
+        self.assertTrue(self.host.config().etcd.admit_certificates)
 
     def test_earlier_backup_needs_the_file_and_gets_a_warning(self) -> None:
         self.assertRaises(click.UsageError, self.restore, None, "--keep-access")

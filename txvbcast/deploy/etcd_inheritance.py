@@ -13,7 +13,7 @@ from txvbcast.config import Address, EtcdConfig
 from txvbcast.config.addresses import is_loopback, is_wildcard, parse_address
 from txvbcast.config.etcd import reach_of
 from txvbcast.config.file import parse_section
-from txvbcast.deploy.etcd_certificates import COPIES
+from txvbcast.deploy.etcd_certificates import COPIES, EtcdCertificates
 from txvbcast.deploy.init_files import EtcdPortSpec, NodeSpec
 from txvbcast.deploy.takeover import Takeover, open_warnings
 from txvbcast.errors import ConfigError
@@ -33,7 +33,7 @@ def client_authorities(offer: EtcdOffer) -> tuple[x509.Certificate, ...]:
 def _settings(offer: EtcdOffer) -> EtcdConfig:
     settings = parse_section(EtcdConfig, offer.settings, "the inherited etcd settings")
     client_ca = COPIES["client_ca"] if offer.client_ca else None
-    return attrs.evolve(settings, authentication=offer.authentication, client_ca=client_ca)
+    return attrs.evolve(settings, client_ca=client_ca)
 
 
 def inherited_port(
@@ -146,8 +146,34 @@ def _resolved(host: str) -> set[str]:
         return {host}
 
 
-def check_not_more_open(takeover: Takeover, offer: EtcdOffer, remedy: str) -> None:
+def check_not_more_open(takeover: Takeover, offer: EtcdOffer) -> None:
     """Raise ConfigError if a host's own etcd settings accept clients that the cluster's policy refuses."""
+    if clients := _refused_clients(takeover, offer):
+        raise ConfigError(
+            f"{takeover.file}: accepts {clients} that the cluster refuses; omit --from-etcd to inherit the cluster's "
+            "policy, or add --keep-access if these are all of this etcd's settings"
+        )
+
+
+def without_refused_clients(takeover: Takeover, offer: EtcdOffer) -> Takeover:
+    """Drop the client CA and the admission of a takeover without etcd's policy, if a saved policy is stricter."""
+    clients, certificates = _refused_clients(takeover, offer), takeover.certificates
+    if not clients:
+        return takeover
+    dropped = "--admit-plaintext" if takeover.port.settings.admit_plaintext else f"the client CA of {takeover.file}"
+    takeover = attrs.evolve(takeover, certificates=certificates and without_client_ca(certificates))
+    takeover = takeover.with_settings(client_ca=None, admit_certificates=False, admit_plaintext=False)
+    return takeover.with_warnings(f"{dropped} is ignored, because it would accept {clients} that {BACKED_UP} refused")
+
+
+def without_client_ca(certificates: EtcdCertificates) -> EtcdCertificates:
+    """Return only the server certificate and its key."""
+    sources = {name: path for name, path in certificates.sources.items() if name != "client_ca"}
+    return attrs.evolve(certificates, sources=sources, authorities=())
+
+
+def _refused_clients(takeover: Takeover, offer: EtcdOffer) -> str:
+    """Name a kind of client that the takeover accepts and the offer's policy refuses, or return an empty string."""
     own, cluster = takeover.port.settings, _settings(offer)
     if not own.has_policy:  # its admissions and its client CA count at every address
         own = attrs.evolve(
@@ -166,7 +192,8 @@ def check_not_more_open(takeover: Takeover, offer: EtcdOffer, remedy: str) -> No
         ("TLS clients", own.tls_addresses and has_other_certificates),
     ):
         if is_more_open:
-            raise ConfigError(f"{takeover.file}: accepts {what} that the cluster refuses; {remedy}")
+            return what
+    return ""
 
 
 def with_inherited_limits(takeover: Takeover, offer: EtcdOffer) -> Takeover:

@@ -32,4 +32,4 @@ class EtcdOffer(msgspec.Struct, frozen=True):
     @property
     def authentication(self) -> bool | None:
         """Whether the cluster's etcd clients must authenticate, or None if that is unknown."""
-        return self.had_auth or self.settings.get("authentication", self.had_auth)
+        return self.settings.get("authentication", self.had_auth)

@@ -111,9 +111,8 @@ class Snapshot:
         rows = iter(reader.range(b"", None))  # the listing closes once the iterator is exhausted
         offer = node.offer()
         has_auth = self._enables_auth(users if has_passwords else {}, offer)
-        self._chunks = encode(
-            Contents(reader.revision, rows, reader.lease_ttls(), *accounts, offer.had_auth, offer.kept_access, has_auth)
-        )
+        leases, had_auth = reader.lease_ttls(), offer.authentication
+        self._chunks = encode(Contents(reader.revision, rows, leases, *accounts, had_auth, offer.kept_access, has_auth))
         self.ready()
 
     def _enables_auth(self, users: Mapping[str, User], offer: EtcdOffer) -> bool:

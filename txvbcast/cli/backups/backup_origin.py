@@ -67,9 +67,8 @@ class BackupOrigin:
         """Decode a backup, and note its records of etcd's access policy."""
         for content in unpack(chunks):
             if isinstance(content, BackupHeader) and content.etcd is not None:
-                saved = content.etcd
-                self.had_auth = saved.settings.get("authentication", saved.had_auth)
-                self.offer, self.kept_access = msgspec.structs.replace(saved, had_auth=self.had_auth), saved.kept_access
+                self.offer = content.etcd
+                self.had_auth, self.kept_access = self.offer.authentication, self.offer.kept_access
             elif isinstance(content, Rows) and content.part == USERS_MANAGER:
                 self._note_users(content)
             yield content

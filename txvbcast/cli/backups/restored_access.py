@@ -32,7 +32,7 @@ def restored_port(
 ) -> JoiningPort:
     """Choose the etcd port of a restored cluster's first node.
 
-    :raises ConfigError: if it would be more open than the backed-up node's.
+    :raises ConfigError: if an option would bypass authentication, or an open address would move to another network.
     """
     offer = origin.offer
     if keep_access and offer.settings:
@@ -46,7 +46,7 @@ def restored_port(
         return JoiningPort()
     takeover = origin.applied_to(takeover)
     if offer.settings:
-        inheritance.check_not_more_open(takeover, offer, f"{KEEP_ACCESS} to use the policy in the backup")
+        takeover = inheritance.without_refused_clients(takeover, offer)
     return JoiningPort(takeover.port, takeover)
 
 
@@ -62,12 +62,11 @@ def _overridden(takeover: Takeover, offer: EtcdOffer, host: Host, node: NodeSpec
     port = attrs.evolve(port, settings=attrs.evolve(port.settings, cert=own.cert, key=own.key))
     authorities = inheritance.client_authorities(offer)
     if certificates is not None and certificates.authorities and set(certificates.authorities) != set(authorities):
-        sources = dict(certificates.sources)
         warnings.append(
-            f"the saved client CAs override {sources.pop('client_ca')}; update that file before you run "
+            f"the saved client CAs override {certificates.sources['client_ca']}; update that file before you run "
             "'vbcast cert import-etcd', which copies it"
         )
-        certificates = attrs.evolve(certificates, sources=sources, authorities=())
+        certificates = inheritance.without_client_ca(certificates)
     warnings += certificate_advice(offer, host, node, port)
     takeover = attrs.evolve(takeover, port=port, certificates=certificates)
     return JoiningPort(port, takeover.with_warnings(*warnings), authorities)

@@ -44,15 +44,11 @@ class JoiningPort:
         inherits = bool(offer.settings) and not (source.admit_certificates or source.admit_plaintext)
         takeover = attrs.evolve(source, keep_access=source.keep_access or inherits).takeover()
         if inherits and not source.keep_access:
-            inheritance.check_not_more_open(
-                takeover,
-                offer,
-                "omit --from-etcd to inherit the cluster's policy, or add --keep-access if these are all of this "
-                "etcd's settings",
-            )
+            inheritance.check_not_more_open(takeover, offer)
         if offer.settings:
             takeover = inheritance.with_inherited_limits(takeover, offer)
-        takeover = takeover.with_authentication(offer.authentication)
+        may_bypass = offer.had_auth and not takeover.port.settings.has_policy
+        takeover = takeover.with_authentication(may_bypass or offer.authentication)
         return cls(takeover.port, takeover.with_warnings(*inheritance.differences(takeover.port.settings, offer)))
 
     @classmethod

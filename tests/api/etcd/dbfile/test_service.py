@@ -22,6 +22,7 @@ from txvbcast.config import EtcdConfig
 from txvbcast.errors import NoQuorum
 from txvbcast.security.access import OPEN, AuthContext, Trust
 from txvbcast.security.users import User, Users
+from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.kv_operations import GrantLease, PutOp, RevokeLease, encode_command
 
 
@@ -100,6 +101,13 @@ class SnapshotServiceTests(SynchronousTestCase):
                 found = {"hashes": hashed in data, "enabled": file.has_auth, "warning": "disabled" in line}
             self.assertEqual(set(filter(found.get, found)), expected, (policy, caller))
             self.assertNotIn(b"scrypt", data)
+
+    def test_file_records_that_authentication_was_turned_off_after_the_move(self) -> None:
+        offer = EtcdOffer(had_auth=True, settings={"authentication": False})
+        self.service.node = attrs.evolve(self.service.node, offer=lambda: offer)
+        self.read(stream := Stream(self.service, OPEN))
+        with open_snapshot(io.BytesIO(b"".join(each.blob for each in stream.sent))) as file:
+            self.assertIs(file.had_auth, False)
 
     def test_restore_names_what_the_file_lacks(self) -> None:
         report = self.read(Stream(self.service, OPEN)).report
