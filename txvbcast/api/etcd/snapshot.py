@@ -90,15 +90,15 @@ class Snapshot:
         if self not in self._service.transfers:
             return
         omitted = "passwords, tokens, revocations, the role 'operate', the key history and other resource managers"
-        users: Mapping[str, User] = {}
+        users: dict[str, User] = {}
         has_passwords = False
         if node.users is not None and node.access.may(caller.auth, Action.ADMIN):
             users = node.users.users.users.copy()
             has_passwords = node.settings.has_policy and caller.auth.trust is not Trust.OPEN
-            accounts = user_records(users, has_passwords), role_records(node.users.users.roles.copy())
+            roles = role_records(node.users.users.roles.copy())
             omitted = f"non-bcrypt {omitted}" if has_passwords else omitted
         else:
-            accounts = iter(()), iter(())
+            roles = iter(())
             omitted = f"users and roles (the caller is not an administrator), {omitted}"
         log.info(
             "sending an etcd snapshot of revision {revision} to {client}; it omits {omitted}; "
@@ -111,6 +111,9 @@ class Snapshot:
         rows = iter(reader.range(b"", None))  # the listing closes once the iterator is exhausted
         offer = node.offer()
         has_auth = self._enables_auth(users if has_passwords else {}, offer)
+        if has_auth and ADMIN in users and not is_bcrypt(users[ADMIN].password):
+            del users[ADMIN]  # etcd would make root of any client whose certificate has this common name
+        accounts = user_records(users, has_passwords), roles
         leases, had_auth = reader.lease_ttls(), offer.authentication
         self._chunks = encode(Contents(reader.revision, rows, leases, *accounts, had_auth, offer.kept_access, has_auth))
         self.ready()

@@ -102,6 +102,16 @@ class SnapshotServiceTests(SynchronousTestCase):
             self.assertEqual(set(filter(found.get, found)), expected, (policy, caller))
             self.assertNotIn(b"scrypt", data)
 
+    def test_file_with_authentication_has_the_user_admin_only_if_it_has_a_password(self) -> None:
+        users, hashed = self.service.node.access, bcrypt.hashpw(b"pw", bcrypt.gensalt(4))
+        users.put("root", User(("admin",), hashed))
+        self.service.node = attrs.evolve(self.service.node, settings=EtcdConfig(authentication=True))
+        for password in (b"", b"scrypt", hashed):
+            users.put("admin", User(("admin",), password))
+            self.read(stream := Stream(self.service, AuthContext(Trust.NAMED, "root")))
+            with open_snapshot(io.BytesIO(b"".join(each.blob for each in stream.sent))) as file:
+                self.assertEqual(b"admin" in [each.name for each in file.users()], password == hashed)
+
     def test_file_records_that_authentication_was_turned_off_after_the_move(self) -> None:
         offer = EtcdOffer(had_auth=True, settings={"authentication": False})
         self.service.node = attrs.evolve(self.service.node, offer=lambda: offer)
