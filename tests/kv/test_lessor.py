@@ -58,6 +58,16 @@ class LeaseCase(unittest.TestCase):
         self.cluster.set_standing(2, Standing.NORMAL)
 
 
+class FirstLeaseTests(unittest.TestCase):
+    def test_first_lease_of_a_term_expires_before_the_second(self) -> None:
+        cluster = LeaseCluster(HOLD_MAX_S)
+        cluster.do(GrantLease(7, TTL_S))
+        cluster.run(0.25)
+        cluster.do(GrantLease(8, TTL_S))
+        cluster.run(TTL_S)
+        self.assertEqual(list(cluster.kv.store.held), [8])
+
+
 class ExpiryTests(LeaseCase):
     def test_lease_expires_one_ttl_after_its_last_renewal(self) -> None:
         self.cluster.run(10)
@@ -364,7 +374,7 @@ class ManyLeasesTests(unittest.TestCase):
 
     def test_expiry_continues_after_submit_raises(self) -> None:
         cluster = self.start(3, payload=1)
-        cluster.run(1.75)
+        cluster.run(1.25)
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
         cluster.config.limits = LimitsConfig()
         cluster.run(0.25)

@@ -373,7 +373,7 @@ class CommandExecutor:
             raise CommandRejected(CommandFailure.LEASE_EXISTS)
         if self.store.is_full:
             raise CommandRejected(CommandFailure.NO_SPACE)
-        self.store.grant_lease(command.lease, command.ttl_s)
+        self.store.grant_lease(command.lease, command.ttl_s, self.epoch)
 
     def revoke(self, command: RevokeLease) -> Steps[None]:
         """Revoke a lease and delete its keys."""

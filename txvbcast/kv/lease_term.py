@@ -42,6 +42,7 @@ class LeaseTerm:
         self.deadlines = Deadlines(self.clock, hold_max_s)
         self._store = store
         self._grants = store.grants
+        self._earlier_grants = store.grants_before.get(epoch, store.grants)
         self._renewed: set[int] = set()  # granted or renewed in this term, so the previous master's deadline is void
         self._to_checkpoint = DeadlineQueue()
         self._to_clear: set[int] = set()
@@ -101,10 +102,12 @@ class LeaseTerm:
     # --- changes of master ---
 
     def _inherit(self, lease: int) -> None:
-        """Time a lease of an earlier epoch from the start of this term, unless it already has a deadline."""
+        """Time an existing lease from the start of this term, unless it already has a deadline."""
         if lease not in self.deadlines.due_ms and lease in self._store.held:
             recorded = self._recorded(lease)
-            self._set(lease, min(recorded.left_ms, self._ttl_ms(lease)) + round(GRACE_S * 1000), -recorded.held_ms)
+            # A master without leases starts timing only after its first grant, which has seen no election.
+            grace_ms = round(GRACE_S * 1000) if self._store.has_lease(lease, self._earlier_grants) else 0
+            self._set(lease, min(recorded.left_ms, self._ttl_ms(lease)) + grace_ms, -recorded.held_ms)
 
     def carry_over(self, message: LeaseDeadlines) -> None:
         """Shorten leases to the time that the previous master had left for them, counted from now."""

@@ -44,6 +44,7 @@ class KvStore:
     :ivar leases: the TTL of each lease in seconds, by its ID as a string.
     :ivar checkpoints: the last recorded remaining time of long leases, by ID as a string.
     :ivar held: the names of the keys attached to each lease.
+    :ivar grants_before: :attr:`grants` before the latest epoch with a grant, by that epoch. Snapshots omit it.
     :ivar on_lease: called with a lease's ID after it was granted or has ended, but not when a snapshot is restored.
     :ivar size_bytes: the total size of all current keys and values.
     :ivar has_kv_limits: whether the cluster has reached ``KV_LIMITS_LEVEL``, as of the last applied entry.
@@ -63,6 +64,7 @@ class KvStore:
         self.leases = Table(int)
         self.checkpoints = Table(LeaseCheckpoint)
         self.held: dict[int, set[str]] = {}
+        self.grants_before: dict[int, int] = {}
         self.on_lease: Callable[[int], None] = lambda lease: None
         self.listings: WeakSet[OpenListing] = WeakSet()
         self._grants = Table(int)
@@ -386,8 +388,10 @@ class KvStore:
 
     # --- leases -------------------------------------------------------------------------------
 
-    def grant_lease(self, lease: int, ttl_s: int) -> None:
-        """Create a lease with an unused ID."""
+    def grant_lease(self, lease: int, ttl_s: int, epoch: int) -> None:
+        """Create a lease with an unused ID, for a log entry of ``epoch``."""
+        if epoch not in self.grants_before:
+            self.grants_before = {epoch: self.grants}
         self.held[lease] = set()
         self.leases.put(str(lease), ttl_s)
         if self.has_kv_limits:
