@@ -6,7 +6,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.test_auth import Ours, b64
 from txvbcast.api.etcd.metrics import ETCD_METRICS, EtcdMetrics
+from txvbcast.kv.watch_cursor import REVISION, Cursor
 from txvbcast.security.access import OPEN
+from txvbcast.wire.key_range import KeyRange
 
 
 class OperationTests(SynchronousTestCase):
@@ -22,3 +24,13 @@ class OperationTests(SynchronousTestCase):
         for name, count in (("mvcc_put", 3), ("mvcc_range", 2), ("mvcc_delete", 1), ("debugging_mvcc_keys", 2)):
             (sample,) = metrics[f"etcd_{name}_total"].family(EtcdMetrics(ours.node, ())).samples
             self.assertEqual((sample.name, sample.value), (f"etcd_{name}_total", count))
+
+
+class WatcherTests(SynchronousTestCase):
+    def test_watch_counts_until_it_is_cancelled(self) -> None:
+        source = EtcdMetrics(Ours(self).node, ())
+        (metric,) = (each for each in ETCD_METRICS if each.name == "etcd_debugging_mvcc_watcher_total")
+        watch = source.node.kv.watches.add(KeyRange(b"a", b"b"), Cursor(REVISION, 2), sink=None)
+        self.assertEqual(metric.family(source).samples[0].value, 1)
+        watch.cancel()
+        self.assertEqual(metric.family(source).samples[0].value, 0)

@@ -153,6 +153,8 @@ ETCD_METRICS: Final = (
     _of_node("etcd_mvcc_db_total_size_in_use_in_bytes", "gauge",
              "The same size, because the store does not fragment", _size_bytes),
     _of_node("etcd_debugging_mvcc_keys_total", "gauge", "Number of current keys", lambda node: node.kv.key_count),
+    _of_node("etcd_debugging_mvcc_watcher_total", "gauge", "Watches on all ports of this node",
+             lambda node: len(node.kv.watches)),
     _of_node("etcd_mvcc_put_total", "counter", "Puts through this node's KV service, also in transactions",
              lambda node: node.operations["request_put"]),
     _of_node("etcd_mvcc_delete_total", "counter", "Deletes through this node's KV service, also in transactions",
