@@ -68,7 +68,11 @@ class RunTests(unittest.SynchronousTestCase):
         self.assertIn("no test was selected", problem)
 
     def test_suite_that_reaches_no_store_fails_the_run(self):
-        verdicts = {"kubernetes/TestGet": Verdict.PASSED, "etcd/TestA": Verdict.NO_STORE, "etcd/TestB": Verdict.LEFT_OUT}
+        verdicts = {
+            "kubernetes/TestGet": Verdict.PASSED,
+            "etcd/TestA": Verdict.NO_STORE,
+            "etcd/TestB": Verdict.LEFT_OUT,
+        }
         self.assertEqual(problems(verdicts), ["no test of etcd ran against a store"])
 
     def test_stale_entry_fails_the_run(self):
