@@ -62,7 +62,7 @@ _EDITS: Final = {
     ),
     f"{_INTEGRATION}/cluster_test.go": ((r"^func (clusterMustProgress)\(", r"func replaced\1("),),
     f"{_INTEGRATION}/testing.go": (
-        (r'Fatal(?=\("already in test context)', "Logf"),  # three tests call their set-up twice
+        (r't\.Fatal\("already in test context.*', "return"),  # three tests call their set-up twice
         _AUTH_BY_RESTART,
     ),
     f"{_INTEGRATION}/cluster_direct.go": (_AUTH_BY_RESTART,),
