@@ -173,7 +173,7 @@ class Takeover:
         option = "--admit-certificates" if settings.admit_certificates else "--admit-plaintext"
         if had_auth:
             raise ConfigError(
-                f"etcd had authentication enabled, which {option} would bypass; use --keep-access instead"
+                f"the etcd port had authentication enabled, which {option} would bypass; use --keep-access instead"
             )
         return self.with_warnings(f"{unknown}; if it had, {option} bypasses it, so use --keep-access instead")
 

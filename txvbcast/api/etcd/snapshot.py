@@ -114,7 +114,8 @@ class Snapshot:
         if has_auth and ADMIN in users and not is_bcrypt(users[ADMIN].password):
             del users[ADMIN]  # etcd would make root of any client whose certificate has this common name
         accounts = user_records(users, has_passwords), roles
-        leases, had_auth = reader.lease_ttls(), offer.authentication
+        # The file lacks the policy. A restore uses etcd's old addresses, which must keep the authentication they had.
+        leases, had_auth = reader.lease_ttls(), offer.had_auth or offer.authentication
         self._chunks = encode(Contents(reader.revision, rows, leases, *accounts, had_auth, offer.kept_access, has_auth))
         self.ready()
 

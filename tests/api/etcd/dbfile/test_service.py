@@ -112,12 +112,12 @@ class SnapshotServiceTests(SynchronousTestCase):
             with open_snapshot(io.BytesIO(b"".join(each.blob for each in stream.sent))) as file:
                 self.assertEqual(b"admin" in [each.name for each in file.users()], password == hashed)
 
-    def test_file_records_that_authentication_was_turned_off_after_the_move(self) -> None:
+    def test_file_records_etcds_authentication_even_if_it_was_turned_off_after_the_move(self) -> None:
         offer = EtcdOffer(had_auth=True, settings={"authentication": False})
         self.service.node = attrs.evolve(self.service.node, offer=lambda: offer)
         self.read(stream := Stream(self.service, OPEN))
         with open_snapshot(io.BytesIO(b"".join(each.blob for each in stream.sent))) as file:
-            self.assertIs(file.had_auth, False)
+            self.assertIs(file.had_auth, True)
 
     def test_restore_names_what_the_file_lacks(self) -> None:
         report = self.read(Stream(self.service, OPEN)).report

@@ -34,7 +34,7 @@ class Contents:
     :ivar leases: the ID and the TTL in seconds of each lease.
     :ivar users: ``User`` messages.
     :ivar roles: ``Role`` messages.
-    :ivar had_auth: whether the cluster's policy, or else the etcd that it replaced, required authentication, if known.
+    :ivar had_auth: whether the cluster's policy or the etcd that it replaced required authentication, if known.
     :ivar kept_access: whether the cluster has had etcd's access policy.
     :ivar has_auth: whether to enable authentication.
     """
