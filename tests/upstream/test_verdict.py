@@ -51,6 +51,11 @@ class JudgeTests(unittest.SynchronousTestCase):
         for status, output in ((None, FAIL), (2, "wrong hash\npanic: test timed out after 5m0s\n")):
             self.assertIs(verdict(status, output, "wrong hash"), Verdict.TIMED_OUT)
 
+    def test_test_whose_subtests_are_all_skipped_does_not_pass(self):
+        output = "--- PASS: TestPut (0.00s)\n    --- SKIP: TestPut/a (0.00s)\n"
+        self.assertIs(verdict(0, output), Verdict.NOT_RUN)
+        self.assertIs(verdict(0, output + "    --- PASS: TestPut/b (0.00s)\n"), Verdict.PASSED)
+
     def test_skipped_or_missing_test_does_not_pass(self):
         for line in ("--- SKIP: TestPut (0.00s)", "testing: warning: no tests to run", "--- PASS: TestPutAll (0.00s)"):
             self.assertIs(verdict(0, f"{line}\nPASS\n"), Verdict.NOT_RUN)

@@ -99,7 +99,7 @@ def judge(function: str, execution: Execution, expected_failure: str | None) -> 
         return Verdict.EXPECTED_FAILURE if is_expected else Verdict.FAILED
     if execution.status != 0:
         return Verdict.CRASHED
-    if not has_line(f"--- PASS: {function} "):
+    if not has_line(f"--- PASS: {function} ") or has_line("    --- SKIP") and not has_line("    --- PASS"):
         return Verdict.NOT_RUN
     if expected_failure is not None:
         return Verdict.UNEXPECTED_PASS
