@@ -365,7 +365,7 @@ class RestoreTests(SynchronousTestCase):
         self.snapshot.write_bytes(sealed(database({buckets.AUTH: [(b"authEnabled", b"\1")], buckets.KEYS: []})))
         for options in ((), ("--dry-run",)):
             error = self.assertRaises(CommandError, self.restore, "--admit-certificates", *options)
-            self.assertIn("etcd had authentication enabled", error.message)
+            self.assertIn("the etcd port had authentication enabled", error.message)
         self.assertFalse(self.host.home.exists())
 
     def test_snapshot_that_etcd_did_not_write_does_not_turn_authentication_off(self) -> None:
