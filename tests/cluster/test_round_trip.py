@@ -164,9 +164,10 @@ class RoundTripCase(EmbeddedClusterCase):
         }
 
     def history_of(self, node: EmbeddedNode) -> dict[str, object]:
-        """Copy the revision and the key history of a node."""
+        """Copy the revision and the replicated key history of a node."""
         store = node.kv.store
-        return {"revision": store.revision, "compacted": store.compacted, "changes": list(store.history.since(0))}
+        changes = [event for _, part in store.history.all_rows() for event in part.since(0)]
+        return {"revision": store.revision, "compacted": store.compacted, "changes": changes}
 
     async def check_recovered(self, paths: list[Path], nodes: list[EmbeddedNode], least_revision: int) -> int:
         """Check the state of a recovered cluster, also after a restart, and return its revision."""
