@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 from twisted.trial import unittest
 
-from txvbcast.config.settings import MasterConfig, ProtocolConfig, QuorumConfig
+from txvbcast.config.settings import MasterConfig, ProtocolConfig, QueueConfig, QuorumConfig
 from txvbcast.core.election import Election
 from txvbcast.core.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Notice
@@ -306,6 +306,14 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         epoch, stopped = self.world.disks[1].promised_epoch, self.world.stop(1)
         self.world.run_until(lambda: stopped.called, 5, "the shutdown")
         self.assertGreater(self.world.disks[1].promised_epoch, epoch)
+
+    def test_verdict_raises_a_reduced_retention_once_and_only_for_a_member_that_lags_above_it(self):
+        self.start(config=ProtocolConfig(1, (), queue=QueueConfig(max_bytes=100), state_bytes=30_000))
+        self.impair([3], process="frozen")
+        self.assertFalse(self.verdict._lengthen_short_log(ALL))
+        self.write_for(5)
+        self.assertEqual([self.verdict._lengthen_short_log(ALL) for _ in range(2)], [True, False])
+        self.assertEqual(self.world.nodes[1].driver.config.queue, QueueConfig())
 
     def test_equally_slow_disks_cause_no_absence(self):
         self.start()

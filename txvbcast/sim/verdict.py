@@ -5,9 +5,11 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterable, Sequence
 
+import attrs
 from twisted.python.failure import Failure
 
 from txvbcast.api.http.health import why_not_ready
+from txvbcast.config import QueueConfig
 from txvbcast.errors import Committed
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.machines import Machines
@@ -42,6 +44,7 @@ class Exemption(enum.Enum):
     LONG_SYNCS = "syncs above the election limit"
     VOTES_TAKEN = "votes taken on request"
     LEASES_SUSPENDED = "leases suspended on request"
+    SHORT_LOG = "a lag above the retained log"
     NOT_READMITTED = "no majority without the reverted nodes"
     ALL_COPIES_REVERTED = "every copy of a write reverted"
     ACTED_UNAWARE = "a reverted node acted before evidence reached it"
@@ -103,7 +106,9 @@ class Verdict:
         self._was_ready.clear()
         while not (exemption := self._exemption(able)) and (problem := self._problem(serving)):
             if world.clock.seconds() >= until_s and not self._exemption(able):
-                raise self.violation(problem)
+                if not (problem.startswith("invariant 29") and self._lengthen_short_log(serving)):
+                    raise self.violation(problem)
+                until_s = world.clock.seconds() + self.recovery_s
         if exemption:
             world.exemptions[exemption.value] += 1
             return exemption
@@ -159,6 +164,18 @@ class Verdict:
         # Only the nodes' status tells which votes were taken. The remaining voters must then commit.
         voters = max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters
         return limit_for(set(voters)) and (limit or Exemption.VOTES_TAKEN)
+
+    def _lengthen_short_log(self, serving: Sequence[int]) -> bool:
+        """Restore the default log retention if a node lags by more than a reduced one. Return whether that was so."""
+        world, queue = self._world, QueueConfig()
+        journals = [world.nodes[node_id].driver.replica.journal for node_id in serving]
+        if world.config.queue == queue or min(each.tail for each in journals) >= max(each.begin for each in journals):
+            return False
+        world.exemptions[Exemption.SHORT_LOG.value] += 1
+        world.config = attrs.evolve(world.config, queue=queue)
+        for node in world.nodes.values():
+            node.driver.reconfigure(attrs.evolve(node.driver.config, queue=queue))
+        return True
 
     def _is_voter(self, node_id: int) -> bool:
         node = self._world.nodes[node_id]
