@@ -1,6 +1,6 @@
 """Keep the Twisted client's writes from overtaking earlier calls.
 
-A write waits for the results of the held reads whose keys it may change, and later writes queue behind it. A call only
+A write waits for the results of the held reads whose keys it may change, and later writes queue after it. A call only
 ever waits for an earlier one. But a read may wait for a write whose vote the application gives only after it has
 awaited another write. That one may therefore leave the queue early, unless it has a conflict.
 """

@@ -165,7 +165,7 @@ class Client(LoopClient):
 
     A call starts when it is awaited, or else at the end of the reactor turn, and writes start in order of creation.
     A read that nobody awaits yet follows this client's earlier writes. A later write that may change its keys waits for
-    its result, within the write's own timeout, and later writes queue behind it. One without a conflict overtakes it
+    its result, within the write's own timeout, and later writes queue after it. One without a conflict overtakes it
     only if it is awaited while that read still waits for an earlier write. ``submit`` and ``submit_many`` start at
     once, after sending the held writes that name the same key.
 

@@ -60,7 +60,7 @@ class ResultRetention:
         while position := self._kv.unreleased_end:
             for _ in range(GRACE_POLLS):
                 await deferLater(self._clock, POLL_INTERVAL_S)
-            begun = set(self._responses)  # later responses must not postpone the release for ever
+            begun = set(self._responses)  # later responses must not postpone the release forever
             while not begun.isdisjoint(self._responses):
                 await deferLater(self._clock, POLL_INTERVAL_S)
             await run(self._kv.release_compacted(position), self._clock)
