@@ -98,9 +98,9 @@ class KeyValueService:
         return self._kv.store.compacted_at
 
     @property
-    def has_discarded(self) -> bool:
-        """Whether a compaction may have discarded values, which this node's snapshot and log can still hold."""
-        return self._kv.store.discards and self.compacted_at > 0
+    def discards(self) -> bool:
+        """Whether the cluster's feature level lets compactions discard values."""
+        return self._kv.store.discards
 
     def require_revisions(self, feature: str) -> None:
         """Check that a feature that depends on revisions is available.

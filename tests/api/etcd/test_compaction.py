@@ -13,6 +13,12 @@ from txvbcast.wire.kv_operations import Compact, encode_command
 from txvbcast.wire.messages import REVERTS_LEVEL, Mode
 
 
+class EarlierLevelTests(ServicesCase):
+    def test_defragment_returns_at_once_while_compactions_discard_nothing(self):
+        self.driver.holding = []
+        self.assertEqual(self.ask(DEFRAGMENT.path), DEFRAGMENT.response())
+
+
 class CompactionTests(ServicesCase):
     def setUp(self):
         super().setUp()

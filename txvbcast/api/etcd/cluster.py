@@ -170,14 +170,16 @@ class ClusterService:
 
     async def defragment(self, request: DefragmentRequest, caller: CallInfo) -> DefragmentResponse:
         """Rewrite this node's snapshot, so that its backups lack the compacted values."""
-        driver = self._node.driver
+        driver, kv = self._node.driver, self._node.kv
+        if not kv.discards:
+            return DefragmentResponse()
         if not driver.lacks_master:
             try:
                 await driver.read_barrier(CATCH_UP_S)
             except NoQuorum as error:
                 if driver.view.master:  # otherwise, as in etcd, the call needs no quorum
                     raise TIMED_OUT from error
-        if self._node.kv.has_discarded:
+        if kv.compacted_at > 0:
             try:
                 with etcd_errors():
                     await driver.rewrite_snapshot()
