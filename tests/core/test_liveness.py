@@ -80,6 +80,13 @@ class LivenessTests(unittest.TestCase):
         self.assertEqual(self.liveness.timeout_s, 4.0, "a pause must not extend the timeout")
         self.assertEqual(self.tick(), 0.0)
 
+    def test_recurring_pause_of_any_length_counts_as_one_heartbeat_interval(self) -> None:
+        for pause_s in (3.0, 8.0, 1024.0):
+            self.setUp()
+            self.tick(pause_s)
+            self.tick(pause_s)
+            self.assertEqual(self.liveness.silence_s(2, self.now_s), TICK_S + HEARTBEAT.interval_s, pause_s)
+
     def test_pause_keeps_the_set_of_tracked_peers(self) -> None:
         self.liveness.on_heard(4, self.now_s)
         self.tick(3.0)

@@ -69,6 +69,35 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.impair([1], process="frozen")
         self.assert_serves()
 
+    def assert_commits_within(self, seconds):
+        first = len(self.world.outcomes)
+        self.write_for(seconds)
+        self.assertIn("committed", [each.kind for each in self.world.outcomes[first:]])
+
+    def test_node_that_runs_briefly_between_long_stops_helps_to_replace_a_frozen_master(self):
+        for absent in ((), (3, 2, 1)):
+            self.start()
+            for node_id in absent:
+                self.announce(node_id)
+                self.world.run(0.2)
+            self.impair([1], process="frozen")
+            self.impair([3], cpu_stalls=Cycle(7.0, 0.35))
+            self.assert_commits_within(40)
+
+    def test_repeated_reports_of_a_suspension_do_not_hide_a_frozen_master(self):
+        self.start()
+        self.impair([1], process="frozen")
+        for _ in range(10):
+            self.world.nodes[3].sink.paused(7.0, "this machine was suspended")
+            self.world.run(0.35)
+        self.assertEqual(self.world.master(), 2)
+
+    def test_all_nodes_keep_their_master_through_recurring_long_stops(self):
+        self.start()
+        self.impair(ALL, cpu_stalls=Cycle(7.0, 1.0))
+        self.assert_commits_within(40)
+        self.assertEqual((self.count("role", "claiming"), self.count("kind", "node_failed")), (0, 0))
+
     def test_short_pause_of_all_nodes_is_counted_and_closes_no_link(self):
         self.start()
         driver = self.world.nodes[1].driver

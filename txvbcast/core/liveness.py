@@ -20,8 +20,8 @@ TICKS_PER_HEARTBEAT = 2
 STOPPED_AFTER_TIMEOUTS = 0.5
 #: After a stop of at least this many seconds, a node checks its standing with the cluster before it acts.
 LONG_STOP_S = 5.0
-#: A shorter stop that follows another within this many heartbeat timeouts only suspends the timers. If each one
-#: restarted them, a throttled node would never notice a failure.
+#: A stop that follows another within this many heartbeat timeouts only suspends the timers, however long it is. If each
+#: one restarted them, a node that runs only briefly between its stops would never notice a failure.
 RECURRING_TIMEOUTS = 10
 #: Factor by which the remembered lateness decays on each tick. It is slow because noisy neighbours tend to persist.
 LATENESS_DECAY = 0.998
@@ -87,8 +87,8 @@ class Liveness:
     def on_stopped(self, now_s: float, stop_s: float) -> None:
         """Restart the peers' timers after a stop of this node, or suspend them for a recurring one."""
         ran_s = now_s - stop_s - self._resumed_s
-        is_recurring = stop_s < LONG_STOP_S and ran_s < RECURRING_TIMEOUTS * self.heartbeat.timeout_s
-        self._resumed_s, self.is_throttled = now_s, is_recurring and ran_s < self.heartbeat.timeout_s
+        is_recurring = ran_s < RECURRING_TIMEOUTS * self.heartbeat.timeout_s
+        self._resumed_s, self.is_throttled = now_s, ran_s < self.heartbeat.timeout_s
         self._excused_s = max(0.0, stop_s - self.heartbeat.interval_s) if is_recurring else inf
         self.heard_s = {peer: self.excused(at_s) for peer, at_s in self.heard_s.items()}
         self.unlinked_s = {peer: self.excused(at_s) for peer, at_s in self.unlinked_s.items()}

@@ -608,8 +608,8 @@ class Replica:
         self._skip_to_heartbeat()
 
     def _on_pause_seen(self, event: inputs.PauseSeen) -> None:
-        if event.loaded or event.pause_s >= LONG_STOP_S:  # otherwise the late tick has covered any time that passed
-            self.liveness.on_stopped(self.context.now_s, LONG_STOP_S)
+        if event.loaded or event.pause_s >= LONG_STOP_S:
+            self.liveness.on_stopped(self.context.now_s, 0.0)  # the late tick has covered any time that passed
             self._on_stopped()
         if event.loaded and self._can_be_readmitted:
             self._on_disk_untrusted(event.evidence)

@@ -20,7 +20,7 @@ from txvbcast.core.inputs import (
     SnapshotLoaded,
     TimerFired,
 )
-from txvbcast.core.liveness import LONG_STOP_S, RECURRING_TIMEOUTS, TICKS_PER_HEARTBEAT
+from txvbcast.core.liveness import RECURRING_TIMEOUTS, TICKS_PER_HEARTBEAT
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
@@ -164,7 +164,7 @@ class AbsenceCheck(Check):
         now_s = node.clock.seconds()
         if now_s - observed.tick_s > (heartbeat.interval_s + heartbeat.timeout_s) / 2:
             stop_s, ran_s = now_s - observed.tick_s, observed.tick_s - observed.resumed_s
-            if ran_s > RECURRING_TIMEOUTS * heartbeat.timeout_s or stop_s > LONG_STOP_S + heartbeat.interval_s:
+            if ran_s > RECURRING_TIMEOUTS * heartbeat.timeout_s:
                 observed.awake_s = now_s
             else:  # a recurring stop counts for less than two heartbeat intervals
                 observed.leave_out(max(0.0, stop_s - 2 * heartbeat.interval_s))
