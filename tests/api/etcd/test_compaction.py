@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail, succeed
 
 from tests.api.etcd.test_services import ServicesCase
 from tests.api.grpc.in_memory_port import COMPACT, DELETE, PUT, TXN
 from txvbcast.api.etcd.rpcs import DEFRAGMENT
 from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.interfaces import Tx
+from txvbcast.kv.service import REQUEST_S
 from txvbcast.wire.kv_operations import Compact, encode_command
 from txvbcast.wire.messages import REVERTS_LEVEL, Mode
 
@@ -43,12 +44,18 @@ class CompactionTests(ServicesCase):
         self.assertEqual(store.compacted_at, 5)
 
     def test_defragment_fails_on_a_node_that_is_behind_its_master_but_needs_no_quorum(self):
-        for master, code in ((1, 14), (0, 0)):
+        for master, timeouts, code in ((1, 2, 14), (0, 1, 0)):
             self.driver.view.master, self.driver.holding = master, []
             stream = self.client.call(DEFRAGMENT.path, DEFRAGMENT.request())
-            self.driver.holding.pop().errback(NoQuorum("timed out"))
+            for _ in range(timeouts):
+                self.driver.holding.pop().errback(NoQuorum("timed out"))
             self.client.pump()
             self.assertEqual(self.client.status(stream)[0], code)
+
+    def test_defragment_succeeds_on_a_cluster_that_is_just_fast_enough_for_a_read(self):
+        self.driver.read_barrier = lambda timeout_s: succeed(1) if timeout_s >= REQUEST_S else fail(NoQuorum("slow"))
+        stream = self.client.call(DEFRAGMENT.path, DEFRAGMENT.request())
+        self.assertEqual(self.client.status(stream)[0], 0)
 
     def test_defragment_waits_for_the_snapshot_only_after_a_compaction_and_reports_its_failure(self):
         rewritten = Deferred()

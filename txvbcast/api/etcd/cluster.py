@@ -50,8 +50,9 @@ from txvbcast.wire.messages import Role
 VERSION: Final = "3.6.11"
 #: The version of the cluster as a whole and of its storage, which etcd gives without the patch level.
 CLUSTER_VERSION: Final = VERSION.rpartition(".")[0] + ".0"
-#: How long Defragment waits to learn of a compaction through another node. etcdctl gives up after 5 s.
-CATCH_UP_S: Final = 3.0
+#: Defragment's waits to learn of a compaction through another node. The first is short, so that a node that has just
+#: lost its master responds within etcdctl's 5 s. The second is for a slow cluster.
+CATCH_UP_WAITS_S: Final = (3.0, 60.0)
 
 BY_VBCAST: Final = CallError(Code.UNIMPLEMENTED, "etcdserver: members are changed with 'vbcast members'")
 NO_DOWNGRADE: Final = CallError(
@@ -174,11 +175,7 @@ class ClusterService:
         if not kv.discards:
             return DefragmentResponse()
         if not driver.lacks_master:
-            try:
-                await driver.read_barrier(CATCH_UP_S)
-            except NoQuorum as error:
-                if driver.view.master:  # otherwise, as in etcd, the call needs no quorum
-                    raise TIMED_OUT from error
+            await self._catch_up()
         if kv.compacted_at > 0:
             try:
                 with etcd_errors():
@@ -186,6 +183,17 @@ class ClusterService:
             except StoreError as error:
                 raise CallError(Code.FAILED_PRECONDITION, f"etcdserver: cannot defragment: {error}") from error
         return DefragmentResponse()
+
+    async def _catch_up(self) -> None:
+        """Wait until this node has applied all committed entries, or has no master. As in etcd, no quorum is needed."""
+        for timeout_s in CATCH_UP_WAITS_S:
+            try:
+                await self._node.driver.read_barrier(timeout_s)
+                return
+            except NoQuorum:
+                if not self._node.driver.view.master:
+                    return
+        raise TIMED_OUT
 
     async def hash(self, request: HashRequest, caller: CallInfo) -> HashResponse:
         """Return a checksum of all current keys and values on this node."""
