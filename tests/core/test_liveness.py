@@ -87,6 +87,23 @@ class LivenessTests(unittest.TestCase):
             self.tick(pause_s)
             self.assertEqual(self.liveness.silence_s(2, self.now_s), TICK_S + HEARTBEAT.interval_s, pause_s)
 
+    def test_recurring_pause_restarts_the_timer_of_a_peer_that_was_heard_since_the_previous_one(self) -> None:
+        self.tick(8.0)
+        self.tick()
+        self.liveness.on_heard(2, self.now_s)
+        self.tick(8.0)
+        silences = [self.liveness.silence_s(peer, self.now_s) for peer in (2, 3)]
+        self.assertEqual(silences, [0.0, 2 * TICK_S + HEARTBEAT.interval_s])
+
+    def test_only_a_short_pause_right_after_another_means_throttling(self) -> None:
+        self.tick(3.0)
+        self.tick(3.0)
+        self.assertTrue(self.liveness.is_throttled)
+        self.tick(8.0)
+        self.assertFalse(self.liveness.is_throttled)
+        self.liveness.on_stopped(self.now_s, 0.0)  # an adapter reports the same pause
+        self.assertFalse(self.liveness.is_throttled)
+
     def test_pause_keeps_the_set_of_tracked_peers(self) -> None:
         self.liveness.on_heard(4, self.now_s)
         self.tick(3.0)

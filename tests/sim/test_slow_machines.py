@@ -12,6 +12,7 @@ from txvbcast.core.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.machines import Cycle, Machines
+from txvbcast.sim.network import Conditions
 from txvbcast.sim.verdict import Exemption, Verdict
 from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import GrantLease, encode_command
@@ -96,6 +97,20 @@ class SlowMachineTests(unittest.SynchronousTestCase):
         self.start()
         self.impair(ALL, cpu_stalls=Cycle(7.0, 1.0))
         self.assert_commits_within(40)
+        self.assertEqual((self.count("role", "claiming"), self.count("kind", "node_failed")), (0, 0))
+
+    def test_master_that_resumes_first_from_a_second_long_pause_of_all_nodes_waits_a_whole_timeout(self):
+        self.start()
+        self.world.network.conditions = Conditions(datagram_loss=1.0)
+        for lead_s in (0.0, 0.3, 0.3, 0.3):
+            for node_id in ALL:
+                self.machines.change(node_id, process="frozen")
+            self.world.run(7)
+            self.machines.change(1, process="running")
+            self.world.run(lead_s)
+            for node_id in (2, 3):
+                self.machines.change(node_id, process="running")
+            self.world.run(2.07)
         self.assertEqual((self.count("role", "claiming"), self.count("kind", "node_failed")), (0, 0))
 
     def test_short_pause_of_all_nodes_is_counted_and_closes_no_link(self):

@@ -20,8 +20,8 @@ TICKS_PER_HEARTBEAT = 2
 STOPPED_AFTER_TIMEOUTS = 0.5
 #: After a stop of at least this many seconds, a node checks its standing with the cluster before it acts.
 LONG_STOP_S = 5.0
-#: A stop that follows another within this many heartbeat timeouts only suspends the timers, however long it is. If each
-#: one restarted them, a node that runs only briefly between its stops would never notice a failure.
+#: If a stop follows another within this many heartbeat timeouts, a timer that has run through both is only suspended.
+#: If each stop restarted it, a node that runs only briefly between its stops would never notice a failure.
 RECURRING_TIMEOUTS = 10
 #: Factor by which the remembered lateness decays on each tick. It is slow because noisy neighbours tend to persist.
 LATENESS_DECAY = 0.998
@@ -54,7 +54,8 @@ class Liveness:
     is_throttled: bool = False
     _expected_s: float = inf
     _resumed_s: float = -inf
-    _excused_s: float = inf
+    _previous_resumed_s: float = -inf
+    _excused_s: float = 0.0
 
     @property
     def tick_s(self) -> float:
@@ -85,17 +86,21 @@ class Liveness:
         return 0.0
 
     def on_stopped(self, now_s: float, stop_s: float) -> None:
-        """Restart the peers' timers after a stop of this node, or suspend them for a recurring one."""
+        """Restart the peers' timers after a stop of this node, but only suspend those that predate a recent stop.
+
+        :param stop_s: the part of the stop that this node's clock has counted, and that no earlier call has covered.
+        """
         ran_s = now_s - stop_s - self._resumed_s
-        is_recurring = ran_s < RECURRING_TIMEOUTS * self.heartbeat.timeout_s
-        self._resumed_s, self.is_throttled = now_s, ran_s < self.heartbeat.timeout_s
-        self._excused_s = max(0.0, stop_s - self.heartbeat.interval_s) if is_recurring else inf
+        self._previous_resumed_s = self._resumed_s if ran_s < RECURRING_TIMEOUTS * self.heartbeat.timeout_s else -inf
+        self._resumed_s, self._excused_s = now_s, max(0.0, stop_s - self.heartbeat.interval_s)
+        self.is_throttled = 0 < stop_s < LONG_STOP_S and ran_s < self.heartbeat.timeout_s
         self.heard_s = {peer: self.excused(at_s) for peer, at_s in self.heard_s.items()}
         self.unlinked_s = {peer: self.excused(at_s) for peer, at_s in self.unlinked_s.items()}
 
     def excused(self, since_s: float) -> float:
         """Return the new start of a timer that ran during the stop that has just ended. ``-inf`` is kept."""
-        return since_s if since_s == -inf else max(since_s, min(since_s + self._excused_s, self._resumed_s))
+        excused_s = inf if since_s > self._previous_resumed_s else self._excused_s
+        return max(since_s, min(since_s + excused_s, self._resumed_s))
 
     def on_heard(self, peer: int, now_s: float) -> None:
         """Record a frame or datagram from ``peer``."""

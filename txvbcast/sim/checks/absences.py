@@ -84,8 +84,9 @@ class ObservedAnnouncements:
     worked_s: dict[int, float] = attrs.field(factory=dict)
     announcements: dict[int, Announcement] = attrs.field(factory=dict)
 
-    def leave_out(self, stop_s: float) -> None:
-        """Leave a stop that began after the latest tick out of the peers' silence."""
+    def leave_out(self, stop_s: float, now_s: float) -> None:
+        """Leave a stop that began after the latest tick out of the peers' silence, or restart a silence that is new."""
+        self.heard_s.update({peer: now_s for peer, at_s in self.heard_s.items() if at_s > self.resumed_s})
         self.awake_s += stop_s
         for times in (self.heard_s, self.worked_s):
             times.update({peer: at_s + stop_s for peer, at_s in times.items() if at_s <= self.tick_s})
@@ -167,7 +168,7 @@ class AbsenceCheck(Check):
             if ran_s > RECURRING_TIMEOUTS * heartbeat.timeout_s:
                 observed.awake_s = now_s
             else:  # a recurring stop counts for less than two heartbeat intervals
-                observed.leave_out(max(0.0, stop_s - 2 * heartbeat.interval_s))
+                observed.leave_out(max(0.0, stop_s - 2 * heartbeat.interval_s), now_s)
             observed.resumed_s = now_s
         observed.tick_s = now_s
 
