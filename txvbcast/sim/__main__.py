@@ -383,7 +383,7 @@ def result_lines(result: Result) -> Iterator[str]:
 
 def _text(value: object) -> str:
     if isinstance(value, tuple):
-        return ", ".join(map(_text, value))
+        return ", ".join(map(_text, value)) or "-"
     if isinstance(value, Enum):
         return str(value.value)
     return f"{value:g}" if isinstance(value, float) else str(value)
