@@ -1345,7 +1345,7 @@ def datagrams_count_as_contact() -> Iterator[None]:
         yield
 
 
-@mutant(25, profile="lasting faults", seed=29)
+@mutant(27, profile="platforms", seed=9)
 def handover_to_silent_member() -> Iterator[None]:
     """A leaving master hands over to any member whose link is open, even if that member does not respond."""
 
