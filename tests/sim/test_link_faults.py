@@ -107,6 +107,19 @@ class ReopeningTests(LinkCase):
                     world.run_until(world.settled, 0.5, "the node is back")
                     self.assertNotIn("node_failed", [event["kind"] for _, _, event in world.events])
 
+    def test_node_without_udp_is_normal_after_a_pause_although_writes_continue(self):
+        for paused in ((3,), (1, 2, 3)):
+            world = self.start(udp=False)
+            for node_id in paused:
+                world.freeze(node_id)
+            world.run(6.0)
+            for node_id in paused:
+                world.thaw(node_id)
+            for write in range(100):
+                world.submit(2, b"%d" % write, Mode.BROADCAST, 5.0)
+                world.run(0.05)
+            self.assertEqual([node.driver.replica.own.standing for node in world.alive], [Standing.NORMAL] * 3)
+
     def test_slow_link_slow_disk_and_frozen_process_lose_no_link(self):
         world = self.start()
         world.network.bytes_per_s[3] = 20_000

@@ -84,7 +84,7 @@ class Heartbeats:
             heartbeat = self._make(term, peer)
             heartbeat = msgspec.structs.replace(heartbeat, state_sum=agreed, check_sums=check_sums, lags=lags)
             self.context.out.append(SendDatagram(peer, heartbeat))
-            if self._may_be_losing_datagrams(peer):
+            if self._may_be_losing_datagrams(term, peer):
                 self.context.send(peer, msgspec.structs.replace(heartbeat, urgent=True))
         self.checks.on_tick(term)
         self._resume_if_proved(term)
@@ -109,8 +109,8 @@ class Heartbeats:
         lags = [Lag(line.id, entries) for line in self.context.members if (entries := self.lag_of(line.id)) != 0]
         return tuple(sorted(lags, key=lambda lag: lag.entries or 0, reverse=True)[:LAGS_MAX])
 
-    def _may_be_losing_datagrams(self, peer: int) -> bool:
-        """Return whether ``peer`` has been silent for so long that its heartbeats should also be sent over TCP.
+    def _may_be_losing_datagrams(self, term: MasterTerm, peer: int) -> bool:
+        """Count a heartbeat to ``peer``, and return whether it should also be sent over TCP for lack of replies.
 
         A firewall may be dropping UDP datagrams, which could cause a healthy peer to be marked as failed, or keep
         an absent one from returning. A member that may be paused gets only a few, which would pile up in its link.
@@ -118,8 +118,13 @@ class Heartbeats:
         present = self.peers[peer].core.standing in (Standing.NORMAL, Standing.CATCHING_UP)
         silence_s, timeout_s = self.liveness.silence_s(peer, self.context.now_s), self.liveness.timeout_s
         # The silence of a member that is being copied suspends the leases, so it must not come from lost datagrams.
-        after_s = self.context.config.heartbeat.interval_s if self.peers[peer].core.is_copying else timeout_s / 2
-        return silence_s > after_s and (present or silence_s <= timeout_s)
+        interval_s, unanswered = self.context.config.heartbeat.interval_s, term.reports.unanswered
+        if silence_s > (interval_s if self.peers[peer].core.is_copying else timeout_s / 2):
+            unanswered.pop(peer, None)
+            return present or silence_s <= timeout_s
+        # A member that acknowledges writes is never silent, even if it receives no heartbeat.
+        unanswered[peer] = unanswered.get(peer, 0) + 1
+        return unanswered[peer] * interval_s > timeout_s
 
     def _make(self, term: MasterTerm, peer: int) -> Heartbeat:
         member, stands_in = self.journal.table[peer], self.election.passes_over_all
@@ -218,6 +223,7 @@ class Heartbeats:
             return
         if message.beat > term.plain_beat and not message.stands_in:
             self.election.failed_successors.backoffs.clear()  # this older member would be left without a master
+        term.reports.unanswered.pop(peer, None)
         term.reports.applied[peer] = message.applied
         self.checksums.on_reply(term.reports, peer, message.state_sum)
         self.checksums.checks.on_reply(term.reports, peer, message.check_sum)
