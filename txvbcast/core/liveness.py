@@ -40,7 +40,8 @@ class Liveness:
     :ivar theirs_s: each peer's configured heartbeat timeout, if it has sent one.
     :ivar leeway_s: the time added to every peer's timeout to allow for this node's own scheduling delay.
     :ivar stopped_after_s: if no tick occurs by this time, the node was paused.
-    :ivar is_throttled: whether the node ran for less than a heartbeat timeout between its last two stops.
+    :ivar is_throttled: whether the last stop was short, was detected by the node itself, and began less than a
+        heartbeat timeout after the previous one.
     """
 
     heartbeat: HeartbeatConfig
