@@ -101,6 +101,16 @@ class ExpiryTests(LeaseCase):
         self.cluster.stall(30)
         self.assert_expires_after(30 + 5)
 
+    def test_lease_expires_although_the_master_runs_only_briefly_between_stalls(self) -> None:
+        for _ in range(TTL_S // 2):
+            self.cluster.stall(1.5)
+            self.cluster.run(1.75)
+        self.assertIn(7, self.cluster.kv.store.held)
+        for _ in range(4 * TTL_S):
+            self.cluster.stall(1.5)
+            self.cluster.run(1.75)
+        self.assertNotIn(7, self.cluster.kv.store.held)
+
     def test_renewal_waits_while_an_expiry_may_still_commit_even_after_a_stall(self) -> None:
         errors: list[Exception] = [OutcomeUnknown("no response")]
         self.cluster.submit_error = lambda payload: errors.pop() if errors else no_quorum(payload)

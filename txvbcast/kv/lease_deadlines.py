@@ -8,6 +8,7 @@ does not depend on the number of leases.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 from typing import Final
 
 from txvbcast.kv.deadline_queue import DeadlineQueue
@@ -16,6 +17,9 @@ from txvbcast.wire.messages import LeaseDeadlines
 
 #: The time that is added to a stall, an absence or an election, so that lease holders can reconnect and renew.
 GRACE_S: Final = 0.5
+#: A stall counts for this long if the clock has run for less than ``GRACE_S`` since the previous one. Otherwise no
+#: lease would expire under a master that runs only briefly between its stalls. Every stall is longer than this.
+RECURRING_STALL_S: Final = 0.25
 #: The most leases in one ``LeaseDeadlines`` message.
 MESSAGE_LEASES_MAX: Final = 10_000
 
@@ -30,7 +34,7 @@ class LeaseClock:
 
     def __init__(self, real_s: float) -> None:
         self.now_ms = self.absent_ms = self.unsure_ms = 0
-        self._real_s = self._resumes_s = real_s
+        self._real_s, self._resumes_s = real_s, -inf
         self._now_s = self._absent_s = self._absent_until_s = 0.0
 
     def advance(self, real_s: float, stall_s: float, is_absent: bool) -> None:
@@ -39,9 +43,11 @@ class LeaseClock:
         :param stall_s: a longer time since the last call means that the master was stalled and has missed renewals.
         :param is_absent: whether a member has been absent since the last call.
         """
-        if real_s - self._real_s > stall_s:
-            self._resumes_s = real_s + GRACE_S
         before_s = self._now_s
+        if real_s - self._real_s > stall_s:
+            if self._real_s - self._resumes_s < GRACE_S:
+                self._now_s += RECURRING_STALL_S
+            self._resumes_s = real_s + GRACE_S
         self._now_s += max(0.0, real_s - max(self._real_s, self._resumes_s))
         self._real_s = real_s
         if is_absent:
