@@ -1215,7 +1215,7 @@ def bootstrap_counts_before_all_know() -> Iterator[None]:
 # --- snapshots --------------------------------------------------------------------------------
 
 
-@mutant(5, 21, profile="snapshots", seed=3)
+@mutant(5, 21, profile="snapshots")
 def dedup_table_left_out_of_the_snapshot() -> Iterator[None]:
     """A node that restores a snapshot forgets which requests were applied."""
     with replaced(DedupTable, "restore_rows", lambda self, rows: None):
@@ -1390,7 +1390,7 @@ def claim_has_a_fixed_timeout() -> Iterator[None]:
         yield
 
 
-@mutant(25, 29, profile="throttled CPUs", seed=62)
+@mutant(25, 29, profile="throttled CPUs", seed=138)
 def every_stop_restarts_the_return() -> Iterator[None]:
     """A node recovers from each late tick as from a long pause."""
     with replaced(replica, "LONG_STOP_S", 0.0):
