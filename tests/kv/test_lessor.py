@@ -102,14 +102,13 @@ class ExpiryTests(LeaseCase):
         self.assert_expires_after(30 + 5)
 
     def test_lease_expires_although_the_master_runs_only_briefly_between_stalls(self) -> None:
-        for _ in range(TTL_S // 2):
+        stalls = 0
+        while 7 in self.cluster.kv.store.held and stalls < 1000:
             self.cluster.stall(1.5)
-            self.cluster.run(1.75)
-        self.assertIn(7, self.cluster.kv.store.held)
-        for _ in range(4 * TTL_S):
-            self.cluster.stall(1.5)
-            self.cluster.run(1.75)
-        self.assertNotIn(7, self.cluster.kv.store.held)
+            self.cluster.run(1.625)
+            stalls += 1
+        interval_s = self.cluster.master.view.config.heartbeat.interval_s
+        self.assertApproximates(stalls * interval_s, TTL_S, 0.5)
 
     def test_renewal_waits_while_an_expiry_may_still_commit_even_after_a_stall(self) -> None:
         errors: list[Exception] = [OutcomeUnknown("no response")]

@@ -17,15 +17,15 @@ from txvbcast.wire.messages import LeaseDeadlines
 
 #: The time that is added to a stall, an absence or an election, so that lease holders can reconnect and renew.
 GRACE_S: Final = 0.5
-#: A stall counts for this long if the clock has run for less than ``GRACE_S`` since the previous one. Otherwise no
-#: lease would expire under a master that runs only briefly between its stalls. Every stall is longer than this.
-RECURRING_STALL_S: Final = 0.25
 #: The most leases in one ``LeaseDeadlines`` message.
 MESSAGE_LEASES_MAX: Final = 10_000
 
 
 class LeaseClock:
     """The time by which leases age. It stops while the master is stalled, and never runs faster than real time.
+
+    A stall counts as one heartbeat interval if the clock has run for less than ``GRACE_S`` since the previous one.
+    Otherwise no lease would expire under a master that runs only briefly between its stalls.
 
     :ivar now_ms: the time as of the last call of :meth:`advance`, counted from 0.
     :ivar absent_ms: the part of that time during which a member was absent.
@@ -37,16 +37,17 @@ class LeaseClock:
         self._real_s, self._resumes_s = real_s, -inf
         self._now_s = self._absent_s = self._absent_until_s = 0.0
 
-    def advance(self, real_s: float, stall_s: float, is_absent: bool) -> None:
+    def advance(self, real_s: float, stall_s: float, interval_s: float, is_absent: bool) -> None:
         """Advance the clock to the monotonic time ``real_s``.
 
         :param stall_s: a longer time since the last call means that the master was stalled and has missed renewals.
+        :param interval_s: the heartbeat interval, which is shorter than ``stall_s``.
         :param is_absent: whether a member has been absent since the last call.
         """
         before_s = self._now_s
         if real_s - self._real_s > stall_s:
             if self._real_s - self._resumes_s < GRACE_S:
-                self._now_s += RECURRING_STALL_S
+                self._now_s += interval_s
             self._resumes_s = real_s + GRACE_S
         self._now_s += max(0.0, real_s - max(self._real_s, self._resumes_s))
         self._real_s = real_s

@@ -245,8 +245,9 @@ class Lessor:
         """Return the master's state with its clock advanced, or None if this node is not timing leases."""
         view, state = self._node.view, self._state
         if state is not None:
-            stall_s = view.config.heartbeat.timeout_s + POLL_INTERVAL_S
-            state.term.clock.advance(self._clock.seconds(), stall_s, bool(state.absent))
+            heartbeat = view.config.heartbeat
+            stall_s = heartbeat.timeout_s + POLL_INTERVAL_S
+            state.term.clock.advance(self._clock.seconds(), stall_s, heartbeat.interval_s, bool(state.absent))
             if view.term is state.master_term:
                 self._follow_absences(state)
                 return state
