@@ -37,12 +37,12 @@ class LeaseClock:
         self._real_s, self._resumes_s = real_s, -inf
         self._now_s = self._absent_s = self._absent_until_s = 0.0
 
-    def advance(self, real_s: float, stall_s: float, interval_s: float, is_absent: bool) -> None:
+    def advance(self, real_s: float, stall_s: float, is_absent: bool, interval_s: float = 0.0) -> None:
         """Advance the clock to the monotonic time ``real_s``.
 
         :param stall_s: a longer time since the last call means that the master was stalled and has missed renewals.
-        :param interval_s: the heartbeat interval, which is shorter than ``stall_s``.
         :param is_absent: whether a member has been absent since the last call.
+        :param interval_s: the heartbeat interval, which is shorter than ``stall_s``.
         """
         before_s = self._now_s
         if real_s - self._real_s > stall_s:

@@ -247,7 +247,7 @@ class Lessor:
         if state is not None:
             heartbeat = view.config.heartbeat
             stall_s = heartbeat.timeout_s + POLL_INTERVAL_S
-            state.term.clock.advance(self._clock.seconds(), stall_s, heartbeat.interval_s, bool(state.absent))
+            state.term.clock.advance(self._clock.seconds(), stall_s, bool(state.absent), heartbeat.interval_s)
             if view.term is state.master_term:
                 self._follow_absences(state)
                 return state
