@@ -110,6 +110,14 @@ class ExpiryTests(LeaseCase):
         interval_s = self.cluster.master.view.config.heartbeat.interval_s
         self.assertApproximates(stalls * interval_s, TTL_S, 0.5)
 
+    def test_recurring_stalls_expire_no_lease_during_an_absence(self) -> None:
+        self.cluster.run(TTL_S - 1)
+        self.cluster.set_standing(2, Standing.INACTIVE)
+        for _ in range(100):
+            self.cluster.stall(1.5)
+            self.cluster.run(1.625)
+        self.assertIn(7, self.cluster.kv.store.held)
+
     def test_renewal_waits_while_an_expiry_may_still_commit_even_after_a_stall(self) -> None:
         errors: list[Exception] = [OutcomeUnknown("no response")]
         self.cluster.submit_error = lambda payload: errors.pop() if errors else no_quorum(payload)
