@@ -52,6 +52,9 @@ PLATFORM_SHARE = 0.1
 TRAITS_SHARE = 0.4
 #: The fraction of runs whose clients also compact the key-value store and defragment their nodes.
 COMPACTIONS_SHARE = 0.2
+#: The fraction of runs with clients of the key-value store, and of those with passing faults that also aim some.
+KV_CLIENTS_SHARE = 0.6
+AIMED_SHARE = 0.6
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -84,6 +87,8 @@ class Options:
     :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
     :ivar reverts: whether the run with lasting faults begins with those of :mod:`~txvbcast.sim.reverts`.
     :ivar compactions: whether the clients of :mod:`~txvbcast.sim.compactions` run too, unless disks lose entries.
+    :ivar kv_clients: whether those of :mod:`~txvbcast.sim.kv_clients` do.
+    :ivar aimed: whether the faults of :mod:`~txvbcast.sim.aimed_faults` are added, in a run that permits any fault.
     """
 
     nodes: int
@@ -121,6 +126,8 @@ class Options:
     lasting_kinds: tuple[str, ...] = ()
     reverts: bool = False
     compactions: bool = False
+    kv_clients: bool = False
+    aimed: bool = False
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -164,6 +171,8 @@ class Options:
             pauses_lose_packets=Random(f"pauses {seed} {soak}").random() < 0.5,
             traits=Random(f"traits {seed} {soak}").random() < TRAITS_SHARE,
             compactions=Random(f"compactions {seed} {soak}").random() < COMPACTIONS_SHARE,
+            kv_clients=Random(f"key-value clients {seed} {soak}").random() < KV_CLIENTS_SHARE,
+            aimed=Random(f"aimed faults {seed} {soak}").random() < AIMED_SHARE,
         )
         if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE:
             return options.with_lossy_disks()
