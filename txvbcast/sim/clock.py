@@ -110,6 +110,8 @@ class NodeClock:
 
     When the process resumes, overdue calls run before any network input, as in a real event loop. A hypervisor may also
     stop the guest's clock. The guest then cannot see the pause, and its calls are delayed by the length of the pause.
+
+    :ivar run_call: runs a call that is due. A CPU quota replaces it.
     """
 
     def __init__(self, world: SimClock) -> None:
@@ -118,6 +120,12 @@ class NodeClock:
         self._frozen_at_s: float | None = None
         self._overdue: list[tuple[float, Call]] = []
         self._dead = False
+        self.run_call: Callable[[Call], None] = Call.run
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process is neither frozen nor dead."""
+        return self._frozen_at_s is None and not self._dead
 
     def seconds(self) -> float:
         """Return the node's local time, which excludes pauses during which its clock was stopped."""
@@ -138,7 +146,7 @@ class NodeClock:
         elif due_s > self.seconds() + CLOCK_ERROR_S:
             self._world.post(due_s - self.seconds(), self._due, due_s, call)
         else:
-            call.run()
+            self.run_call(call)
 
     def freeze(self) -> None:
         """Postpone all scheduled calls until :meth:`thaw`, as if the process were paused."""

@@ -28,6 +28,8 @@ PROBE_BYTES = 20
 #: TCP's first retransmission timeout, which doubles with each attempt, and its limit.
 RETRANSMIT_S = 0.2
 RETRANSMIT_S_MAX = 120.0
+#: The longest turn of one connection on a link with a limited inbound bandwidth.
+TURN_S = 0.01
 
 _DIGEST_HEADER = struct.Struct("<dHH?")
 
@@ -109,9 +111,11 @@ class Flow:
 
     :ivar sent: the number of bytes written.
     :ivar arrived: the number of bytes that have reached the receiver's host, whether or not its process runs.
+    :ivar offered: the number of bytes that have reached its inbound bandwidth limit.
+    :ivar admitted: the number of bytes that have passed that limit.
     :ivar last_arrival_s: when the last message is due.
     :ivar transmitted_s: when it will have passed the sender's bandwidth limit.
-    :ivar lost: the size, handler and arguments of a message that awaits retransmission, and of those after it.
+    :ivar lost: the size, handler and arguments of the messages that await retransmission or that limit.
     :ivar is_dropped: whether a firewall has forgotten the connection, and drops these packets.
     :ivar is_closed: whether the receiver has closed the connection, but its reset was lost.
     """
@@ -121,6 +125,8 @@ class Flow:
     decoder: FrameDecoder[Message] = attrs.field(factory=FrameDecoder)
     sent: int = 0
     arrived: int = 0
+    offered: int = 0
+    admitted: int = 0
     last_arrival_s: float = 0.0
     transmitted_s: float = 0.0
     lost: deque[tuple[int, Callable[..., None], tuple[Any, ...]]] = attrs.field(factory=deque)
@@ -149,6 +155,9 @@ class SimNetwork:
     :ivar clogged: for each stalled pair, the time until which its traffic is held back.
     :ivar slow_s: the extra delay of each slow pair.
     :ivar bytes_per_s: the bandwidth of each host that has a limit. All that it sends shares one queue.
+    :ivar inbound_bytes_per_s: the bandwidth that the connections to a host share in turns. Datagrams do not wait,
+        because TCP keeps a backlog at the sender.
+    :ivar without_udp: the hosts whose datagrams are dropped, in both directions.
     :ivar refused: the pairs between which a firewall refuses connections.
     :ivar without_tcp: the hosts with which no connection can be opened, while their datagrams pass.
     :ivar throttled: the hosts that run only in slices. They complete a handshake without running at the same instant.
@@ -170,6 +179,9 @@ class SimNetwork:
         self.slow_s: dict[tuple[int, int], float] = {}
         self.bytes_per_s: dict[int, float] = {}
         self._busy_until_s: dict[int, float] = {}
+        self.inbound_bytes_per_s: dict[int, float] = {}
+        self._next_turn_s: dict[int, float] = {}
+        self.without_udp: set[int] = set()
         self.refused: set[tuple[int, int]] = set()
         self.without_tcp: set[int] = set()
         self.throttled: set[int] = set()
@@ -291,6 +303,7 @@ class SimNetwork:
     def _arrive(
         self, link: SimLink, flow: Flow, size_bytes: int, handle: Callable[..., None], args: tuple[Any, ...]
     ) -> None:
+        flow.offered += size_bytes
         flow.lost.append((size_bytes, handle, args))
         if len(flow.lost) == 1:
             self._deliver(link, flow, RETRANSMIT_S)
@@ -307,9 +320,27 @@ class SimNetwork:
                 if not self._is_lost(link.flows[flow.sender], 0):
                     self.break_link(flow.sender, host.node_id, "the connection was reset")
                 return
+            if host.node_id in self.inbound_bytes_per_s and flow.arrived + size_bytes > max(
+                flow.admitted, flow.arrived
+            ):
+                self._take_turn(link, flow)
+                return
             flow.lost.popleft()
             flow.arrived += size_bytes
             host.deliver(handle, *args)
+
+    def _take_turn(self, link: SimLink, flow: Flow) -> None:
+        """Pass a flow's next bytes through its receiver's bandwidth limit, after the flows that already wait."""
+        to, now_s, passed = flow.receiver.node_id, self.clock.seconds(), max(flow.admitted, flow.arrived)
+        bytes_per_s = self.inbound_bytes_per_s[to]
+        flow.admitted = min(flow.offered, passed + max(PACKET_BYTES, round(TURN_S * bytes_per_s)))
+        self._next_turn_s[to] = max(now_s, self._next_turn_s.get(to, 0.0)) + (flow.admitted - passed) / bytes_per_s
+        self.clock.post(self._next_turn_s[to] - now_s, self._deliver, link, flow, RETRANSMIT_S)
+
+    def queued_bytes(self, to: int) -> int:
+        """Return the number of bytes that are on their way to a host over its links."""
+        flows = [link.flows[to] for pair, link in self._links.items() if link.up and to in pair]
+        return sum(flow.sent - flow.arrived for flow in flows)
 
     def _is_lost(self, flow: Flow, size_bytes: int) -> bool:
         if size_bytes > SMALL_PACKET_BYTES and not self.small_mtu.isdisjoint((flow.sender, flow.receiver.node_id)):
@@ -365,7 +396,7 @@ class SimNetwork:
     def _progress(self, flow: Flow) -> int:
         """Return the bytes that have arrived, plus a number that rises while a message passes a bandwidth limit."""
         if flow.sender not in self.bytes_per_s or flow.lost:
-            return flow.arrived
+            return max(flow.arrived, flow.admitted)
         return flow.arrived + round(min(self.clock.seconds(), flow.transmitted_s) * self.bytes_per_s[flow.sender])
 
     def break_link(self, one: int, other: int, reason: str) -> None:
@@ -425,6 +456,8 @@ class SimNetwork:
     def send_datagram(self, sender: int, to: int, message: Message) -> None:
         """Send a datagram, which may be lost, duplicated or reordered."""
         random, conditions = self.random, self.conditions
+        if sender in self.without_udp or to in self.without_udp:
+            return
         if (sender, to) in self.cut or (conditions.datagram_loss and random.random() < conditions.datagram_loss):
             return
         data = encode_datagram(sender, CLUSTER_ID, message)
@@ -481,6 +514,7 @@ class SimNetwork:
         self.cut.clear()
         self.refused.clear()
         self.without_tcp.clear()
+        self.without_udp.clear()
         self.small_mtu.clear()
         self.slow_s.clear()
         self.clogged.clear()
