@@ -13,6 +13,7 @@ from txvbcast.core.context import TURN, ReplicaContext
 from txvbcast.core.effects import Send
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.replica import Replica
+from txvbcast.sim.outcomes import ClientRead
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import QuorumCheck, Read, ReadAt
 
@@ -51,6 +52,50 @@ class ConfirmingReadTests(unittest.SynchronousTestCase):
         request = self.start(3)
         self.step(1, inputs.PauseSeen(5.0, "a test", False))
         self.assertNotIn(ReadAt, self.responses(request))
+
+
+class MasterChangeTests(unittest.SynchronousTestCase):
+    """Reads while node 1 loses its mastership."""
+
+    def setUp(self) -> None:
+        world = self.world = World(1, 3, disk_s=(0.01, 0.02))
+        world.run_until(lambda: world.settled() and world.master() == 1, 20.0, "node 1 is master", 0.05)
+
+    def write(self, node_id: int) -> None:
+        """Run up to the moment at which a write is acknowledged."""
+        write = self.world.submit(node_id, b"k=new")
+        self.world.run_until(lambda: write.kind == "committed", 5.0, "the write commits", 0.00005)
+
+    def result_of(self, read: ClientRead) -> tuple[bytes | None, str]:
+        self.world.run_until(lambda: bool(read.ended_s), 10.0, "the read ends", 0.05)
+        return read.value, read.failed
+
+    def test_read_before_the_new_term_opens_sees_the_last_acknowledged_write(self) -> None:
+        self.write(1)
+        self.world.crash(1)
+        self.world.run(0.001)
+        for read in [self.world.read(node_id, b"k") for node_id in (2, 3)]:
+            self.assertEqual(self.result_of(read), (b"new", ""))
+
+    def test_reply_to_an_earlier_check_confirms_no_read_of_a_deposed_master(self) -> None:
+        world = self.world
+        world.read(1, b"k")
+        world.run(0.00005)
+        world.freeze(1)  # both replies wait in its sockets
+        world.run_until(lambda: world.master() > 1, 10.0, "another node is master", 0.05)
+        self.write(2)
+        world.nodes[1].deafen()
+        world.thaw(1, clock_stood=True)
+        read = world.read(1, b"k")
+        world.run(0.0001)
+        world.nodes[1].listen()
+        self.assertEqual(self.result_of(read), (b"new", ""))
+
+    def test_unanswered_read_is_sent_to_the_new_master(self) -> None:
+        self.write(1)
+        self.world.freeze(1)
+        for read in [self.world.read(node_id, b"k") for node_id in (2, 3)]:
+            self.assertEqual(self.result_of(read), (b"new", ""))
 
 
 class RestartTests(unittest.SynchronousTestCase):
