@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain, repeat
+from math import inf
 from typing import Final
 
 import attrs
-import msgspec
 from twisted.python.failure import Failure
 
 from txvbcast.config import LeasesConfig
@@ -21,8 +21,8 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
+from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.kv_operations import (
-    Command,
     ExpireLeases,
     GrantLease,
     PutOp,
@@ -40,19 +40,19 @@ HOLD_MAX_S: Final = 8.0
 #: The longest time that the master may take to commit an expiry that it decided before the holder's absence began.
 DECIDED_S: Final = 2.5
 
-_commands = msgspec.msgpack.Decoder(Command)
-
 
 @attrs.define(eq=False)
 class Holder:
     """A client that holds a lease and runs on a node's machine.
 
     :ivar until_s: the time until which the client may rely on its lease, or 0 if it has none.
+    :ivar expired_s: the time at which the lease expired.
     """
 
     node: SimNode
     lease: int
     until_s: float = 0.0
+    expired_s: float = inf
 
 
 class Holders(Watcher):
@@ -104,6 +104,8 @@ class Holders(Watcher):
             if isinstance(answer, Failure) or not answer.full_s:
                 holder.node.clock.callLater(0.1, self._begin, holder.node, clock)
                 return
+            if holder.expired_s < asked_s and holder.lease in self._holders:
+                self.world.violated(Violation(f"invariant 44: node {holder.node.node_id} renewed an expired lease"))
             holder.until_s = asked_s + TTL_S
             holder.node.clock.callLater(TTL_S / 3, self._renew, holder, clock)
 
@@ -125,7 +127,7 @@ class Holders(Watcher):
                 self._check(self._holders[lease], node)
 
     def _check(self, holder: Holder, node: SimNode) -> None:
-        now_s = self.world.clock.seconds()
+        now_s = holder.expired_s = self.world.clock.seconds()
         if now_s < holder.until_s:
             raise Violation(
                 f"invariant 31: the lease of a client on node {holder.node.node_id} expired "
@@ -146,6 +148,6 @@ def _expired(entry: Entry) -> Iterator[int]:
     names = chain.from_iterable(repeat(label.rm, label.count) for label in labels_of(entry.flight))
     for rm, payload in zip(names, entry.flight.items, strict=False):
         if rm == "kv":
-            command = _commands.decode(payload)
+            command = decode_operation(payload)
             if isinstance(command, ExpireLeases | UpdateLeases) and command.epoch == entry.epoch:
                 yield from command.leases if isinstance(command, ExpireLeases) else command.expired

@@ -12,12 +12,16 @@ from txvbcast.config.settings import QueueConfig
 from txvbcast.core.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Tx
+from txvbcast.sim.aimed_faults import AimedFaults
 from txvbcast.sim.checks import Violation
+from txvbcast.sim.checks.leaks import leaks
 from txvbcast.sim.checks.progress import WritesCommit
+from txvbcast.sim.checks.read_progress import ReadsProgress
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
 from txvbcast.sim.compactions import Compactions
 from txvbcast.sim.faults import FaultInjector
+from txvbcast.sim.kv_clients import KvClients
 from txvbcast.sim.lasting_faults import LastingFaults
 from txvbcast.sim.lease_holders import Holders
 from txvbcast.sim.node import SimNode
@@ -41,6 +45,8 @@ MEMBERS_CHANGE = 0.4
 OPERATOR_CHECKS = 5
 #: The quality of remote clients' connections while faults are injected.
 CLIENT_CONDITIONS = ClientConditions(link_break=0.002, clog=0.002)
+#: The shortest mean time between aimed faults. Most moments occur only in a cluster that has recovered.
+AIMED_EVERY_S_MIN = 1.5
 #: Interval between checks whether the cluster has settled, in virtual seconds.
 POLL_INTERVAL_S = 0.05
 
@@ -85,8 +91,12 @@ class Swarm:
         has_holders = any(isinstance(watcher, Holders) for watcher in watchers)
         holders = (Holders(is_slow=True),) if options.lasting and not has_holders else ()
         self.compactions = Compactions(Random(f"compactions {seed}"))
-        compactions = (self.compactions,) if options.compactions and not (options.lossy or options.reverts) else ()
-        clients = (self._clients, *remote, *compactions)
+        loses_nothing = not (options.lossy or options.reverts)
+        compactions = (self.compactions,) if options.compactions and loses_nothing else ()
+        self._kv_clients = KvClients(options, Random(f"key-value requests {seed}"))
+        kv_clients = self._kv_clients.watchers if options.kv_clients and loses_nothing else ()
+        reads = (ReadsProgress(),) if loses_nothing else ()
+        clients = (self._clients, *remote, *compactions, *kv_clients, *reads)
         self.world = self._make_world((self._windows, *clients, *progress, *holders, *watchers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
@@ -124,8 +134,17 @@ class Swarm:
             PlatformOperations(self._injector).run(self.options.seconds)
         else:
             world.clock.post(1.5, self._inject)
+            self._aim_faults()
             world.run(self.options.seconds)
         return self._finish()
+
+    def _aim_faults(self) -> None:
+        options = self.options
+        if options.aimed and not (options.must_commit or options.lossy):
+            every_s = max(options.fault_every_s, AIMED_EVERY_S_MIN)
+            aimed = AimedFaults(self._injector, Random(f"moments {self.seed}"), every_s, self._kv_clients.probe)
+            self._kv_clients.on_acknowledged = aimed.on_acknowledged
+            self.world.watchers.add(aimed)
 
     def _reverts(self) -> Reverts:
         return Reverts(self._injector, lambda: Swarm(self.seed, self.options)._reverts(), self.options.lasting_kinds)
@@ -147,6 +166,7 @@ class Swarm:
         self._faults_stopped = True
         self._clients.stop()
         self._remote.stop()
+        self._kv_clients.stop()
         self.compactions.stop()
         self._injector.stop_faults()
         self._windows.stop_faults()
@@ -155,6 +175,7 @@ class Swarm:
             world.run(LOSSY_END_TIMEOUTS * world.config.heartbeat.timeout_s)
             return world
         self._settle("a settled cluster and a response for every client")
+        self._check_idle()
         self._check_progress()
         world.check()
         return world
@@ -190,6 +211,16 @@ class Swarm:
             raise
         except AssertionError as error:
             raise Violation(f"invariant 15: {error}") from error
+
+    def _check_idle(self) -> None:
+        """Wait until the key-value clients have been served, and the nodes hold nothing for any request."""
+        world = self.world
+        until_s = world.clock.seconds() + SETTLE_TIMEOUTS * world.config.heartbeat.timeout_s
+        while problems := [*self._kv_clients.unfinished(), *(f"invariant 46: {leak}" for leak in leaks(world))]:
+            if world.clock.seconds() >= until_s:
+                raise Violation(f"{problems[0]}, long after the faults ended; {world.describe()}")
+            world.run(POLL_INTERVAL_S)
+        self._settle("a settled cluster after the last key-value request")
 
     def _check_progress(self) -> None:
         """Check that every node can serve a read and commit a transaction in every mode."""

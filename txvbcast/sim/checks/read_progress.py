@@ -1,0 +1,75 @@
+"""Invariant 45: a linearizable read neither fails nor hangs while its node serves other requests."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from txvbcast.core.effects import Effect, ReadFailed, ReadReady
+from txvbcast.core.inputs import Input, ReadRequested
+from txvbcast.errors import Committed
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.outcomes import Outcome
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+
+#: A read is lost once its node has served this many later requests, each sent half a heartbeat timeout after the
+#: previous one's response. Counting requests instead of seconds allows for machines of any speed.
+OVERTAKEN_MAX: Final = 4
+
+
+@attrs.define
+class WaitingRead:
+    """An outstanding read.
+
+    :ivar fails_from_s: the node's local time from which the read may time out.
+    :ivar counts_from_s: the time after which the next request must be sent to count in ``overtaken``.
+    """
+
+    began_s: float
+    fails_from_s: float
+    counts_from_s: float
+    overtaken: int = 0
+
+
+class ReadsProgress(Watcher):
+    """A check of all read barriers, including those of the key-value service and the lessor."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[SimNode, dict[int, WaitingRead]] = defaultdict(dict)
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        waiting = self._waiting[node]
+        if type(event) is ReadRequested and len(waiting) < node.driver.config.limits.pending:
+            now_s = self.world.clock.seconds()
+            waiting[event.ticket] = WaitingRead(now_s, node.driver.replica.context.now_s + event.timeout_s / 2, now_s)
+        for effect in effects if waiting else ():
+            if type(effect) is ReadReady and effect.ticket in waiting:
+                self._on_served(node, waiting.pop(effect.ticket).began_s)
+            elif type(effect) is ReadFailed and effect.ticket in waiting:
+                read = waiting.pop(effect.ticket)
+                if node.clock.seconds() < read.fails_from_s:
+                    raise Violation(f"invariant 45: a read on node {node.node_id} failed early: {effect.reason}")
+
+    def on_answer(self, outcome: Outcome) -> None:
+        node = self.world.nodes.get(outcome.node_id)
+        is_new = isinstance(outcome.answer, Committed) and outcome.request_id is None
+        if is_new and node is not None and node.driver.replica.own.is_normal:
+            self._on_served(node, outcome.began_s)
+
+    def on_death(self, node: SimNode) -> None:
+        self._waiting.pop(node, None)
+
+    def _on_served(self, node: SimNode, began_s: float) -> None:
+        for read in self._waiting[node].values():
+            if began_s > read.counts_from_s:
+                read.counts_from_s = self.world.clock.seconds() + self.world.config.heartbeat.timeout_s / 2
+                read.overtaken += 1
+                if read.overtaken >= OVERTAKEN_MAX:
+                    raise Violation(
+                        f"invariant 45: a read on node {node.node_id} has waited since {read.began_s:.3f} s, while "
+                        f"that node has served {read.overtaken} later requests, one after the other"
+                    )

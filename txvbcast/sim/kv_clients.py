@@ -1,0 +1,290 @@
+"""Simulated clients that read, write, watch and hold leases through each node's production key-value service."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.python.failure import Failure
+
+from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
+from txvbcast.kv.reader import CommandFailed
+from txvbcast.kv.service import REQUEST_S, KeyValueService
+from txvbcast.kv.watch_cursor import ENTRY, REVISION, Unit
+from txvbcast.sim.checks.kv_model import ModelResult, Rows
+from txvbcast.sim.checks.kv_store import KvCheck
+from txvbcast.sim.checks.leases import LeaseCheck
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.kv_commands import ALL_KEYS, BULK_KEYS, LEASES, RandomCommands
+from txvbcast.sim.kv_subscribers import Subscriber
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.options import Options
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+from txvbcast.wire import kv_operations as ops
+from txvbcast.wire.key_range import EVERYTHING, KeyRange
+
+#: The most requests per second, from all clients together.
+RATE_MAX: Final = 20.0
+#: The fraction of requests that are cancelled if they take longer than a random time.
+CANCELLED_SHARE: Final = 0.15
+#: The fraction of the runs with passing faults in which one revision is very large.
+BULK_SHARE: Final = 0.1
+#: The number of watches that clients keep open, per node.
+WATCHES_PER_NODE: Final = 2
+
+Request = Callable[[SimNode], Coroutine[Any, Any, None]]
+
+
+class KvClients(Watcher):
+    """A random workload on the first key-value store, which runs until :meth:`stop` is called.
+
+    It needs disks that lose nothing, and a store with the default limits.
+
+    :ivar watchers: this watcher and its checks, in the order in which a cluster needs them.
+    :ivar on_acknowledged: called when a node has reported the result of a write.
+    """
+
+    def __init__(self, options: Options, random: Random) -> None:
+        self._options = options
+        self._random = random
+        self._check = KvCheck()
+        self._model = self._check.model
+        self._leases = LeaseCheck(self._model, LEASES)
+        self._commands = RandomCommands(random, self._model)
+        self._services: dict[SimNode, KeyValueService] = {}
+        self._subscribers: list[Subscriber] = []
+        self._outstanding: dict[Deferred[None], SimNode] = {}
+        self._request_ids = map("kv{}".format, count())
+        self._is_stopped = False
+        self.watchers = (self._check, self._leases, self)
+        self.on_acknowledged: Callable[[SimNode], None] = lambda node: None
+        weights: dict[Request, float] = {
+            self._get: 3,
+            self._get_local: 1,
+            self._evaluate: 1,
+            lambda node: self._execute(node, self._commands.put()): 3,
+            lambda node: self._execute(node, self._commands.delete()): 0.5,
+            lambda node: self._execute(node, self._commands.transaction()): 3,
+            lambda node: self._execute(node, ops.GrantLease(random.choice(LEASES), random.randint(1, 2))): 1.5,
+            lambda node: self._execute(node, ops.RevokeLease(self._commands.lease())): 0.3,
+            lambda node: self._execute(node, ops.Compact(self._recent(self._model.revision))): 0.7,
+            lambda node: self._ask_lessor(node, self._commands.lease(), renews=random.random() < 0.8): 2,
+            self._write: 2,
+            self._tend_watches: 3,
+        }
+        self._mix = {request: weight * random.choice([0.2, 1, 1, 2]) for request, weight in weights.items()}
+
+    def on_world(self, world: Cluster) -> None:
+        super().on_world(world)
+        world.clock.post(0.5, self._load)
+        if self._options.faults and not self._options.must_commit and self._random.random() < BULK_SHARE:
+            world.clock.post(self._random.uniform(1.0, self._options.seconds), self._send_anywhere, self._bulk)
+
+    def on_life(self, node: SimNode) -> None:
+        if node.kv_managers:
+            lessor, later = node.assembled.leases, node.assembled.environment.turn.at_end
+            self._services[node] = KeyValueService(node.driver, node.kv_managers[0], node.clock, lessor, later)
+
+    def on_end(self) -> None:
+        for subscriber in self._subscribers:
+            subscriber.cancel()
+        for node, service in self._services.items():
+            if node.running and len(service.watches):
+                raise Violation(f"invariant 46: node {node.node_id} keeps {len(service.watches)} ended watches")
+
+    def stop(self) -> None:
+        """Send no further request, which abandons the leases, and read all watches."""
+        self._is_stopped = True
+        for subscriber in self._subscribers:
+            subscriber.node.deliver(subscriber.set_full, False)
+
+    def unfinished(self) -> Iterator[str]:
+        """Describe what the clients are waiting for, each as the violation that it is if it never happens."""
+        for node in self._outstanding.values():
+            if node.running:
+                yield f"invariant 15: a key-value request to node {node.node_id} receives no response"
+        for each in self._subscribers:
+            if each.is_open and each.missing:
+                yield f"invariant 42: a watch on node {each.node.node_id} does not receive {each.missing}"
+        for lease in self._leases.live:
+            yield f"invariant 31: the abandoned lease {lease} does not end"
+
+    def probe(self, node: SimNode) -> None:
+        """Read the keys on a running node at once, and ask it about each lease. Only ended ones are renewed."""
+        self._begin(node, partial(self._get, keys=ALL_KEYS))
+        for lease in LEASES:
+            self._begin(node, partial(self._ask_lessor, lease=lease, renews=lease not in self._model.leases))
+
+    # --- requests ---
+
+    def _load(self) -> None:
+        if not self._is_stopped:
+            burst = self._random.choice([1, 1, 1, 5])
+            self._send_anywhere(*self._random.choices(list(self._mix), list(self._mix.values()), k=burst))
+            self.world.clock.post(self._random.expovariate(min(self._options.rate, RATE_MAX / 2)), self._load)
+
+    def _send_anywhere(self, *requests: Request) -> None:
+        """Send requests to a random node. If that is paused, a few wait for it to resume."""
+        node = self._random.choice(list(self.world.serving.values()))
+        for request in requests if node.able or self._random.random() < 0.2 else ():
+            node.deliver(self._begin, node, request)
+
+    def _begin(self, node: SimNode, request: Request) -> None:
+        if self._is_stopped or not self._check.first_revision or node not in self._services:
+            return
+        response = Deferred.fromCoroutine(request(node))
+        self._outstanding[response] = node
+        response.addBoth(self._on_response, response)
+        if self._random.random() < CANCELLED_SHARE:
+            node.clock.callLater(10 ** self._random.uniform(-4.0, 0.0), response.cancel)
+
+    def _on_response(self, result: Failure | None, response: Deferred[None]) -> None:
+        del self._outstanding[response]
+        if result is not None and not result.check(SubmissionError, CancelledError):
+            self.world.clock.post(0.0, result.raiseException)
+
+    def _timeout_s(self) -> float:
+        return self._random.choice([0.3, 4.0, REQUEST_S])
+
+    def _recent(self, number: int) -> int:
+        return max(1, number - self._random.choice([-1, 0, 0, 1, 3, 10, 300]))
+
+    # --- reads ---
+
+    async def _get(self, node: SimNode, keys: KeyRange | None = None) -> None:
+        keys, committed = keys or self._commands.keys(), self._model.revision
+        reader = await self._services[node].read(self._timeout_s(), is_range=not keys.is_single)
+        revision, listing = reader.revision, reader.range(keys.key, keys.end)
+
+        def consume() -> None:
+            self._check.check_read(node, keys, revision, list(listing), committed)
+
+        node.clock.callLater(self._random.choice([0.0, 0.0, 0.5]), consume)  # later writes must not affect a listing
+
+    async def _get_local(self, node: SimNode) -> None:
+        """Read a recent revision without a quorum."""
+        service, keys = self._services[node], self._commands.keys()
+        reader = await service.read(self._timeout_s(), is_local=True, is_range=True)
+        current, revision = reader.revision, self._recent(reader.revision)
+        try:
+            rows = await service.run(reader.range_of_revision(keys.key, keys.end, revision))
+        except CommandFailed as error:
+            if revision <= current and not self._check.is_compacted(revision):
+                raise Violation(f"invariant 41: node {node.node_id} cannot read revision {revision}") from error
+        else:
+            self._check.check_read(node, keys, revision, list(rows))
+
+    async def _evaluate(self, node: SimNode) -> None:
+        """Run a read-only transaction, which does not enter the log."""
+        service, model, committed = self._services[node], self._model, self._model.revision
+        compare, keys = self._commands.compare(), self._commands.keys()
+        command = ops.TxnCommand((ops.Txn((compare,), 1, 1), *[ops.RangeOp(keys.key, keys.end)] * 2))
+        reader = await service.read(self._timeout_s(), is_range=True)
+        result, seen = await service.run(reader.evaluate(command))
+        async for each in service.results(command, result, REQUEST_S, seen):
+            self._check.check_read(node, keys, result.revision, list(each.keys or ()), committed)
+        assert result.done is not None
+        if result.done.steps[0].succeeded != model.holds(compare, model.position_after(result.revision)):
+            raise Violation(f"invariant 41: node {node.node_id} misjudged {compare} at revision {result.revision}")
+
+    # --- writes ---
+
+    async def _submit(self, node: SimNode, payload: bytes, send: Callable[[], Awaitable[ModelResult]]) -> None:
+        """Send a write, and compare its result or its failure with the log."""
+        record = self._check.commands[payload]
+        earlier = len(record.results)
+        record.allowed += 1
+        try:
+            result = await send()
+        except CommandFailed as error:
+            result = ModelResult(failure=error.failure)
+        except (Aborted, NoQuorum, Overloaded):
+            record.allowed -= 1
+            self._check.check_count(payload)
+            raise
+        self._check.check_result(node, payload, earlier, result)
+        self.on_acknowledged(node)
+
+    async def _execute(self, node: SimNode, command: ops.Command) -> None:
+        """Execute a command as the etcd port does."""
+        service, payload = self._services[node], ops.encode_command(command)
+
+        async def send() -> ModelResult:
+            result = await service.execute(command)
+            if result.revision > service.revision:
+                raise Violation(f"invariant 41: node {node.node_id} responded before it applied {result}")
+            if result.done is None or not isinstance(command, ops.TxnCommand):
+                return ModelResult(result.revision, (result.done.count,) if result.done else ())
+            steps: list[int | Rows] = [result.done.steps[0].succeeded]
+            async for each in service.results(command, result, REQUEST_S):
+                if each.keys is None and self._check.is_compacted(result.revision - 1):
+                    raise OutcomeUnknown("the results have been compacted")
+                steps.append(list(each.keys or ()) if isinstance(each.step, ops.RangeOp) else each.count)
+            return ModelResult(result.revision, tuple(steps))
+
+        if isinstance(command, ops.Compact):  # other workloads send the same payloads
+            await service.execute(command)
+        else:
+            await self._submit(node, payload, send)
+
+    async def _write(self, node: SimNode) -> None:
+        """Write a key as the HTTP port does, in any mode, and repeat the request if its outcome is unknown."""
+        payload, mode = self._commands.text_operation(), self._random.choice(self._options.modes)
+        attempt = partial(self._services[node].write, payload, mode, self._timeout_s(), next(self._request_ids))
+
+        async def send() -> ModelResult:
+            try:
+                _, result = await attempt()
+            except OutcomeUnknown as unknown:
+                try:
+                    _, result = await attempt()
+                except SubmissionError:
+                    raise unknown from None
+            return ModelResult(steps=(result.ok, result.found_version))
+
+        await self._submit(node, payload, send)
+
+    async def _bulk(self, node: SimNode) -> None:
+        await self._execute(node, self._commands.bulk_put())
+        await self._execute(node, ops.DeleteRangeOp(BULK_KEYS.key, BULK_KEYS.end))
+
+    # --- leases and watches ---
+
+    async def _ask_lessor(self, node: SimNode, lease: int, renews: bool) -> None:
+        service, asked_s = self._services[node], self.world.clock.seconds()
+        timeout_s = self._random.choice([None, self._timeout_s()])
+        if renews:
+            time = await self._leases.renewing(node, lease, service.keep(lease, timeout_s))
+        else:
+            time = await service.look_up(lease, timeout_s)
+        self._leases.check_response(node, lease, asked_s, time, renews)
+
+    async def _tend_watches(self, node: SimNode) -> None:
+        """Open a watch on a node, resume another node's watch there, or change how a client reads its watch."""
+        random, check = self._random, self._check
+        self._subscribers = [each for each in self._subscribers if not each.has_ended]
+        if len(self._subscribers) < WATCHES_PER_NODE * len(self.world.serving):
+            keys = random.choice([self._commands.keys(), self._commands.keys(), EVERYTHING])
+            if random.random() < 0.6:
+                self._watch(node, keys, REVISION, max(self._recent(self._model.revision), check.first_revision) + 1)
+            else:
+                self._watch(node, keys, ENTRY, max(self._recent(check.seq), check.first_seq) + 1)
+            return
+        subscriber = random.choice([each for each in self._subscribers if not each.is_open] or self._subscribers)
+        if not subscriber.is_open or random.random() < 0.3:
+            self._subscribers.remove(subscriber)
+            subscriber.node.deliver(subscriber.cancel)
+            self._watch(node, subscriber.keys, subscriber.unit, subscriber.next)
+        else:
+            subscriber.node.deliver(subscriber.set_full, random.random() < 0.3)
+            subscriber.node.deliver(subscriber.request_progress)
+
+    def _watch(self, node: SimNode, keys: KeyRange, unit: Unit, first: int) -> None:
+        service = self._services[node]
+        if node.driver.applied > self._check.first_seq:
+            self._subscribers.append(Subscriber(self._check, node, service, keys, unit, first))
