@@ -19,7 +19,7 @@ class PaceTests(unittest.SynchronousTestCase):
     """Node 3 is catching up, while the log grows by one entry in each tick. The heartbeat timeout is 0.4 s."""
 
     def setUp(self) -> None:
-        self.term: Any = SimpleNamespace(journal=SimpleNamespace(tail=100), stored={3: 0})
+        self.term: Any = SimpleNamespace(journal=SimpleNamespace(tail=100, committed=100, begin=0), stored={3: 0})
         self.set_standing(Standing.CATCHING_UP)
         self.pace = Pace(context(), 100, 100)
         self.wait(TICK_S)
@@ -32,6 +32,7 @@ class PaceTests(unittest.SynchronousTestCase):
         for _ in range(round(seconds / TICK_S)):
             self.pace.context.now_s += TICK_S
             self.term.journal.tail += 1
+            self.term.journal.committed += 1
             self.pace.on_tick(self.term)
         return self.pace.has_caught_up(self.term, 3)
 
@@ -44,6 +45,40 @@ class PaceTests(unittest.SynchronousTestCase):
             self.term.stored[3] = tail
             results.append(self.wait(TICK_S))
         return results
+
+    def fetch(self, seconds: float, entries_per_tick: float) -> list[int]:
+        """Store the log at a steady rate, and return the member's lag in entries whenever it had caught up."""
+        lags, first = [], self.term.stored[3]
+        for tick in range(1, round(seconds / TICK_S)):
+            self.term.stored[3] = min(self.term.journal.tail, first + int(tick * entries_per_tick))
+            if self.wait(TICK_S):
+                lags.append(self.term.journal.tail - self.term.stored[3])
+        return lags
+
+    def test_absence_counts_as_no_round(self) -> None:
+        self.set_standing(Standing.INACTIVE)
+        self.wait(TICK_S)
+        self.assertEqual(self.rounds(10, 10), [False, True])
+        self.set_standing(Standing.CATCHING_UP)
+        self.assertEqual([self.wait(0), self.wait(TICK_S), *self.rounds(10)], [False] * 3)
+
+    def test_member_that_slowly_reduces_its_backlog_has_caught_up_only_at_its_end(self) -> None:
+        self.assertLess(max(self.fetch(150, 1.1)) * TICK_S, 1.5)
+
+    def test_member_whose_backlog_stays_the_same_has_not_caught_up(self) -> None:
+        self.assertEqual(self.fetch(100, 1), [])
+
+    def test_stall_does_not_excuse_a_backlog(self) -> None:
+        self.assertEqual([self.fetch(30, 1), self.wait(6), self.fetch(100, 1)], [[], False, []])
+
+    def test_member_for_which_commits_wait_keeps_pace_despite_its_backlog(self) -> None:
+        self.term.journal.committed = 0
+        self.assertNotEqual(self.fetch(40, 1), [])
+
+    def test_member_that_needs_one_snapshot_after_another_has_not_caught_up(self) -> None:
+        for _ in range(4):
+            self.term.journal.begin = self.term.journal.tail
+            self.assertEqual(self.rounds(5), [False])
 
     def test_member_with_the_log_of_the_previous_tick_has_caught_up(self) -> None:
         self.assertEqual(self.rounds(TICK_S), [True])
@@ -73,6 +108,7 @@ class PaceTests(unittest.SynchronousTestCase):
 
     def test_inactive_member_keeps_pace_but_a_failed_one_does_not(self) -> None:
         self.set_standing(Standing.INACTIVE)
+        self.wait(TICK_S)
         self.assertEqual(self.rounds(1, 1), [False, True])
         self.set_standing(Standing.FAILED)
         self.assertFalse(self.wait(TICK_S))
