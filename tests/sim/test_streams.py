@@ -9,7 +9,7 @@ from twisted.trial import unittest
 from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
 from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.follower import SPARED_ENTRIES
+from txvbcast.core.fetch_sources import SPARED_ENTRIES
 from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.watch import Watcher

@@ -27,7 +27,13 @@ FOLDER = Path(__file__).parent / "vectors"
 SENDER = 3
 _LINE_BYTES = 32
 #: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
-LATER_FIELDS = {"FlightId.nonce", "HeartbeatReply.chain", "LogSummary.tentative"}
+LATER_FIELDS = {
+    "FlightId.nonce",
+    "Heartbeat.backlogged",
+    "HeartbeatReply.backlogged",
+    "HeartbeatReply.chain",
+    "LogSummary.tentative",
+}
 
 
 @attrs.frozen
