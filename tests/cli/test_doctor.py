@@ -200,7 +200,7 @@ class StoreTests(DoctorCase):
 
     async def test_quota_that_exceeds_the_memory_is_a_warning(self) -> None:
         self.change(5, quota_bytes=2 << 30, history_bytes=64 << 20)
-        await self.expect(WARNING, "quota", "has only 1.0GiB", "set kv.quota to 410MiB on every node")
+        await self.expect(WARNING, "quota", "has only 1.0GiB", "set kv.quota to 252MiB on every node")
 
     async def test_store_that_nears_its_quota_is_a_warning(self) -> None:
         self.change(95, quota_bytes=100 << 20)

@@ -12,9 +12,12 @@ MIB, GIB = 1 << 20, 1 << 30
 
 
 class QuotaTests(SynchronousTestCase):
-    def test_default_quota_fits_a_machine_of_4_gb_but_not_twice(self) -> None:
-        self.assertIsNone(check_quota(2 * GIB, 256 * MIB, 1, 3700 * MIB))
-        self.assertIn("has only 3.6GiB", str(check_quota(2 * GIB, 256 * MIB, 2, 3700 * MIB)))
+    def test_default_quota_fits_a_machine_of_8_gb_but_not_twice(self) -> None:
+        self.assertIsNone(check_quota(2 * GIB, 256 * MIB, 1, 7400 * MIB))
+        self.assertIn("has only 7.2GiB", str(check_quota(2 * GIB, 256 * MIB, 2, 7400 * MIB)))
+
+    def test_store_that_fits_only_until_it_needs_a_snapshot_gets_a_warning(self) -> None:
+        self.assertIn("to receive a snapshot", str(check_quota(2 * GIB, 256 * MIB, 1, 3700 * MIB)))
 
     def test_node_without_a_quota_or_a_store_gets_no_warning(self) -> None:
         self.assertEqual([check_quota(0, GIB, 1, MIB), check_quota(GIB, GIB, 0, MIB)], [None, None])
