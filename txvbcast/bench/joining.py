@@ -10,13 +10,17 @@ import click
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import host_info
 from txvbcast.bench.clusters import LocalNodes, local_nodes
-from txvbcast.bench.conditions import SOME, on_this_machine
+from txvbcast.bench.conditions import MOST, SOME, on_this_machine
+from txvbcast.bench.load import LoadSpec
+from txvbcast.bench.load_native import PROGRAM, RM, TIMEOUT_S, payloads
 from txvbcast.bench.options import payload_option, seconds_option
 from txvbcast.bench.peak import PeakSampler
 from txvbcast.bench.report import number, progress, ratio, write_report
 from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
+from txvbcast.bench.store_writer import BATCH_BYTES_MAX
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
+from txvbcast.client.blocking import connect
 from txvbcast.deploy.local_cluster import LocalNode
 
 MISSED_BYTES = 2 << 30
@@ -35,7 +39,7 @@ HEADINGS = ("", ">committed/s", ">MB/s")
 class JoinResult:
     """The results of ``vbcast bench joining``, in which a stopped member catches up from a snapshot.
 
-    :ivar before_per_s: the commit rate with all members.
+    :ivar before_per_s: the commit rate with all members and a full store.
     :ivar away_per_s: the commit rate while the member is stopped.
     :ivar meanwhile_per_s: the commit rate while the member catches up.
     :ivar took_s: the time from starting the member's process until it is normal.
@@ -76,7 +80,7 @@ class JoinResult:
 def joining(missed_bytes: int, keys: int, payload_bytes: int, seconds: float, as_json: bool) -> int:
     """Stop one of three members, commit more than the log retains for it, and restart it so that it needs a snapshot.
 
-    The load continues throughout, with 64 outstanding transactions.
+    The store is filled first. The load then continues throughout, with 64 outstanding transactions.
 
     The exit code is 1 if throughput during catch-up falls below 70% of the initial rate, or if the member's peak memory
     use exceeds its final use by more than 150 MiB.
@@ -101,6 +105,8 @@ def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int
             result = load.result()
         return result.total, result.answered / seconds
 
+    progress(f"filling the store with {keys} keys")
+    _fill(nodes, spec)
     progress("measuring the cluster with all its members")
     before_per_s = window()[1]
     member = nodes.cluster.nodes[max(nodes.cluster.nodes)]
@@ -128,6 +134,19 @@ def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int
         most_bytes=memory.peak,
         after_bytes=host_info.memory_bytes(member.pid) or 0,
     )
+
+
+def _fill(nodes: LocalNodes, spec: LoadSpec) -> None:
+    """Write each of the load's keys twice, which also fills the key history. A full store is slower than an empty one.
+
+    :raises RuntimeError: if a write fails.
+    """
+    puts, count = 2 * payloads(spec, 0, spec.outstanding), max(1, min(MOST, BATCH_BYTES_MAX // spec.payload_bytes))
+    endpoint, tls = f"tcp:{spec.targets[0]}", nodes.cluster.credentials
+    with connect(endpoint, silence_timeout=TIMEOUT_S, program=PROGRAM, tls=tls) as client:
+        for first in range(0, len(puts), count):
+            if failures := client.submit_many(RM, puts[first : first + count], timeout=TIMEOUT_S).failures:
+                raise RuntimeError(f"cannot fill the store: {next(iter(failures.values()))}")
 
 
 class _CatchUp:
