@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from typing import Any
 
+from twisted.logger import capturedLogs, formatEvent
+
 from tests.sim.test_snapshots import SnapshotCase, small
 from txvbcast.config import QueueConfig
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.kv import staging
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.pacer import Pacer
+from txvbcast.node.snapshots.snapshot_merge import DeltaMerger
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
+from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
+from txvbcast.wire.kv_values import StoredValue
 
 KEYS = 100
 
@@ -22,6 +29,66 @@ class Stores(Watcher):
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
         world.further_managers = lambda: (KeyValueManager(),)
+
+
+class SharingTests(SnapshotCase):
+    """Node 2 has an earlier state of the store, and needs a snapshot with several deltas."""
+
+    def setUp(self) -> None:
+        self.patch(DeltaMerger, "start", lambda merger: None)
+        world = self.cluster = World(config=small(queue=QueueConfig(max_bytes=50_000)), watchers=(Stores(),))
+        world.run_until(world.quiet, 10, "the cluster has a master")
+        self.put(range(KEYS))
+        self.put(range(10, KEYS))
+        self.put(range(20, KEYS))
+        self.store = world.nodes[2].managers[0].store
+        world.network.isolate(2)
+        self.put([*range(KEYS - 15, KEYS), KEYS])
+        world.nodes[1].driver.submit("kv", delete_payload("key 1"))
+        self.write(world, 30, size=10_000)
+        world.run(1)
+
+    def put(self, numbers) -> None:
+        for number in numbers:
+            self.cluster.nodes[1].driver.submit("kv", put_payload(f"key {number}", bytes(1500)))
+        self.cluster.run(0.5)
+
+    def install(self) -> int:
+        """Let node 2 catch up, and return the number of snapshots that it has rejected."""
+        world, source = self.cluster, self.cluster.nodes[1].managers[0].store
+        world.network.heal()
+        with capturedLogs() as events:
+            world.run_until(world.quiet, 30, "node 2 is back")
+        self.assertIn(CoverageProbe.SNAPSHOT_INSTALLED, world.nodes[2].driver.replica.context.reached)
+        self.assertEqual(self.store.values, source.values)
+        self.assertEqual([*self.store.history.all_rows()], [*source.history.all_rows()])
+        return sum("rejected snapshot" in formatEvent(event) for event in events)
+
+    def objects(self) -> dict[int, Any]:
+        events = [*self.store.history.since(0)]
+        past = [value for event in events for value in (event.before, event.after) if value]
+        return {id(each): each for each in (*self.store.values, *self.store.values.values(), *past)}
+
+    def test_only_changes_take_new_memory(self) -> None:
+        before = self.objects()
+        self.assertEqual(self.install(), 0)
+        self.assertEqual(len(self.objects().keys() - before), 15 + 2 + 1)  # the values, a new row, and a deletion
+
+    def test_outdated_rows_of_earlier_deltas_are_never_held(self) -> None:
+        before, held, add = self.objects(), [], Loaded.add
+
+        def counted(loaded: Loaded, *given: Any) -> None:
+            add(loaded, *given)
+            rows = loaded.parts.get("kv", {}).values()
+            held.append(sum(isinstance(row, StoredValue) and id(row) not in before for row in rows))
+
+        self.patch(Loaded, "add", counted)
+        self.install()
+        self.assertEqual(max(held), 16)
+
+    def test_snapshot_replaces_a_corrupt_row_at_the_second_attempt(self) -> None:
+        self.store.values["key 2"] = StoredValue(b"corrupt", 1)
+        self.assertEqual(self.install(), 1)
 
 
 class InstallTests(SnapshotCase):

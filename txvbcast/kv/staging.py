@@ -28,10 +28,17 @@ class StagedStore:
 
 
 def stage(
-    rows: Mapping[str, StoredValue], history: dict[str, msgspec.Raw], leases: Iterable[str], counters: Mapping[str, int]
+    rows: Mapping[str, StoredValue],
+    history: dict[str, msgspec.Raw],
+    leases: Iterable[str],
+    counters: Mapping[str, int],
+    current: Mapping[str, StoredValue] | None = None,
 ) -> Steps[StagedStore]:
-    """Process the rows of a store and of its tables. This empties ``history``, so that it is never in memory twice."""
-    parts = yield from decoded(history, rows)
+    """Process the rows of a store and of its tables. This empties ``history``, so that it is never in memory twice.
+
+    :param current: the rows that the snapshot replaces, with which its key history shares equal values.
+    """
+    parts = yield from decoded(history, rows, current)
     held: dict[int, set[str]] = {}
     for lease in leases:
         held[int(lease)] = set()
