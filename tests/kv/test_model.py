@@ -95,7 +95,7 @@ class UndoneFixTests(ModelCase):
     def test_slow_watch_that_ignores_a_compaction_loses_deletions(self) -> None:
         catch_up, on_batch = Watches._catch_up, EtcdWatch.on_batch
 
-        def ignore_compaction(watches: Watches, watch: Watch) -> Batch | None:
+        def ignore_compaction(watches: Watches, watch: Watch) -> int:
             if not isinstance(watch.sink, EtcdWatch):
                 return catch_up(watches, watch)
             with mock.patch.object(watches, "oldest", lambda unit: watches._kv.store.history.dropped + 1):

@@ -7,7 +7,8 @@ does not depend on the number of leases.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from itertools import compress
 from math import inf
 from typing import Final
 
@@ -130,9 +131,12 @@ class Deadlines:
             self._limits.discard(lease)
         return at_limit + others
 
-    def messages(self, epoch: int, grants: int) -> Iterator[LeaseDeadlines]:
-        """Yield all deadlines for the next master. This only copies arrays, so that it does not delay a handover."""
-        columns = tuple(self.due_ms), tuple(self.due_ms.values()), tuple(self._absent_before_ms.values())
-        for start in range(0, len(self.due_ms), MESSAGE_LEASES_MAX):
+    def messages(self, epoch: int, grants: int, omitted: Collection[int]) -> Iterator[LeaseDeadlines]:
+        """Yield the deadlines for the next master. This only copies arrays, so that it does not delay a handover."""
+        columns = [tuple(self.due_ms), tuple(self.due_ms.values()), tuple(self._absent_before_ms.values())]
+        if omitted:
+            is_sent = [lease not in omitted for lease in self.due_ms]
+            columns = [tuple(compress(column, is_sent)) for column in columns]
+        for start in range(0, len(columns[0]), MESSAGE_LEASES_MAX):
             parts = (column[start : start + MESSAGE_LEASES_MAX] for column in columns)
             yield LeaseDeadlines(epoch, grants, self._clock.now_ms, self._clock.absent_ms, *parts)

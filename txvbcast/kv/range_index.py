@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Generic, TypeVar
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any, Final, Generic, TypeVar
 
 from txvbcast.wire.key_range import KeyRange
 
 T = TypeVar("T")
+
+#: A search can be paused after this many lookups of a key, or comparisons with a range.
+STEP_LOOKUPS: Final = 256
 
 
 class RangeIndex(Generic[T]):
@@ -17,15 +22,6 @@ class RangeIndex(Generic[T]):
         self._single: dict[bytes, dict[T, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[T, None]]] = {}
         self._others: dict[KeyRange, dict[T, None]] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._single or self._prefixes or self._others)
-
-    def __iter__(self) -> Iterator[T]:
-        buckets: list[dict[Any, dict[T, None]]] = [self._single, *self._prefixes.values(), self._others]
-        for bucket in buckets:
-            for group in bucket.values():
-                yield from group
 
     def _bucket(self, key_range: KeyRange) -> tuple[dict[Any, dict[T, None]], object]:
         if key_range.is_single:
@@ -48,14 +44,35 @@ class RangeIndex(Generic[T]):
         if not groups and groups is self._prefixes.get(len(key_range.key)):
             del self._prefixes[len(key_range.key)]
 
-    def groups(self, key: bytes) -> Iterator[dict[T, None]]:
-        """Yield the group of watchers of each key range that contains ``key``."""
-        if key in self._single:
-            yield self._single[key]
-        for length, prefixes in self._prefixes.items():
-            found = prefixes.get(key[:length])
-            if found is not None:
-                yield found
-        for key_range, group in self._others.items():
-            if key_range.has(key):
-                yield group
+    def search(self, keys: Sequence[bytes]) -> Iterator[tuple[dict[T, None], list[int]] | None]:
+        """Yield the group of each key range that contains some of ``keys``, with their offsets in ascending order.
+
+        None is yielded after each step of a long search. The index may change meanwhile, but the results for watchers
+        that are added then are incomplete.
+        """
+        found: dict[int, tuple[dict[T, None], list[int]]] = {}
+        lookups = 0
+        for offset, key in enumerate(keys):
+            if group := self._single.get(key):
+                found.setdefault(id(group), (group, []))[1].append(offset)
+            for length, prefixes in self._prefixes.items():
+                if group := prefixes.get(key[:length]):
+                    found.setdefault(id(group), (group, []))[1].append(offset)
+            lookups += 1 + len(self._prefixes)
+            while lookups >= STEP_LOOKUPS:
+                lookups -= STEP_LOOKUPS
+                yield None
+        yield from found.values()
+        if self._others and keys:
+            yield from self._search_others(keys)
+
+    def _search_others(self, keys: Sequence[bytes]) -> Iterator[tuple[dict[T, None], list[int]] | None]:
+        offsets = sorted(range(len(keys)), key=keys.__getitem__)
+        ordered, ranges = sorted(keys), iter(self._others.copy().items())
+        for _ in range(0, len(self._others), STEP_LOOKUPS):
+            for key_range, group in islice(ranges, STEP_LOOKUPS):
+                if key_range.key <= ordered[-1] and (key_range.end is None or ordered[0] < key_range.end):
+                    end = None if key_range.end is None else bisect_left(ordered, key_range.end)
+                    if inside := offsets[bisect_left(ordered, key_range.key) : end]:
+                        yield group, sorted(inside)
+            yield None

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import attrs
 
 from txvbcast.kv.history import KeyHistory
-from txvbcast.kv.store import KvStore
 from txvbcast.wire.key_names import key_of, name_ranges
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
@@ -26,6 +25,21 @@ UNSORTED_EVENTS: Final = 128
 SEARCH_EVENTS: Final = 10
 
 
+class EventSource(Protocol):
+    """A store, or a :class:`txvbcast.kv.watch_backlog.Backlog` of its events."""
+
+    history: KeyHistory
+    revision: int
+
+    @property
+    def watched_from(self) -> int:
+        """The earliest revision from which the key history is complete."""
+
+    @property
+    def watched_after(self) -> int:
+        """The seq of the log entry after which the key history is complete."""
+
+
 @attrs.frozen(eq=False)
 class Unit:
     """The numbering by which a watch's client names its position: revisions, or the seqs of log entries.
@@ -37,9 +51,9 @@ class Unit:
     """
 
     number_of: Callable[[KeyEvent], int]
-    oldest: Callable[[KvStore], int]
-    latest: Callable[[KvStore], int]
-    position_after: Callable[[KvStore, int], int]
+    oldest: Callable[[EventSource], int]
+    latest: Callable[[EventSource], int]
+    position_after: Callable[[EventSource, int], int]
 
 
 REVISION: Final = Unit(
@@ -98,7 +112,7 @@ class Cursor:
     next: int
     skip: int = 0
 
-    def read(self, store: KvStore, key_range: KeyRange | None = None) -> Batch:
+    def read(self, store: EventSource, key_range: KeyRange | None = None) -> Batch:
         """Return the next batch of events, and advance past it. The history must still contain this position.
 
         :param key_range: the keys to include, or None for all.

@@ -18,6 +18,7 @@ from txvbcast.api.etcd import watch as etcd_watch
 from txvbcast.api.http2 import streams
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.kv import event_index, executor, history, watch_cursor, watches
+from txvbcast.runtime import pacer
 from txvbcast.sim.world import World
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv_operations import (
@@ -47,6 +48,9 @@ SMALL_LIMITS = (
     (watches, "QUIET_CHANGES", 25),
     (executor, "STEP_KEYS", 4),
     (history, "PART_CHANGES", 8),
+    (pacer, "WORK_PER_TURN", 60),
+    (etcd_watch, "RESUMED_PER_TURN", 2),
+    (etcd_watch, "SHARED_EVENTS_MIN", 2),
 )
 #: A node in a quiet partition keeps its clients but is sent no commands, and no key changes after it has rejoined.
 FAULTS = ("partition", "partition", "quiet partition", "quiet partition", "crash", "handover")

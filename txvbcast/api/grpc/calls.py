@@ -104,6 +104,10 @@ class CallStream(Protocol):
     def is_full(self) -> bool:
         """Whether the send buffer is full. If so, stop sending until :meth:`StreamReceiver.ready` is called."""
 
+    @property
+    def encoding(self) -> object:
+        """A value that is equal for streams that can share the results of :meth:`encode`."""
+
     def charge_to(self, budget: ResponseBudget, /) -> None:
         """Charge large messages to ``budget`` until the client has read them."""
 

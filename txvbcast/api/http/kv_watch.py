@@ -74,6 +74,7 @@ class KeyWatch(ServerSentEvents):
         self._first = watches.upcoming(ENTRY) if first is None else first or watches.oldest(ENTRY)
         self._watch: Watch  # from the start of the stream
         self._begun = False  # whether a part of the next entry has been sent
+        self._position = 0  # the last one that was sent, which the next must not precede
         self._check: Deferred[None] | None = None
         self._is_checking = False
 
@@ -86,7 +87,7 @@ class KeyWatch(ServerSentEvents):
 
     def _watch_from(self, first: int) -> None:
         """Start at the entry ``first``. The position is sent, so that the client can resume before any change."""
-        self._begun = False
+        self._begun, self._position = False, 0
         self._watch = self._watches.add(self._key_range, Cursor(ENTRY, first), self, MemoryGate(self._budget))
         self._send_position()
         self._watches.start(self._watch)
@@ -164,7 +165,8 @@ class KeyWatch(ServerSentEvents):
             self._send_position()
 
     def _send_position(self) -> None:
-        self._request.write(b"id: %d\n\n" % self._watches.delivered_seq(self._watch))
+        self._position = max(self._position, self._watches.delivered_seq(self._watch))
+        self._request.write(b"id: %d\n\n" % self._position)
 
     def _stop(self) -> None:
         super()._stop()

@@ -6,15 +6,12 @@ A watch that waits for memory holds only its position in the key history.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 import attrs
 
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget, Share
 from txvbcast.kv.watch_cursor import Batch
-
-#: The approximate size of an encoded event, without its key and values.
-EVENT_BYTES: Final = 32
+from txvbcast.kv.watches import EVENT_BYTES
 
 
 @attrs.define(eq=False)
