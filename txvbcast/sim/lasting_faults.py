@@ -1,4 +1,4 @@
-"""Runs in which the faults of machines persist while the cluster is judged, and invariant 32.
+"""Runs in which the faults of machines persist while the cluster is judged.
 
 The other faults of the simulator end by themselves, which hides a cluster that only waits for their end.
 """
@@ -7,16 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import permutations
 from typing import Any
 
 import attrs
 
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
+from txvbcast.sim.checks.catch_up import NormalIsCurrent, OneSnapshot
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.machines import Cycle, MachineFaults, Machines
+from txvbcast.sim.scarcity import Resources, Scarcity
+from txvbcast.sim.silent_replay import SilentReplay
 from txvbcast.sim.verdict import Exemption, Verdict
+from txvbcast.sim.watch import Watcher
 
 #: The announced duration of an absence, which no run reaches.
 ABSENCE_S = 3000.0
@@ -24,8 +29,8 @@ ABSENCE_S = 3000.0
 MAGNITUDES = (-2.5, 1.0)
 #: The magnitudes next to the heartbeat timeout, from which half of the faults are drawn.
 CRITICAL_MAGNITUDES = (-1.0, 0.0)
-#: The number of consecutive commits that show that a cluster without announcements makes progress.
-CONTROL_COMMITS = 10
+#: The range of the pause of a migration, in seconds.
+MIGRATION_S = (6.0, 18.0)
 
 #: The kinds of fault: the fields of a machine's faults, the loss of its connections, and announcements.
 KINDS = (*attrs.fields_dict(MachineFaults), "connections_dropped", "announced")
@@ -34,45 +39,98 @@ KINDS = (*attrs.fields_dict(MachineFaults), "connections_dropped", "announced")
 class LastingFaults:
     """Begins and ends a few faults at a time on one, several or all machines, and judges the cluster after each round.
 
-    :param make_control: creates an identical cluster, on which the faults can be replayed without announcements, or
-        None to omit that comparison.
+    :param make_control: creates an identical cluster with the given watchers, on which the faults can be replayed
+        without announcements, or None to omit that comparison.
     :param kinds: the kinds of fault, from :data:`KINDS`. By default, a few are drawn.
+    :param resources: the cluster's scarce resources and steady load, if it has any.
+    :param is_replayed: whether to compare the gaps in that load's commits with those of a replay.
     """
 
     def __init__(
-        self, injector: FaultInjector, make_control: Callable[[], Cluster] | None, kinds: Sequence[str] = ()
+        self,
+        injector: FaultInjector,
+        make_control: Callable[[Sequence[Watcher]], Cluster] | None,
+        kinds: Sequence[str] = (),
+        resources: Resources | None = None,
+        is_replayed: bool = False,
     ) -> None:
         self._injector = injector
         self._world = injector.world
         self._random = random = injector.random
-        self._make_control = make_control
+        self._scarcity = resources.scarcity if resources else Scarcity()
+        self._compared = resources if is_replayed else None
         self._kinds = kinds or ("process", "announced", *random.sample(KINDS, random.choice([1, 2, 3, len(KINDS)])))
         self._machines = Machines(self._world, injector.pauses_lose_packets)
-        self._verdict = Verdict(self._world, self._machines)
-        self._changes: list[tuple[float, int, dict[str, Any]]] = []
+        self._verdict = Verdict(self._world, self._machines, self._scarcity)
+        self._silence = SilentReplay(self._world, self._machines, make_control) if make_control else None
         self._ends: dict[int, Callable[[], None]] = {}
         self._has_announced = False
 
     def run(self, seconds: float) -> None:
         """Run rounds until the virtual time ``seconds``, and then end all faults."""
-        self._world.run_until(self._world.settled, seconds, "the start of the cluster", every_s=0.05)
+        world, allowances = self._world, self._verdict.allowances
+        self._watch(NormalIsCurrent(allowances), OneSnapshot(self._machines, allowances))
+        world.run_until(self._has_started, seconds, "the start of the cluster", every_s=0.05)
+        if self._scarcity.bytes_per_s:
+            self._run_round([self._migrate])
+            seconds += world.clock.seconds() / 2
+        if self._compared:
+            self._run_round([lambda: self._announce(world.master() or 1)])
         self._run_rounds(seconds)
+        if self._silence and self._compared:
+            self._silence.compare_gaps(self._compared)
+
+    def _has_started(self) -> bool:
+        """Return whether the cluster has settled. With scarce resources, it may never be idle."""
+        views = [node.driver.view for node in self._world.alive]
+        is_serving = all(view.is_normal and view.has_quorum for view in views)
+        return is_serving if self._scarcity.scarce_nodes else self._world.settled()
+
+    def _watch(self, *watchers: Watcher) -> None:
+        for watcher in watchers:
+            self._world.watchers.add(watcher)
+            watcher.on_world(self._world)
+
+    def _run_round(self, steps: Sequence[Callable[[], None]]) -> Exemption | None:
+        world, random, verdict = self._world, self._random, self._verdict
+        began_s = world.clock.seconds()
+        for step in steps:
+            step()
+            world.run(random.choice([0.0, 0.002, 0.02, 0.3, 1.0]))
+        silence = self._silence if self._has_announced and not verdict.may_take_votes else None
+        margin_s = silence.margin_s(began_s, verdict.allowances) if silence else 0.0
+        exemption = verdict.check(lambda nodes: random.choice([nodes, [random.choice(nodes)]]))
+        if silence and exemption is not Exemption.LONG_STOPS:
+            silence.add_round(began_s, margin_s)
+        elif silence and not self._scarcity.scarce_nodes:
+            silence.compare_standstill(verdict)
+        return exemption
 
     def _run_rounds(self, seconds: float) -> None:
         world, random = self._world, self._random
         exemption = None
         while world.clock.seconds() < seconds:
             steps = random.choices([self._impair_some, self._repair_some], [3, 1], k=random.randint(1, 3))
-            for step in [*steps[1:], self._repair_some] if exemption else steps:
-                step()
-                world.run(random.choice([0.0, 0.002, 0.02, 0.3, 1.0]))
-            exemption = self._verdict.check(lambda nodes: random.choice([nodes, [random.choice(nodes)]]))
-            if exemption is Exemption.LONG_STOPS and self._has_announced and not self._verdict.may_take_votes:
-                self._compare_with_silence()
+            exemption = self._run_round([*steps[1:], self._repair_some] if exemption else steps)
         for node_id in world.nodes:
             self._machines.repair(node_id)
             self._end_absence(node_id)
         self._verdict.check()
+
+    def _migrate(self) -> None:
+        """Pause a machine with a thin link for so long that it returns with a large backlog."""
+        world, random = self._world, self._random
+        node_id = random.choice(self._scarcity.scarce_nodes)
+        world.run(random.uniform(1.0, 2.0))
+        if random.random() < 0.8:
+            self._announce(node_id)
+            world.run(random.choice([0.3, 1.0]))
+        world.note(f"migrated at node {node_id}")
+        self._change(node_id, {"process": "frozen"})
+        world.run(random.uniform(*MIGRATION_S))
+        world.note(f"repaired at node {node_id}: process")
+        self._change(node_id, {"process": "running"})
+        self._end_absence(node_id)
 
     def _draw_machines(self, is_fatal: bool) -> list[int]:
         """Draw the master, another machine, several or all. Most fatal faults spare a majority."""
@@ -85,25 +143,32 @@ class LastingFaults:
         random, kind = self._random, self._random.choice(self._kinds)
         magnitude_s = 10 ** random.uniform(*random.choice([MAGNITUDES, CRITICAL_MAGNITUDES]))
         run_s = max(0.01, magnitude_s * 10 ** random.uniform(-1.5, 1.0))
-        for node_id in self._draw_machines(is_fatal=kind in ("process", "links")):
+        for node_id in self._draw_machines(is_fatal=kind in ("process", "links", "cut_from", "deaf_to")):
             if kind == "announced":
                 self._announce(node_id)
             elif kind == "connections_dropped":
                 self._world.note(f"{kind} at node {node_id}")
                 self._injector.drop_connections(node_id)
+                for pair in permutations(self._world.nodes, 2):
+                    if self._world.network.is_dropped(*pair):
+                        self._machines.drop_flow(*pair)  # so that a replay has it too
             else:
-                value = self._draw_value(kind, round(magnitude_s * random.uniform(0.9, 1.1), 4), round(run_s, 3))
+                value = self._draw_value(
+                    node_id, kind, round(magnitude_s * random.uniform(0.9, 1.1), 4), round(run_s, 3)
+                )
                 self._world.note(f"{value if isinstance(value, str) else kind} at node {node_id}: {value}")
                 self._change(node_id, {kind: value})
 
-    def _draw_value(self, kind: str, magnitude_s: float, run_s: float) -> object:
+    def _draw_value(self, node_id: int, kind: str, magnitude_s: float, run_s: float) -> object:
         if kind == "process":
             return self._random.choice(["frozen", "suspended", "crashed", "stopped"])
         if kind == "links":
             return self._random.choice(["isolated", "tcp_blocked", "small_mtu"])
+        if kind in ("cut_from", "deaf_to"):
+            return self._random.choice(self._injector.others(node_id))
         if kind.endswith("_stalls"):
             return Cycle(magnitude_s, run_s)
-        return {"disk_hangs": True, "sync_s": magnitude_s, "delay_s": magnitude_s / 2}[kind]
+        return {"disk_hangs": True, "udp_blocked": True, "sync_s": magnitude_s, "delay_s": magnitude_s / 2}[kind]
 
     def _repair_some(self) -> None:
         """End one kind of fault, on one machine or on all."""
@@ -120,7 +185,6 @@ class LastingFaults:
                 self._change(node_id, {kind: getattr(MachineFaults(), kind)})
 
     def _change(self, node_id: int, changes: dict[str, Any]) -> None:
-        self._changes.append((self._world.clock.seconds(), node_id, changes))
         self._machines.change(node_id, **changes)
         self._verdict.note_slowness()
 
@@ -143,6 +207,10 @@ class LastingFaults:
             )
             self._ends[node_id] = partial(node.deliver, absences.end_from, None, "operator")
             self._verdict.may_take_votes = True
+        if not (copying and self._injector.has_traits):
+            self._verdict.copied.discard(node_id)
+        elif node_id not in self._verdict.returning:
+            self._verdict.copied.add(node_id)
         self._verdict.absent.add(node_id)
         self._has_announced = True
 
@@ -151,26 +219,3 @@ class LastingFaults:
             self._ends.pop(node_id)()
             self._verdict.absent.remove(node_id)
             self._verdict.returning.add(node_id)
-
-    def _compare_with_silence(self) -> None:
-        """Require a commit beyond the product's limits, if the same faults without announcements stop no write."""
-        world, verdict = self._world, self._verdict
-        began_s = world.clock.seconds()
-        if verdict.commits() or not self._control_commits(began_s):
-            return
-        while not verdict.commits():
-            if world.clock.seconds() > began_s + verdict.recovery_s:
-                raise verdict.violation("invariant 32: nothing commits, but without the announcements everything does")
-
-    def _control_commits(self, from_s: float) -> bool:
-        if self._make_control is None:
-            return False
-        control = self._make_control()
-        machines = Machines(control, self._injector.pauses_lose_packets)
-        for at_s, node_id, changes in self._changes:
-            control.clock.run(at_s)
-            machines.change(node_id, **changes)
-        control.clock.run(from_s)
-        verdict = Verdict(control, machines)
-        verdict.note_slowness()
-        return all(verdict.commits() for _ in range(CONTROL_COMMITS))

@@ -27,6 +27,8 @@ class MachineFaults:
     :ivar process: ``frozen`` is a pause, ``suspended`` one that stops the clock too, and ``stopped`` a clean shutdown.
     :ivar sync_s: the mean duration of a sync, or 0 for the cluster's usual one.
     :ivar delay_s: the extra delay of each packet to or from the machine.
+    :ivar cut_from: a machine with which it exchanges no packets, or 0.
+    :ivar deaf_to: a machine whose packets it does not receive, although its own arrive there, or 0.
     """
 
     process: Literal["running", "frozen", "suspended", "crashed", "stopped"] = "running"
@@ -37,6 +39,9 @@ class MachineFaults:
     delay_s: float = 0.0
     link_stalls: Cycle = Cycle()
     links: Literal["working", "isolated", "tcp_blocked", "small_mtu"] = "working"
+    cut_from: int = 0
+    deaf_to: int = 0
+    udp_blocked: bool = False
 
     @property
     def is_connected(self) -> bool:
@@ -53,6 +58,11 @@ class MachineFaults:
         """The longest time that the faults add to a round trip with one sync."""
         return self.latency_s + self.sync_s + self.disk_stalls.stop_s
 
+    def between_stops(self, run_s: float) -> MachineFaults:
+        """Return these faults without the stalls of the CPU and the links that are at least ``run_s`` apart."""
+        cpu, links = (each if each.run_s < run_s else Cycle() for each in (self.cpu_stalls, self.link_stalls))
+        return attrs.evolve(self, cpu_stalls=cpu, link_stalls=links)
+
     def active(self) -> dict[str, Any]:
         """Return the fields that differ from those of a healthy machine."""
         return attrs.asdict(self, recurse=False, filter=lambda field, value: value != field.default)
@@ -62,16 +72,21 @@ class Machines:
     """Imposes each machine's faults on a cluster. It draws nothing, so the same changes can be replayed on another.
 
     :param pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
+    :ivar history: the time of each change, and a function that repeats it on other machines.
+    :ivar resumes_s: when the latest stall of each machine's CPU or links ends.
     """
 
     def __init__(self, world: Cluster, pauses_lose_packets: bool = False) -> None:
         self.faults = dict.fromkeys(world.nodes, MachineFaults())
         self._world = world
-        self._pauses_lose_packets = pauses_lose_packets
+        self.pauses_lose_packets = pauses_lose_packets
+        self.history: list[tuple[float, Callable[[Machines], None]]] = []
+        self.resumes_s = dict.fromkeys(world.nodes, 0.0)
 
     def change(self, node_id: int, **changes: Any) -> None:
         """Change fields of a machine's :class:`MachineFaults`."""
         world, before = self._world, self.faults[node_id]
+        self.history.append((world.clock.seconds(), lambda other: other.change(node_id, **changes)))
         faults = self.faults[node_id] = attrs.evolve(before, **changes)
         if faults.process != before.process:
             self._change_process(node_id, before.process, faults.process)
@@ -87,6 +102,30 @@ class Machines:
     def repair(self, node_id: int) -> None:
         """End all faults of a machine."""
         self.change(node_id, **attrs.asdict(MachineFaults(), recurse=False))
+
+    def drop_flow(self, sender: int, to: int) -> None:
+        """Silently drop one direction of an established connection."""
+        self.history.append((self._world.clock.seconds(), lambda other: other.drop_flow(sender, to)))
+        self._world.network.drop_flow(sender, to)
+
+    def connected(self) -> set[int]:
+        """Return the machines that run and have working links, apart from cuts between two machines."""
+        return {node_id for node_id, faults in self.faults.items() if faults.is_connected}
+
+    def is_cut(self, sender: int, to: int) -> bool:
+        """Return whether all packets from one machine to another are dropped."""
+        own, theirs = self.faults[sender], self.faults[to]
+        is_isolated = "isolated" in (own.links, theirs.links)
+        return sender != to and (is_isolated or to == own.cut_from or sender in (theirs.cut_from, theirs.deaf_to))
+
+    def reached(self, node_id: int, among: set[int]) -> set[int]:
+        """Return those of the machines ``among`` from which no cut separates a machine, in either direction."""
+        return {k for k in among if not self.is_cut(node_id, k) and not self.is_cut(k, node_id)}
+
+    def cut_nodes(self) -> set[int]:
+        """Return the connected machines that a cut separates from another such machine."""
+        connected = self.connected()
+        return {node_id for node_id in connected if self.reached(node_id, connected) != connected}
 
     def describe(self) -> str:
         """Describe the current faults, for a failure message."""
@@ -106,7 +145,7 @@ class Machines:
         if after == "stopped":
             world.stop(node_id).addCallback(lambda _, node: self._kill(node), world.nodes[node_id])
         elif after != "running":
-            world.freeze(node_id, self._pauses_lose_packets)
+            world.freeze(node_id, self.pauses_lose_packets)
 
     def _kill(self, node: SimNode) -> None:
         if node.running:
@@ -116,19 +155,22 @@ class Machines:
         network, own = self._world.network, self.faults[node_id]
         for hosts, name in ((network.without_tcp, "tcp_blocked"), (network.small_mtu, "small_mtu")):
             (hosts.add if own.links == name else hosts.discard)(node_id)
+        (network.without_udp.add if own.udp_blocked else network.without_udp.discard)(node_id)
         is_throttled = own.process == "running" and own.cpu_stalls.stop_s > 0
         (network.throttled.add if is_throttled else network.throttled.discard)(node_id)
         for other in self.faults.keys() - {node_id}:
             theirs = self.faults[other]
             for pair in ((node_id, other), (other, node_id)):
                 network.slow_s[pair] = max(own.delay_s, theirs.delay_s)
-                (network.cut.add if "isolated" in (own.links, theirs.links) else network.cut.discard)(pair)
+                (network.cut.add if self.is_cut(*pair) else network.cut.discard)(pair)
                 if own.links == "tcp_blocked":
                     network.drop_flow(*pair)
 
     def _repeat(self, node_id: int, name: str, cycle: Cycle, stall: Callable[[bool], None], is_stopped: bool) -> None:
         if getattr(self.faults[node_id], name) == cycle:
             stall(is_stopped)
+            if is_stopped and name != "disk_stalls":
+                self.resumes_s[node_id] = max(self.resumes_s[node_id], self._world.clock.seconds() + cycle.stop_s)
             if cycle.stop_s:
                 delay_s = cycle.stop_s if is_stopped else cycle.run_s
                 self._world.clock.post(delay_s, self._repeat, node_id, name, cycle, stall, not is_stopped)

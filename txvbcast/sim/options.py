@@ -13,6 +13,7 @@ import attrs
 from txvbcast.config import (
     HEARTBEAT_PRESETS,
     STATE_BYTES,
+    LeasesConfig,
     LimitsConfig,
     MasterConfig,
     ProtocolConfig,
@@ -23,6 +24,7 @@ from txvbcast.config import (
 from txvbcast.core.catchup import WINDOW_ENTRIES
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
+from txvbcast.sim.scarcity import Scarcity
 from txvbcast.wire.messages import Mode
 
 #: The faults that add and remove members. ``Options.comings`` enables them independently of the other faults.
@@ -55,6 +57,17 @@ COMPACTIONS_SHARE = 0.2
 #: The fraction of runs with clients of the key-value store, and of those with passing faults that also aim some.
 KV_CLIENTS_SHARE = 0.6
 AIMED_SHARE = 0.6
+#: The fraction of runs with scarce resources, among those with lasting faults and no reverts, and with passing faults.
+SCARCE_LASTING_SHARE = 0.6
+SCARCE_PASSING_SHARE = 0.1
+#: The fraction of the former runs that are replayed without announcements, if no announcement can take a vote.
+REPLAYED_SHARE = 0.4
+#: The log between two snapshots, and the shorter retention, in a run with thin links. Its writes are large.
+THIN_STATE_BYTES = 200_000
+THIN_QUEUE_BYTES = 500_000
+#: The ``leases.hold_max`` whose end a verdict can await, and the fraction of runs with lasting faults that have it.
+SHORT_HOLD_S = 1.5
+SHORT_HOLD_SHARE = 0.7
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -89,6 +102,9 @@ class Options:
     :ivar compactions: whether the clients of :mod:`~txvbcast.sim.compactions` run too, unless disks lose entries.
     :ivar kv_clients: whether those of :mod:`~txvbcast.sim.kv_clients` do.
     :ivar aimed: whether the faults of :mod:`~txvbcast.sim.aimed_faults` are added, in a run that permits any fault.
+    :ivar scarcity: the CPU quota, the bandwidth and the steady load.
+    :ivar replayed: whether the lasting faults are replayed without announcements, to compare the gaps between commits.
+    :ivar hold_max_s: the longest time for which absences suspend a lease.
     """
 
     nodes: int
@@ -128,6 +144,9 @@ class Options:
     compactions: bool = False
     kv_clients: bool = False
     aimed: bool = False
+    scarcity: Scarcity = attrs.field(factory=Scarcity)
+    replayed: bool = False
+    hold_max_s: float = LeasesConfig().hold_max_s
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -181,14 +200,33 @@ class Options:
         if not soak and Random(f"evacuations {seed}").random() < EVACUATION_SHARE:
             return options.with_evacuations()
         if not soak and (lasting := Random(f"lasting faults {seed}")).random() < LASTING_SHARE:
-            if lasting.random() < DEFAULTS_SHARE:
-                options = options.with_default_quorum(nodes=lasting.choice([3, 3, 3, 5]))
-            return options.with_reverts() if lasting.random() < REVERTS_SHARE else options.with_lasting_faults()
+            return options._draw_lasting(lasting)
         if not soak and (platforms := Random(f"platforms {seed}")).random() < PLATFORM_SHARE:
             return options.with_platform_operations(rolls_back=platforms.random() < 0.2)
+        if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
+            options = options.with_scarcity(Scarcity.draw(scarce, nodes))
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
             return attrs.evolve(options, faults=(*options.faults, *links.sample(LINK_FAULTS, links.randint(1, 3))))
         return options
+
+    def _draw_lasting(self, random: Random) -> Options:
+        has_defaults = random.random() < DEFAULTS_SHARE
+        options = self.with_default_quorum(nodes=random.choice([3, 3, 3, 5])) if has_defaults else self
+        options = options.with_reverts() if random.random() < REVERTS_SHARE else options.with_lasting_faults()
+        if random.random() < SHORT_HOLD_SHARE:
+            options = attrs.evolve(options, hold_max_s=SHORT_HOLD_S)
+        if options.reverts:
+            return options
+        if random.random() < SCARCE_LASTING_SHARE:
+            options = options.with_scarcity(Scarcity.draw(random, options.nodes))
+        return attrs.evolve(options, replayed=has_defaults and random.random() < REPLAYED_SHARE)
+
+    def with_scarcity(self, scarcity: Scarcity) -> Options:
+        """Return a copy of these options with scarce resources, and with snapshots that suit their load."""
+        if not scarcity.bytes_per_s:
+            return attrs.evolve(self, scarcity=scarcity)
+        queue_bytes = max(self.queue_bytes, THIN_QUEUE_BYTES)
+        return attrs.evolve(self, scarcity=scarcity, state_bytes=THIN_STATE_BYTES, queue_bytes=queue_bytes)
 
     def with_platform_operations(self, rolls_back: bool = False) -> Options:
         """Return a copy of these options with three nodes, the default quorum rules and overlapping operations."""

@@ -27,7 +27,7 @@ from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import PutOp, encode_command
 
 #: The invariants that hold after any revert, as long as the logs have not diverged: progress, and the detection.
-NEVER_EXCUSED = frozenset({15, 25, 29, 30, 31, 33, 34, 35})
+NEVER_EXCUSED = frozenset({15, 25, 29, 30, 31, 33, 34, 35, 38, 40})
 
 _REPEATED_REQUEST = encode_command(PutOp(b"lock", b"local client"))
 
@@ -89,9 +89,7 @@ class Reverts(LastingFaults):
         self._evidence, self._generations = RevertEvidence(), Generations()
         self._has_lost_all_copies = False
         checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence)
-        for watcher in (*checks, self._generations, ForgottenAbsences()):
-            self._world.watchers.add(watcher)
-            watcher.on_world(self._world)
+        self._watch(*checks, self._generations, ForgottenAbsences())
 
     def run(self, seconds: float) -> None:
         """Revert the machines, continue with other faults until the virtual time ``seconds``, and end all faults."""
@@ -195,6 +193,7 @@ class Reverts(LastingFaults):
             if node_id in twin._ends:
                 self._ends[node_id] = twin._ends[node_id]
                 self._verdict.absent.add(node_id)
+                self._verdict.copied.discard(node_id)
         changed = self._generations.changed
         (changed.add if has_generation else changed.discard)(world.disks[node_id].disk_id)
         self._verdict.reverted.add(node_id)

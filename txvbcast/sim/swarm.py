@@ -8,7 +8,7 @@ from random import Random
 
 import attrs
 
-from txvbcast.config.settings import QueueConfig
+from txvbcast.config.settings import LeasesConfig, QueueConfig
 from txvbcast.core.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Tx
@@ -19,6 +19,7 @@ from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.checks.read_progress import ReadsProgress
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
+from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.compactions import Compactions
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.kv_clients import KvClients
@@ -29,6 +30,7 @@ from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.platform_operations import PlatformOperations
 from txvbcast.sim.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.reverts import Reverts
+from txvbcast.sim.scarcity import Resources
 from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
@@ -69,6 +71,16 @@ class _Windows(Watcher):
             node.driver.reconfigure(attrs.evolve(node.driver.config, queue=queue))
 
 
+class _LeaseLimit(Watcher):
+    """A watcher that sets ``leases.hold_max`` before the nodes start."""
+
+    def __init__(self, hold_max_s: float) -> None:
+        self._hold_max_s = hold_max_s
+
+    def on_world(self, world: Cluster) -> None:
+        world.leases_config = LeasesConfig(hold_max_s=self._hold_max_s)
+
+
 class Swarm:
     """One random simulation run.
 
@@ -83,6 +95,8 @@ class Swarm:
         self._random = Random(f"applications {seed}")
         self._clients = Clients(options, Random(f"clients {seed}"))
         self._windows = _Windows(options.window)
+        self.resources = Resources(options.scarcity) if options.scarcity.scarce_nodes or options.replayed else None
+        watchers = (*watchers, self.resources) if self.resources else watchers
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
@@ -112,7 +126,7 @@ class Swarm:
             options.conditions,
             options.disk_s,
             options.config(),
-            watchers=watchers,
+            watchers=(_LeaseLimit(options.hold_max_s), *watchers),
             vote_delay=self._vote_delay if options.vote_s else None,
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),
@@ -129,7 +143,10 @@ class Swarm:
         if self.options.lasting and self.options.reverts:
             return self._run_reverts()
         if self.options.lasting:
-            LastingFaults(self._injector, self._make_world, self.options.lasting_kinds).run(self.options.seconds)
+            kinds, is_replayed = self.options.lasting_kinds, self.options.replayed
+            LastingFaults(self._injector, self._make_world, kinds, self.resources, is_replayed).run(
+                self.options.seconds
+            )
         elif self.options.platforms:
             PlatformOperations(self._injector).run(self.options.seconds)
         else:

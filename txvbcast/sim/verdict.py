@@ -1,31 +1,34 @@
-"""Invariants 25 and 29 to 31: judge a cluster on impaired machines by the injected faults and by what clients see."""
+"""Invariants 25, 29 to 31, 38 and 40: judge a cluster by the injected faults and by what clients see."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
 
 import attrs
-from twisted.python.failure import Failure
 
 from txvbcast.api.http.health import why_not_ready
 from txvbcast.config import QueueConfig
 from txvbcast.errors import Committed
+from txvbcast.sim.allowances import RECOVERY_TIMEOUTS, Allowances
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.machines import Machines
 from txvbcast.sim.network import PACKET_BYTES
+from txvbcast.sim.scarcity import Scarcity
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 from txvbcast.wire.messages import Mode
 
-#: The time to recover from several faults at once: heartbeat timeouts, plus a multiple of the injected slowness.
-RECOVERY_TIMEOUTS = 10
-RECOVERY_FACTOR = 60
-#: The time for one request, in the same units.
-REQUEST_TIMEOUTS = 3
-REQUEST_FACTOR = 16
-#: The slowness that a hung disk counts as, in heartbeat timeouts. The cluster waits for it before it carries on.
-HUNG_DISK_TIMEOUTS = 0.25
+#: The fraction of a machine's capacity up to which it must catch up, and up to which the cluster must become calm.
+LOAD_MAX = 0.6
+CALM_LOAD_MAX = 0.5
+#: The period in which no request to a calm cluster fails, in heartbeat timeouts.
+CALM_TIMEOUTS = 10
+#: Each member may begin one term in a round. These are allowed in addition, for a failover and a handback.
+EXTRA_TERMS = 2
+#: The longest wait for a suspended lease, and for stopping machines to run together, in heartbeat timeouts.
+PATIENCE_TIMEOUTS = 40
 #: The longest mean sync with which an election is sure to end, in heartbeat timeouts.
 SYNC_TIMEOUTS_MAX = 5
 #: The interval of the steady writes and of the clients' polls, in heartbeat timeouts.
@@ -41,6 +44,7 @@ class Exemption(enum.Enum):
     NO_MAJORITY = "no connected majority"
     HUNG_DISKS = "no majority of working disks"
     LONG_STOPS = "stops or round trips above the timeout"
+    OVERLOAD = "a load near the capacity"
     LONG_SYNCS = "syncs above the election limit"
     VOTES_TAKEN = "votes taken on request"
     LEASES_SUSPENDED = "leases suspended on request"
@@ -50,25 +54,41 @@ class Exemption(enum.Enum):
     ACTED_UNAWARE = "a reverted node acted before evidence reached it"
 
 
+@attrs.define(eq=False)
+class Request:
+    """A read or write of the verdict's clients.
+
+    :ivar error: returns None until the request ends, and then its error or an empty string.
+    """
+
+    sent_s: float
+    is_write: bool
+    error: Callable[[], str | None] = lambda: None
+
+
 class Verdict:
     """Acts as the clients of a cluster, and requires the service that the faults of ``machines`` permit.
 
     :ivar absent: the members whose absence a caller has announced, and not ended.
+    :ivar copied: the members whose absences since they were last ready have all been copies.
     :ivar returning: the members that were absent, and have not been ready since.
     :ivar reverted: the members that were reverted, and have not been seen as voters of a working cluster since.
     :ivar may_take_votes: whether the configuration or a caller has allowed the cluster to shrink its quorum.
     """
 
-    def __init__(self, world: Cluster, machines: Machines) -> None:
+    def __init__(self, world: Cluster, machines: Machines, scarcity: Scarcity | None = None) -> None:
         quorum = world.config.quorum
         self.absent: set[int] = set()
+        self.copied: set[int] = set()
         self.returning: set[int] = set()
         self.reverted: set[int] = set()
         self.may_take_votes = quorum.has_planned_floor or quorum.last_man_standing or len(world.nodes) == 2
+        self.allowances = Allowances(world, machines, scarcity or Scarcity())
         self._world = world
         self._machines = machines
         self._timeout_s = world.config.heartbeat.timeout_s
-        self._slowness_s = 0.0
+        self._steady: list[Request] = []
+        self._majority = set(world.nodes)
         self._writers: Sequence[int] = ()
         self._polls = 0
         self._was_ready: set[int] = set()
@@ -76,19 +96,17 @@ class Verdict:
 
     def note_slowness(self) -> None:
         """Allow for the machines' current slowness until the cluster has next recovered."""
-        for faults in self._machines.faults.values():
-            hung_s = faults.disk_hangs * HUNG_DISK_TIMEOUTS * self._timeout_s
-            self._slowness_s = max(self._slowness_s, faults.slowness_s + hung_s)
+        self.allowances.note_faults()
 
     @property
     def recovery_s(self) -> float:
-        """The time within which the cluster must serve again."""
-        return RECOVERY_TIMEOUTS * self._timeout_s + RECOVERY_FACTOR * self._slowness_s
+        """The time within which every connected machine must serve again."""
+        return self.allowances.recovery_s(self._machines.connected())
 
     @property
     def request_s(self) -> float:
-        """The time within which a request must succeed."""
-        return REQUEST_TIMEOUTS * self._timeout_s + REQUEST_FACTOR * self._slowness_s
+        """The time within which a request that needs every connected machine must succeed."""
+        return self.allowances.request_s(self._machines.connected())
 
     def check(self, choose_writers: Callable[[list[int]], Sequence[int]] = list) -> Exemption | None:
         """Let the cluster recover under steady writes, and judge it. Return the reason if it need not commit.
@@ -98,33 +116,29 @@ class Verdict:
         """
         world = self._world
         self.note_slowness()
-        until_s = world.clock.seconds() + self.recovery_s
-        able = self._able()
-        serving = sorted(able[Exemption.LONG_SYNCS] - world.witnesses)
-        self._writers = choose_writers(serving) if serving else ()
+        began_s, first_seq, able = world.clock.seconds(), len(world.applied), self._able()
+        serving = sorted(able[Exemption.LONG_SYNCS] - world.witnesses - self._machines.cut_nodes())
+        self._writers, self._steady = choose_writers(serving) if serving else (), []
         self._wait(lambda: False, RECOVERY_TIMEOUTS * self._timeout_s)
-        self._was_ready.clear()
-        while not (exemption := self._exemption(able)) and (problem := self._problem(serving)):
-            if world.clock.seconds() >= until_s and not self._exemption(able):
-                if not (problem.startswith("invariant 29") and self._lengthen_short_log(serving)):
-                    raise self.violation(problem)
-                until_s = world.clock.seconds() + self.recovery_s
-        if exemption:
-            world.exemptions[exemption.value] += 1
+        self._check_lone_masters()
+        if exemption := self._await_service(serving, began_s):
+            if exemption is not Exemption.LONG_STOPS or not self._check_between_stops():
+                world.exemptions[exemption.value] += 1
             return exemption
-        self._check_abandoned_lease()
+        if self._writers:
+            self._check_abandoned_lease()
+            self._check_calm(first_seq)
         world.exemptions["none"] += 1
         self.reverted -= {k for k in able[Exemption.LONG_SYNCS] & self.reverted if self._is_voter(k)}
-        self._slowness_s = 0.0
-        self.note_slowness()
+        self.allowances.reset()
         return None
 
     def commits(self) -> bool:
         """Return whether a write through any connected node commits within the time for one request."""
-        nodes = sorted(self._able()[Exemption.NO_MAJORITY] - self._world.witnesses)
-        responses = [self._request(node_id, Mode.BROADCAST) for node_id in nodes]
-        self._wait(lambda: any(each() == "" for each in responses) or _are_answered(responses), self.request_s)
-        return any(each() == "" for each in responses)
+        nodes = sorted(self._machines.connected() - self._world.witnesses)
+        writes = [self._request(node_id, Mode.BROADCAST, timeout_s=self.request_s) for node_id in nodes]
+        self._wait(lambda: _has_commit(writes) or _are_answered(writes), self.request_s)
+        return _has_commit(writes)
 
     def violation(self, problem: str) -> Violation:
         """Return a violation that also describes the faults and the nodes."""
@@ -133,37 +147,61 @@ class Verdict:
 
     # --- what the faults permit ---------------------------------------------------------
 
-    def _able(self) -> dict[Exemption, set[int]]:
+    def _able(self, between_stops: bool = False) -> dict[Exemption, set[int]]:
         """Return the machines that are within each limit and all earlier ones."""
-        faults = self._machines.faults
-        connected = {k for k in faults if faults[k].is_connected}
+        faults, allowances, connected = self._machines.faults, self.allowances, self._machines.connected()
         writing = {k for k in connected if not faults[k].disk_hangs}
-        responsive = {k for k in writing if faults[k].latency_s < self._timeout_s}
+        responsive = {k for k in writing if allowances.latency_s(k, between_stops) < self._timeout_s}
+        spare = {k for k in responsive if allowances.load(k) <= LOAD_MAX}
         return {
             Exemption.NO_MAJORITY: connected,
             Exemption.HUNG_DISKS: writing,
             Exemption.LONG_STOPS: responsive,
-            Exemption.LONG_SYNCS: {k for k in responsive if faults[k].sync_s <= SYNC_TIMEOUTS_MAX * self._timeout_s},
+            Exemption.OVERLOAD: spare,
+            Exemption.LONG_SYNCS: {k for k in spare if faults[k].sync_s <= SYNC_TIMEOUTS_MAX * self._timeout_s},
         }
 
+    def _voters(self) -> set[int]:
+        """Return the members whose majority must commit. Only the nodes' status tells which votes were taken."""
+        views = [self._world.nodes[k].driver.view for k in sorted(self._machines.connected())]
+        if not self.may_take_votes or not views:
+            return set(self._world.nodes)
+        return set(max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters)
+
+    def _can_commit(self, machines: set[int], voters: set[int]) -> bool:
+        """Return whether one of these machines can be the master, and reaches a majority among them."""
+        present = machines & voters
+        return any(2 * len(self._machines.reached(k, present)) > len(voters) for k in present - self._world.witnesses)
+
     def _exemption(self, able: dict[Exemption, set[int]]) -> Exemption | None:
-        world = self._world
+        members, working = set(self._world.nodes), able[Exemption.LONG_SYNCS]
+        is_complete = working == members and not self._machines.cut_nodes()
+        limits = {**able, Exemption.NOT_READMITTED: working if is_complete else working - self.reverted}
 
         def limit_for(voters: set[int]) -> Exemption | None:
-            working = able[Exemption.LONG_SYNCS]
-            trusted = working if working == world.nodes.keys() else working - self.reverted
-            for limit, machines in (*able.items(), (Exemption.NOT_READMITTED, trusted)):
-                if 2 * len(machines & voters) <= len(voters) or machines & voters <= world.witnesses:
-                    return limit
-            return None
+            return next((limit for limit, machines in limits.items() if not self._can_commit(machines, voters)), None)
 
-        limit = limit_for(set(world.nodes))
-        views = [world.nodes[k].driver.view for k in sorted(able[Exemption.NO_MAJORITY])]
-        if not self.may_take_votes or not views:
-            return limit
-        # Only the nodes' status tells which votes were taken. The remaining voters must then commit.
-        voters = max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters
-        return limit_for(set(voters)) and (limit or Exemption.VOTES_TAKEN)
+        return limit_for(self._voters()) and (limit_for(members) or Exemption.VOTES_TAKEN)
+
+    def _fastest_majority(self) -> set[int]:
+        """Return the fastest machines that can commit, or all if cuts or reverts leave the cluster no choice."""
+        if self.reverted or self._machines.cut_nodes():
+            return self._machines.connected()
+        voters, majority = self._voters(), set[int]()
+        for node_id in sorted(
+            self._able()[Exemption.LONG_SYNCS] & voters, key=lambda k: self.allowances.recovery_s([k])
+        ):
+            majority.add(node_id)
+            if self._can_commit(majority, voters):
+                return majority
+        return self._machines.connected()
+
+    def _needed(self, node_id: int, mode: Mode | None) -> set[int]:
+        """Return the machines for which a write through a node, or without ``mode`` a read, may wait."""
+        connected = self._machines.connected()
+        if mode in (Mode.TWO_PHASE, Mode.THREE_PHASE):
+            return connected
+        return {node_id} | self._majority | (self.allowances.leaders & connected)
 
     def _lengthen_short_log(self, serving: Sequence[int]) -> bool:
         """Restore the default log retention if a node lags by more than a reduced one. Return whether that was so."""
@@ -184,8 +222,28 @@ class Verdict:
 
     # --- what clients see ---------------------------------------------------------------
 
-    def _problem(self, serving: Sequence[int]) -> str:
-        """Send one request of each kind through the nodes. Return the first fault in the results, if any."""
+    def _await_service(self, serving: Sequence[int], began_s: float) -> Exemption | None:
+        """Repeat requests of each kind until all succeed. Each must, once the machines that it needs have recovered."""
+        able = self._able()
+        self._was_ready.clear()
+        while not (exemption := self._exemption(able)):
+            elapsed_s = self._world.clock.seconds() - began_s
+            problems = list(self._problems(serving))
+            if not problems:
+                break
+            late = next((text for text, needed in problems if elapsed_s >= self.allowances.recovery_s(needed)), "")
+            if late and not self._exemption(able):
+                if not self._lengthen_short_log(sorted(able[Exemption.LONG_SYNCS])):
+                    raise self.violation(late)
+                began_s = self._world.clock.seconds()
+                self.note_slowness()
+        return exemption
+
+    def _problems(self, serving: Sequence[int]) -> Iterator[tuple[str, set[int]]]:
+        """Send one request of each kind through the nodes. Yield each fault, with the machines that could delay it."""
+        connected = self._machines.connected()
+        if not self._writers and not self.commits():
+            yield "invariant 25: no transaction commits, although a node reaches a majority of the voters", connected
         self._stayed_ready = set(filter(self._is_ready, self._world.serving))
         writes = {(k, mode): self._request(k, mode) for k in self._writers for mode in Mode}
         others = [(k, self._request(k, mode, 0)) for k in sorted(self._stayed_ready) for mode in (None, Mode.BROADCAST)]
@@ -194,75 +252,156 @@ class Verdict:
             return _are_answered([*writes.values(), *(each for k, each in others if k in self._stayed_ready)])
 
         self._wait(is_answered, self.request_s)
-        for (node_id, mode), error in writes.items():
-            if error() != "":
-                return (
+        for (node_id, mode), write in writes.items():
+            if write.error() != "":
+                text = (
                     f"invariant 25: a {mode.value} transaction of node {node_id} has not committed "
-                    f"({error() or 'no result'}), although a majority of the voters is able to commit"
+                    f"({write.error() or 'no result'}), although a majority of the voters is able to commit"
                 )
+                yield text, self._needed(node_id, mode)
         for node_id in set(serving) - self.absent - self._was_ready:
-            return f"invariant 29: node {node_id} keeps pace, but does not become ready"
-        for node_id, error in others:
-            if node_id in self._stayed_ready and error() != "":
-                return f"invariant 30: node {node_id} stays ready, but does not serve ({error() or 'no result'})"
-        return ""
+            yield f"invariant 29: node {node_id} keeps pace, but does not become ready", connected
+        for node_id, request in others:
+            if node_id in self._stayed_ready and request.error() != "":
+                text = (
+                    f"invariant 30: node {node_id} stays ready, but does not serve ({request.error() or 'no result'})"
+                )
+                yield text, self._needed(node_id, None)
+
+    def _check_lone_masters(self) -> None:
+        """Require that a master which hears no majority ends its term, unless stops keep restarting its timers."""
+        world, machines = self._world, self._machines
+        running = {k for k, faults in machines.faults.items() if faults.process == "running"}
+
+        def lone_masters() -> Iterator[int]:
+            for node_id in running:
+                view = world.nodes[node_id].driver.view
+                heard = [k for k in view.table.voters if k in running and not machines.is_cut(k, node_id)]
+                is_timely = self.allowances.latency_s(node_id) < self._timeout_s / 2
+                if view.term is not None and is_timely and 2 * len(heard) <= len(view.table.voters):
+                    yield node_id
+
+        if any(lone_masters()):
+            self._wait(lambda: not any(lone_masters()), self.allowances.recovery_s(world.nodes))
+        for node_id in lone_masters():
+            raise self.violation(f"invariant 40: node {node_id} stays master, although it hears no majority")
+
+    def _check_between_stops(self) -> bool:
+        """Require a commit if a majority runs together for the recovery time. Return whether a write committed."""
+        world, machines, able = self._world, self._machines, self._able(between_stops=True)
+        if self._exemption(able):
+            return False
+        began_s, working = world.clock.seconds(), able[Exemption.LONG_SYNCS]
+        self._writers, self._steady = sorted(working - world.witnesses), []
+        within_s = self.allowances.recovery_s(machines.connected(), between_stops=True)
+
+        def is_overdue() -> bool:
+            ran = {k for k in working if max(began_s, machines.resumes_s[k]) + within_s <= world.clock.seconds()}
+            return not self._exemption({**able, Exemption.LONG_SYNCS: ran})
+
+        self._wait(lambda: _has_commit(self._steady) or is_overdue(), PATIENCE_TIMEOUTS * self._timeout_s)
+        if not _has_commit(self._steady) and is_overdue():
+            raise self.violation(f"invariant 25: nothing commits, although a majority has run for {within_s:.1f} s")
+        return _has_commit(self._steady)
+
+    def _check_calm(self, first_seq: int) -> None:
+        """Require a period without a failed request, and few terms since ``first_seq``, if the machines permit it."""
+        world, allowances, calm_s = self._world, self.allowances, CALM_TIMEOUTS * self._timeout_s
+        if not allowances.is_steady() or max(map(allowances.load, self._machines.connected())) > CALM_LOAD_MAX:
+            return
+
+        def is_calm() -> bool:
+            streaks = [list(each) for is_good, each in groupby(self._steady, lambda r: r.error() == "") if is_good]
+            failed_s = max((each.sent_s for each in self._steady if each.error()), default=0.0)
+            return any(failed_s <= each[0].sent_s <= each[-1].sent_s - calm_s for each in streaks)
+
+        self._wait(is_calm, self.recovery_s + calm_s)
+        if self._exemption(self._able()):
+            return
+        if not is_calm():
+            errors = [each.error() or "no result" for each in self._steady if each.error() != ""]
+            raise self.violation(f"invariant 38: no {calm_s:.1f} s pass without a failed request: {errors[-3:]}")
+        terms = len({entry.epoch for entry in world.applied[max(0, first_seq - 1) :]}) - 1
+        if terms > len(world.nodes) + EXTRA_TERMS:
+            raise self.violation(f"invariant 38: {terms} terms have begun, although the faults have not changed")
+
+    def _may_suspend_leases(self) -> bool:
+        """Return whether a member is absent on request, other than in a copy during which it responds promptly."""
+        away, machines = self.absent | self.returning, self._machines
+        is_prompt = not (self.allowances.slowness_s(machines.faults) or machines.cut_nodes() or self.reverted)
+        return bool(away - (self.copied & machines.connected() if is_prompt else set()))
 
     def _check_abandoned_lease(self) -> None:
         world = self._world
-        if self.absent or self.returning:
+        held_s = world.leases_config.hold_max_s if self._may_suspend_leases() else 0.0
+        if held_s > PATIENCE_TIMEOUTS * self._timeout_s:
             world.exemptions[Exemption.LEASES_SUSPENDED.value] += 1
             return
         node, lease = world.nodes[self._writers[0]], LEASE_IDS + self._polls
-        kv, grant = node.kv_managers[0], encode_command(GrantLease(lease, TTL_S))
-        results: list[Committed | Failure] = []
-        node.deliver(lambda: node.driver.submit(kv.name, grant, timeout_s=self.request_s).addBoth(results.append))
+        kv, command = node.kv_managers[0], encode_command(GrantLease(lease, TTL_S))
+        grants: list[Committed] = []
+
+        def grant() -> None:
+            result = node.driver.submit(kv.name, command, timeout_s=self.request_s)
+            result.addCallbacks(grants.append, lambda _: node.clock.callLater(self._timeout_s, grant))
 
         def has_ended() -> bool:
-            is_applied = any(isinstance(each, Failure) or node.driver.applied >= each.seq for each in results)
-            return is_applied and lease not in kv.store.held
+            return any(node.driver.applied >= each.seq for each in grants) and lease not in kv.store.held
 
-        within_s = TTL_S + self.recovery_s
+        node.deliver(grant)
+        within_s = TTL_S + held_s + self.recovery_s
         self._wait(has_ended, within_s)
         if not has_ended() and not self._exemption(self._able()):
-            raise self.violation(f"invariant 31: an abandoned lease of {TTL_S} s has lasted for {within_s:.1f} s")
+            problem = "has lasted" if grants else "could not be granted"
+            raise self.violation(f"invariant 31: an abandoned lease of {TTL_S} s {problem} for {within_s:.1f} s")
 
-    def _request(self, node_id: int, mode: Mode | None, size_bytes: int = PACKET_BYTES) -> Callable[[], str | None]:
-        """Send a write, or without ``mode`` a read. Return a function for its error, which is None until it ends.
+    def _request(
+        self, node_id: int, mode: Mode | None, size_bytes: int = PACKET_BYTES, timeout_s: float = 0.0
+    ) -> Request:
+        """Send a write, or without ``mode`` a read.
 
         :param size_bytes: the size of the payload. A path that drops large packets looks healthy until one is sent.
+        :param timeout_s: by default, the time that the machines which it needs may take.
         """
-        world, errors = self._world, list[Callable[[], str | None]]()
+        world, request = self._world, Request(self._world.clock.seconds(), mode is not None)
+        timeout_s = timeout_s or self.allowances.request_s(self._needed(node_id, mode))
 
         def send() -> None:
             if mode is None:
-                read = world.read(node_id, b"k0", self.request_s)
-                errors.append(lambda: read.failed if read.ended_s else None)
+                read = world.read(node_id, b"k0", timeout_s)
+                request.error = lambda: read.failed if read.ended_s else None
             else:
                 payload = (b"progress %d" % len(world.outcomes)).ljust(size_bytes)
-                write = world.submit(node_id, payload, mode, self.request_s)
-                errors.append(lambda: None if write.answer is None else _error_of(write.answer))
+                write = world.submit(node_id, payload, mode, timeout_s)
+                request.error = lambda: None if write.answer is None else _error_of(write.answer)
 
         world.nodes[node_id].deliver(send)
-        return lambda: errors[0]() if errors else None
+        return request
 
     def _is_ready(self, node_id: int) -> bool:
         is_running = self._machines.faults[node_id].process == "running"
         return is_running and not why_not_ready(self._world.nodes[node_id].driver.view)
 
     def _wait(self, condition: Callable[[], bool], within_s: float) -> None:
-        """Write steadily and poll the nodes' readiness, until ``condition`` holds or the time has passed."""
+        """Write and read steadily and poll the nodes' readiness, until ``condition`` holds or the time has passed."""
         world = self._world
         until_s = world.clock.seconds() + within_s
+        interval_s = max(
+            POLL_TIMEOUTS * self._timeout_s, min(self.allowances.slowness_s(world.nodes) / 4, self._timeout_s)
+        )
+        working, self._majority = self._able()[Exemption.LONG_SYNCS], self._fastest_majority()
         while True:
             self._polls += 1
             if self._writers:
                 turn, index = divmod(self._polls, len(self._writers))
-                self._request(self._writers[index], Mode.BROADCAST, 0 if turn % 2 else PACKET_BYTES)
-            world.run(max(POLL_TIMEOUTS * self._timeout_s, min(self._slowness_s / 4, self._timeout_s)))
+                mode = None if turn % 4 == 3 else Mode.BROADCAST
+                self._steady.append(self._request(self._writers[index], mode, 0 if turn % 2 else PACKET_BYTES))
+            world.run(interval_s)
+            self.allowances.note_leaders()
             ready = set(filter(self._is_ready, world.serving))
             self._was_ready |= ready
             self._stayed_ready &= ready
-            self.returning -= ready & self._able()[Exemption.LONG_SYNCS]
+            self.returning -= ready & working
             if condition() or world.clock.seconds() >= until_s:
                 return
 
@@ -271,5 +410,9 @@ def _error_of(answer: Committed | BaseException) -> str:
     return "" if isinstance(answer, Committed) else repr(answer)
 
 
-def _are_answered(responses: Iterable[Callable[[], str | None]]) -> bool:
-    return all(error() is not None for error in responses)
+def _are_answered(requests: Iterable[Request]) -> bool:
+    return all(each.error() is not None for each in requests)
+
+
+def _has_commit(requests: Iterable[Request]) -> bool:
+    return any(each.is_write and each.error() == "" for each in requests)

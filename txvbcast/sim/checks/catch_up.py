@@ -1,0 +1,90 @@
+"""Invariants 37 and 39: a member becomes normal only when it is current, and needs one snapshot to get there."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from txvbcast.core import epochs
+from txvbcast.core.compaction import SERVED_TIMES
+from txvbcast.core.effects import Effect, Persist, ReceiveSnapshotChunk
+from txvbcast.core.inputs import Input
+from txvbcast.sim.allowances import Allowances, log_bytes
+from txvbcast.sim.machines import Machines
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+from txvbcast.wire.messages import Entry, SnapshotChunk, Standing
+
+
+class NormalIsCurrent(Watcher):
+    """A check that a member which is marked normal lags by no more than the time that one request may take.
+
+    The next absence may be confirmed at once, and each commit then waits for that member. An interval without commits
+    counts as one heartbeat timeout at most, because it adds nothing to a backlog.
+    """
+
+    def __init__(self, allowances: Allowances) -> None:
+        self._allowances = allowances
+        self._committed_s: list[float] = [0.0]  # by seq
+        self._latest_s = 0.0
+
+    def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
+        while entry.seq >= len(self._committed_s):
+            now_s, timeout_s = self.world.clock.seconds(), self.world.config.heartbeat.timeout_s
+            self._committed_s.append(self._committed_s[-1] + min(now_s - self._latest_s, timeout_s))
+            self._latest_s = now_s
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            for entry in effect.entries if type(effect) is Persist else ():
+                is_normal = entry.standing and entry.standing.standing is Standing.NORMAL
+                if entry.standing and is_normal and epochs.master_of(entry.epoch) == node.node_id:
+                    self._check(node, entry.standing.node_id)
+
+    def _check(self, master: SimNode, member: int) -> None:
+        replica = master.driver.replica
+        if replica.term is None or master.driver.view.applied_table[member].standing is Standing.NORMAL:
+            return
+        missing = self._committed_s[self.world.nodes[member].driver.replica.journal.tail + 1 :]
+        allowed_s = self._allowances.request_s((master.node_id, member))
+        if missing and missing[-1] - missing[0] > allowed_s:
+            raise Violation(
+                f"invariant 37: node {member} was marked normal while it was {missing[-1] - missing[0]:.1f} s and "
+                f"{len(missing)} entries behind, but its machine explains only {allowed_s:.1f} s"
+            )
+
+
+class OneSnapshot(Watcher):
+    """A check that a member starts on a second snapshot only after a fault, or beyond the retained log."""
+
+    def __init__(self, machines: Machines, allowances: Allowances) -> None:
+        self._machines = machines
+        self._allowances = allowances
+        self._received: dict[int, SnapshotChunk] = {}
+        self._calm_s = 0.0
+
+    def on_fault(self, what: str) -> None:
+        self._received.clear()
+        self._calm_s = self.world.clock.seconds() + self.world.config.heartbeat.timeout_s
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if type(effect) is ReceiveSnapshotChunk and node.node_id not in self.world.witnesses:
+                self._check(node.node_id, effect.chunk)
+
+    def _check(self, node_id: int, chunk: SnapshotChunk) -> None:
+        world, before = self.world, self._received.pop(node_id, None)
+        is_working = all(each.links == "working" and not each.disk_hangs for each in self._machines.faults.values())
+        if not (is_working and self._allowances.is_steady()) or self._machines.cut_nodes():
+            return
+        if chunk.offset and world.clock.seconds() >= self._calm_s:
+            self._received[node_id] = chunk
+        if before is None or before.name == chunk.name:
+            return
+        grown_bytes = log_bytes(world, before.seq)
+        if grown_bytes < (SERVED_TIMES - 1) * world.config.queue.max_bytes:
+            raise Violation(
+                f"invariant 39: node {node_id} had {before.offset + len(before.data)} of {before.size} bytes of "
+                f"snapshot {before.name}, and started over with {chunk.name}, although no fault has begun and the log "
+                f"has grown by only {grown_bytes} bytes; {self._machines.describe()}"
+            )
