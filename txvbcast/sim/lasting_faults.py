@@ -12,9 +12,10 @@ from typing import Any
 
 import attrs
 
+from txvbcast.config import QueueConfig
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
-from txvbcast.sim.checks.catch_up import NormalIsCurrent, OneSnapshot
+from txvbcast.sim.checks.catch_up import INTERRUPTED, NormalIsCurrent, OneSnapshot
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.machines import Cycle, MachineFaults, Machines
@@ -29,8 +30,8 @@ ABSENCE_S = 3000.0
 MAGNITUDES = (-2.5, 1.0)
 #: The magnitudes next to the heartbeat timeout, from which half of the faults are drawn.
 CRITICAL_MAGNITUDES = (-1.0, 0.0)
-#: The range of the pause of a migration, in seconds.
-MIGRATION_S = (6.0, 18.0)
+#: The part of its time that remains to a run on thin links after the migration with which it begins.
+AFTER_MIGRATION = 0.5
 
 #: The kinds of fault: the fields of a machine's faults, the loss of its connections, and announcements.
 KINDS = (*attrs.fields_dict(MachineFaults), "connections_dropped", "announced")
@@ -73,7 +74,7 @@ class LastingFaults:
         world.run_until(self._has_started, seconds, "the start of the cluster", every_s=0.05)
         if self._scarcity.bytes_per_s:
             self._run_round([self._migrate])
-            seconds += world.clock.seconds() / 2
+            seconds = world.clock.seconds() + AFTER_MIGRATION * seconds
         if self._compared:
             self._run_round([lambda: self._announce(world.master() or 1)])
         self._run_rounds(seconds)
@@ -118,19 +119,32 @@ class LastingFaults:
         self._verdict.check()
 
     def _migrate(self) -> None:
-        """Pause a machine with a thin link for so long that it returns with a large backlog."""
+        """Let a machine with a thin link stutter, pause until it has a large backlog, and return with interruptions."""
         world, random = self._world, self._random
         node_id = random.choice(self._scarcity.scarce_nodes)
-        world.run(random.uniform(1.0, 2.0))
-        if random.random() < 0.8:
+        other = random.choice(self._injector.others(node_id))
+        if random.random() < 0.9:
             self._announce(node_id)
-            world.run(random.choice([0.3, 1.0]))
-        world.note(f"migrated at node {node_id}")
-        self._change(node_id, {"process": "frozen"})
-        world.run(random.uniform(*MIGRATION_S))
-        world.note(f"repaired at node {node_id}: process")
-        self._change(node_id, {"process": "running"})
+        world.run(1.0)
+        if world.config.queue == QueueConfig():  # otherwise it is to need a snapshot, and a fetch would pin the log
+            self._pause("frozen", node_id, random.uniform(0.8, 1.5))
+            world.run(random.uniform(0.15, 0.3))
+        self._pause("migrated", node_id, random.uniform(8.0, 14.0))
+        world.run(random.uniform(0.8, 1.6))
+        if random.random() < 0.7:
+            self._pause(INTERRUPTED, node_id, random.choice([2.0, 3.0, 4.0, 5.0, 9.0]))
         self._end_absence(node_id)
+        if random.random() < 0.15:
+            self._pause(INTERRUPTED, other, random.uniform(0.3, 2.0))
+        elif random.random() < 0.15:
+            world.note(f"{INTERRUPTED} by a handover to node {other}")
+            self._machines.move_master(other)
+
+    def _pause(self, kind: str, node_id: int, pause_s: float) -> None:
+        self._world.note(f"{kind} at node {node_id} for {pause_s:.1f} s")
+        self._change(node_id, {"process": "frozen"})
+        self._world.run(pause_s)
+        self._change(node_id, {"process": "running"})
 
     def _draw_machines(self, is_fatal: bool) -> list[int]:
         """Draw the master, another machine, several or all. Most fatal faults spare a majority."""

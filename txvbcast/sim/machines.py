@@ -108,6 +108,12 @@ class Machines:
         self.history.append((self._world.clock.seconds(), lambda other: other.drop_flow(sender, to)))
         self._world.network.drop_flow(sender, to)
 
+    def move_master(self, to: int) -> None:
+        """Request a handover as an operator does, whether or not it is possible."""
+        self.history.append((self._world.clock.seconds(), lambda other: other.move_master(to)))
+        node = self._world.nodes[to]
+        node.deliver(lambda: node.driver.move_master(to).addErrback(lambda _: None))
+
     def connected(self) -> set[int]:
         """Return the machines that run and have working links, apart from cuts between two machines."""
         return {node_id for node_id, faults in self.faults.items() if faults.is_connected}

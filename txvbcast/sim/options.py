@@ -58,9 +58,11 @@ COMPACTIONS_SHARE = 0.2
 KV_CLIENTS_SHARE = 0.6
 AIMED_SHARE = 0.6
 #: The fraction of runs with scarce resources, among those with lasting faults and no reverts, and with passing faults.
-SCARCE_LASTING_SHARE = 0.6
+SCARCE_LASTING_SHARE = 0.7
 SCARCE_PASSING_SHARE = 0.1
-#: The fraction of the former runs that are replayed without announcements, if no announcement can take a vote.
+#: The largest cluster with lasting faults and scarce resources. Such runs are long.
+SCARCE_NODES_MAX = 5
+#: The fraction of runs with lasting faults, default quorum rules and no reverts that are replayed in silence.
 REPLAYED_SHARE = 0.4
 #: The log between two snapshots, and the shorter retention, in a run with thin links. Its writes are large.
 THIN_STATE_BYTES = 200_000
@@ -217,7 +219,10 @@ class Options:
             options = attrs.evolve(options, hold_max_s=SHORT_HOLD_S)
         if options.reverts:
             return options
-        if random.random() < SCARCE_LASTING_SHARE:
+        if random.random() < SCARCE_LASTING_SHARE and options.nodes <= SCARCE_NODES_MAX:
+            options = attrs.evolve(
+                options, queue_bytes=random.choices([THIN_QUEUE_BYTES, QueueConfig().max_bytes], [2, 3])[0]
+            )
             options = options.with_scarcity(Scarcity.draw(random, options.nodes))
         return attrs.evolve(options, replayed=has_defaults and random.random() < REPLAYED_SHARE)
 
@@ -226,7 +231,8 @@ class Options:
         if not scarcity.bytes_per_s:
             return attrs.evolve(self, scarcity=scarcity)
         queue_bytes = max(self.queue_bytes, THIN_QUEUE_BYTES)
-        return attrs.evolve(self, scarcity=scarcity, state_bytes=THIN_STATE_BYTES, queue_bytes=queue_bytes)
+        thin = attrs.evolve(self, scarcity=scarcity, state_bytes=THIN_STATE_BYTES, queue_bytes=queue_bytes)
+        return attrs.evolve(thin, pauses_lose_packets=True)  # a paused process would receive without any limit
 
     def with_platform_operations(self, rolls_back: bool = False) -> Options:
         """Return a copy of these options with three nodes, the default quorum rules and overlapping operations."""

@@ -52,11 +52,11 @@ class Scarcity:
         drawn = cls(random.choice([every, (random.choice(every),)]))
         resource = random.choice(["cpu", "link", "link", "both"])
         if resource != "link":
-            quota = round(_cpu_needed(nodes) / random.choice([0.3, 0.45, 0.55, 0.9]), 4)
+            quota = round(_cpu_needed(nodes) / random.choice([0.3, 0.4, 0.45, 0.49, 0.59, 0.9]), 4)
             drawn = attrs.evolve(drawn, cpu_quota=quota, cpu_period_s=random.choice([0.1, 0.1, 0.25]))
         if resource != "cpu":
             drawn = attrs.evolve(drawn, write_bytes=random.choice([12_000, 20_000]), ballast_bytes=300_000)
-            load = random.choice([0.3, 0.45, 0.49, 0.55, 0.59, 0.8])
+            load = random.choice([0.3, 0.3, 0.35, 0.4, 0.45, 0.59, 0.8])
             drawn = attrs.evolve(drawn, bytes_per_s=round(drawn.load_bytes_per_s / load))
         return drawn
 

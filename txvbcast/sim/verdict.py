@@ -44,6 +44,7 @@ class Exemption(enum.Enum):
     NO_MAJORITY = "no connected majority"
     HUNG_DISKS = "no majority of working disks"
     LONG_STOPS = "stops or round trips above the timeout"
+    PARTIAL_PARTITION = "a partial partition"
     OVERLOAD = "a load near the capacity"
     LONG_SYNCS = "syncs above the election limit"
     VOTES_TAKEN = "votes taken on request"
@@ -181,7 +182,14 @@ class Verdict:
         def limit_for(voters: set[int]) -> Exemption | None:
             return next((limit for limit, machines in limits.items() if not self._can_commit(machines, voters)), None)
 
-        return limit_for(self._voters()) and (limit_for(members) or Exemption.VOTES_TAKEN)
+        voters = self._voters()
+        if limit_for(voters):
+            return limit_for(members) or Exemption.VOTES_TAKEN
+        for node_id in self._machines.cut_nodes() & self.allowances.leaders:
+            heard = self._machines.reached(node_id, able[Exemption.NO_MAJORITY] & voters)
+            if 2 * len(heard & limits[Exemption.NOT_READMITTED]) <= len(voters) < 2 * len(heard):
+                return Exemption.PARTIAL_PARTITION
+        return None
 
     def _fastest_majority(self) -> set[int]:
         """Return the fastest machines that can commit, or all if cuts or reverts leave the cluster no choice."""

@@ -15,6 +15,9 @@ from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, SnapshotChunk, Standing
 
+#: The faults that a transfer must survive: a handover, and a pause of its receiver for 10 s or its source for 2 s.
+INTERRUPTED = "interrupted"
+
 
 class NormalIsCurrent(Watcher):
     """A check that a member which is marked normal lags by no more than the time that one request may take.
@@ -64,10 +67,14 @@ class OneSnapshot(Watcher):
         self._calm_s = 0.0
 
     def on_fault(self, what: str) -> None:
+        if what.startswith(INTERRUPTED):
+            return
         self._received.clear()
         self._calm_s = self.world.clock.seconds() + self.world.config.heartbeat.timeout_s
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        if node.node_id in self._received and node.driver.replica.journal.tail >= len(self.world.applied):
+            del self._received[node.node_id]
         for effect in effects:
             if type(effect) is ReceiveSnapshotChunk and node.node_id not in self.world.witnesses:
                 self._check(node.node_id, effect.chunk)
@@ -85,6 +92,6 @@ class OneSnapshot(Watcher):
         if grown_bytes < (SERVED_TIMES - 1) * world.config.queue.max_bytes:
             raise Violation(
                 f"invariant 39: node {node_id} had {before.offset + len(before.data)} of {before.size} bytes of "
-                f"snapshot {before.name}, and started over with {chunk.name}, although no fault has begun and the log "
+                f"snapshot {before.name}, and started over with {chunk.name}, but no fault explains it and the log "
                 f"has grown by only {grown_bytes} bytes; {self._machines.describe()}"
             )
