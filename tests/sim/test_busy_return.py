@@ -117,6 +117,22 @@ class VotedWritesTests(ThinLinkTests):
     mode = Mode.TWO_PHASE
 
 
+class QueuedOrdersTests(ReturnCase):
+    def test_entries_that_are_queued_on_a_link_are_not_fetched(self) -> None:
+        world = self.start()
+        world.network.inbound_bytes_per_s[3] = self.rate * (SIZE + 500) / 0.6
+        self.rate = 40
+        world.run(2)
+        self.rate = 20
+        self.assertGreater(self.replica(1).journal.tail - self.replica(3).journal.tail, 10)
+        world.run_until(lambda: self.replica(1).journal.tail == self.replica(3).journal.tail, 2, "node 3 is current")
+        self.assertLess(self.arrivals.fetched.total(), 4)
+
+
+class QueuedProposalsTests(QueuedOrdersTests):
+    via = 2
+
+
 class SlowMemberTests(ReturnCase):
     def assert_becomes_normal(self, lag_s, witnesses=frozenset(), **faults) -> None:
         self.start(witnesses=witnesses)

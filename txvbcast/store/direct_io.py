@@ -22,8 +22,9 @@ SMALL_BYTES: Final = 64 << 10
 AHEAD_BYTES: Final = 256 << 10
 #: The size of each write to a file that is not on the commit path, such as a snapshot.
 CHUNK_BYTES: Final = 256 << 10
-#: The minimum size of a read.
+#: The minimum size of a read. It doubles with each sequential read, up to the maximum.
 READ_BYTES: Final = 32 << 10
+READ_AHEAD_BYTES_MAX: Final = 256 << 10
 
 
 def _bypass_cache(descriptor: int) -> None:
@@ -151,6 +152,8 @@ class FileWindow:
             os.posix_fadvise(self._descriptor, offset - offset % mmap.PAGESIZE, 0, os.POSIX_FADV_DONTNEED)
 
     def _move(self, offset: int, count: int) -> None:
+        if self._offset < offset <= self._offset + len(self._data):
+            count = max(count, min(2 * len(self._data), READ_AHEAD_BYTES_MAX))
         try:
             self._offset, self._data = offset, os.pread(self._descriptor, max(count, READ_BYTES), offset)
         except OSError as error:
