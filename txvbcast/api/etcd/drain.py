@@ -8,8 +8,10 @@ from typing import Any, Final
 
 from txvbcast.api.etcd.fingerprints import Client, IsReported
 from txvbcast.api.grpc.gateway_http1 import JsonChannel
-from txvbcast.api.http2.connection import Http2Connection
+from txvbcast.api.http2.connection import CONNECTION_WORK, Http2Connection
 from txvbcast.api.http2.headers import RequestHeaders
+from txvbcast.runtime.clock import Clock
+from txvbcast.runtime.pacer import VISIT_WORK, Job, Pacer
 
 #: A held connection is closed after this time, if a call may be waiting for it.
 HOLD_S_MAX: Final = 1.0
@@ -28,21 +30,27 @@ RENEW_POLLS: Final = 50
 class Connections:
     """The port's connections. Implements :class:`txvbcast.node.absence.drain.DrainablePort`.
 
-    HTTP/1.1 connections are never drained or held off, because their clients use one endpoint at a time.
+    HTTP/1.1 connections are never drained or held off, because their clients use one endpoint at a time. A pass
+    over many connections takes several reactor turns.
 
     :param loopback_scope: see :func:`txvbcast.api.etcd.fingerprints.loopback_scope`.
     """
 
-    def __init__(self, loopback_scope: bytes = b"") -> None:
+    def __init__(self, clock: Clock, loopback_scope: bytes = b"") -> None:
         self.on_closed: Callable[[], None] = lambda: None
         self._loopback_scope = loopback_scope
         self._clients: dict[Http2Connection, Client] = {}
+        self._draining: set[Http2Connection] = set()
+        self._served: Counter[int] = Counter()  # the other connections, by fingerprint
         self._unused: set[Http2Connection] = set()  # those without a request so far
         self._drained: dict[int, Client] = {}  # by origin, to recognize a new connection before its first request
         self._polls: Counter[Http2Connection] = Counter()  # for how long each has been held or on trial
         self._on_trial: set[Http2Connection] = set()  # those that are served until their first request
         self._http_1: set[JsonChannel] = set()
         self._is_reported: IsReported | None = None
+        self._pacer = Pacer(clock)
+        self._sweeps = 0  # at most one in progress, and one that follows it
+        self._is_counting = False
 
     @property
     def is_leaving(self) -> bool:
@@ -51,8 +59,8 @@ class Connections:
 
     @property
     def is_draining(self) -> bool:
-        """Whether a client that was asked to leave is still connected."""
-        return any(connection.is_draining for connection in self._clients)
+        """Whether a client that was asked to leave is still connected, or some have yet to be asked."""
+        return bool(self._draining or self._sweeps)
 
     def add(self, connection: Http2Connection | JsonChannel, transport: Any) -> None:
         """Register a connection that has not sent anything yet, and hold it off if its client has to stay away."""
@@ -61,6 +69,7 @@ class Connections:
             return
         client = Client.of(transport, self._loopback_scope)
         client = self._clients[connection] = self._drained.get(client.origin, client)
+        self._count(connection, 1)
         self._unused.add(connection)
         if self._is_reported is not None and client.can_move(self._is_reported):
             connection.hold(None if client.can_wait(self._is_reported) else HOLD_S_MAX)
@@ -71,13 +80,17 @@ class Connections:
             self._unused.remove(connection)
             self._on_trial.discard(connection)
             user_agent = headers.fields.get("user-agent", "")
+            self._count(connection, -1)
             self._clients[connection] = self._clients[connection].identified(user_agent, headers.host)
+            self._count(connection, 1)
 
     def remove(self, connection: Http2Connection | JsonChannel) -> None:
         """Unregister a connection that has closed."""
         if isinstance(connection, JsonChannel):
             self._http_1.remove(connection)
             return
+        self._count(connection, -1)
+        self._draining.discard(connection)
         del self._clients[connection], self._polls[connection]
         self._on_trial.discard(connection)
         self._unused.discard(connection)
@@ -85,20 +98,57 @@ class Connections:
 
     def clients(self) -> Counter[int]:
         """Count the connections that are served or held off, by the fingerprints of their clients."""
-        served = (client for connection, client in self._clients.items() if not connection.is_draining)
-        return Counter(each for client in served for each in client.fingerprints)
+        return self._served.copy()
+
+    def _count(self, connection: Http2Connection, change: int) -> None:
+        for each in () if connection in self._draining else self._clients[connection].fingerprints:
+            self._served[each] += change
+            if not self._served[each]:
+                del self._served[each]
+
+    def _note_draining(self, connection: Http2Connection) -> None:
+        if connection.is_draining and connection in self._clients:
+            self._count(connection, -1)
+            self._draining.add(connection)
 
     def drain(self, is_reported: IsReported) -> None:
         """Drain and hold off the clients that can move to a member that has reported them, and serve all others."""
         self._is_reported = is_reported
-        for connection, client in tuple(self._clients.items()):
-            if not client.can_move(is_reported):
-                connection.release()
-                continue
-            if connection not in self._unused and len(self._drained) < DRAINED_MAX:
-                self._drained[client.origin] = client
-            if connection not in self._on_trial:
-                connection.drain()
+        self._sweep()
+
+    def _sweep(self) -> None:
+        """Apply the latest decision to every connection."""
+
+        def job() -> Job:
+            try:
+                yield from map(self._decide, tuple(self._clients))
+            finally:
+                self._sweeps -= 1
+            if has_returned:
+                self.on_closed()
+
+        if self._sweeps < 2:
+            self._sweeps, has_returned = self._sweeps + 1, False
+            self._pacer.run(job())
+            has_returned = True
+
+    def _decide(self, connection: Http2Connection) -> int:
+        """Drain, hold or serve one connection, and return the work done."""
+        client = self._clients.get(connection)
+        if client is None:
+            return 1
+        if self._is_reported is None or not client.can_move(self._is_reported):
+            work = CONNECTION_WORK if connection.is_held else VISIT_WORK
+            connection.release()
+            return work
+        if connection not in self._unused and len(self._drained) < DRAINED_MAX:
+            self._drained[client.origin] = client
+        if connection in self._on_trial or connection.is_held or connection.is_draining:
+            return VISIT_WORK
+        work = connection.ending_work
+        connection.drain()
+        self._note_draining(connection)
+        return work
 
     def serve_surplus(self, elsewhere: Callable[[int], float]) -> None:
         """Serve a balancing client's latest connections once, if more are held than it has to another member.
@@ -108,37 +158,50 @@ class Connections:
 
         :param elsewhere: returns the most connections with a fingerprint that another member has.
         """
-        polls, is_reported = self._polls, self._is_reported
+        if not self._is_counting:
+            self._is_counting = True
+            self._pacer.run(self._serve_surplus(elsewhere))
+
+    def _serve_surplus(self, elsewhere: Callable[[int], float]) -> Job:
+        polls, is_reported, self._is_counting = self._polls, self._is_reported, False
         if is_reported is None:
             return
-        held = [each for each, client in self._clients.items() if each.is_held and client.may_balance(is_reported)]
-        polls.update((*held, *self._on_trial))
+        polls.update(self._on_trial)
         self._on_trial = {each for each in self._on_trial if polls[each] < SETTLE_POLLS}
-        settled: defaultdict[int, list[Http2Connection]] = defaultdict(list)
-        for connection in held:
-            if polls[connection] >= SETTLE_POLLS:
-                settled[self._clients[connection].origin].append(connection)
+        settled: defaultdict[int, list[tuple[Http2Connection, int]]] = defaultdict(list)
+        for connection in tuple(self._clients):
+            client = self._clients.get(connection)
+            if client is not None and connection.is_held and client.may_balance(is_reported):
+                polls[connection] += 1
+                if polls[connection] >= SETTLE_POLLS:
+                    settled[client.origin].append((connection, polls[connection]))
+            yield VISIT_WORK
         for origin, connections in settled.items():
             has_surplus = len(connections) > elsewhere(origin)
-            recent = polls[connections[-1]] + TOGETHER_POLLS
-            for connection in connections:
-                if has_surplus and polls[connection] <= recent:
+            recent = connections[-1][1] + TOGETHER_POLLS
+            for connection, held_polls in connections:
+                is_held = self.is_leaving and connection in self._clients and connection.is_held
+                if is_held and has_surplus and held_polls <= recent:
                     del polls[connection]
                     self._on_trial.add(connection)
                     connection.release()
-                elif polls[connection] >= RENEW_POLLS:
+                elif is_held and held_polls >= RENEW_POLLS:
                     connection.renew()
+                    self._note_draining(connection)
+                yield 1 if connection.is_held else CONNECTION_WORK
 
     def close_idle_http_1(self) -> None:
         """Close the HTTP/1.1 connections that have no request in progress."""
-        for channel in tuple(self._http_1):
-            if not channel.requests and channel.websocket is None:
-                channel.close()
+        self._pacer.for_each(self._http_1, self._close_if_idle, CONNECTION_WORK)
+
+    def _close_if_idle(self, channel: JsonChannel) -> None:
+        if channel in self._http_1 and not channel.requests and channel.websocket is None:
+            channel.close()
 
     def resume(self) -> None:
         """Serve all clients again."""
-        self._is_reported = None
-        self._drained.clear()
-        self._on_trial.clear()
-        for connection in tuple(self._clients):
-            connection.release()
+        if self.is_leaving:
+            self._is_reported = None
+            self._drained.clear()
+            self._on_trial.clear()
+            self._sweep()

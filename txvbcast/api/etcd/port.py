@@ -21,12 +21,13 @@ from txvbcast.api.grpc.gateway import BODY_BYTES_PER_BYTE, Document, Gateway
 from txvbcast.api.grpc.gateway_http1 import JsonSite
 from txvbcast.api.grpc.gateway_http2 import WebStream
 from txvbcast.api.grpc.server import GrpcServer
-from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S, Http2Connection, Http2Context
+from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S, CONNECTION_WORK, Http2Connection, Http2Context
 from txvbcast.api.http2.frames import PREFACE
 from txvbcast.api.http2.headers import RequestHeaders
 from txvbcast.api.http2.streams import CREDIT_BYTES, Http2Stream, RequestHandler
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.runtime.pacer import Job, Pacer
 from txvbcast.runtime.sockets import prepare
 from txvbcast.security.access import OPEN, AuthContext
 
@@ -88,6 +89,11 @@ class EtcdConnection(Protocol):
         else:
             self._protocol.close()
 
+    @property
+    def ending_work(self) -> int:
+        """The work of closing this connection."""
+        return self._protocol.ending_work if isinstance(self._protocol, Http2Connection) else CONNECTION_WORK
+
     def abort(self) -> None:
         """Abort the connection, discarding any unsent data."""
         self._tcp.abortConnection()
@@ -119,7 +125,8 @@ class EtcdPort(Factory):
         timeouts: Any = None,
     ) -> None:
         timeouts = timeouts or reactor
-        self.connections = connections or Connections()
+        self.connections = connections or Connections(reactor)
+        self._closing = Pacer(reactor)
         limits = limits or Limits()
         self._reactor = timeouts
         admission = Admission(limits.connections_max, reactor.seconds)
@@ -157,18 +164,28 @@ class EtcdPort(Factory):
     def close(self) -> Deferred[None]:
         """End all calls and close all connections. The caller must stop the listening port itself.
 
-        :return: a Deferred that fires when all connections have closed, within :data:`CLOSE_TIMEOUT_S`.
+        :return: a Deferred that fires when all connections have closed. They are aborted after
+            :data:`CLOSE_TIMEOUT_S`.
         """
         self._closed = Deferred()
         self._abort_timer = self._reactor.callLater(CLOSE_TIMEOUT_S, self._abort_all)
-        for connection in tuple(self._open):
-            connection.close()
-        self._deadlines.close()
-        self._check_all_closed()
+        self._closing.run(self._close_all())
         return self._closed
 
-    def _abort_all(self) -> None:
+    def _close_all(self) -> Job:
         for connection in tuple(self._open):
+            if connection in self._open:
+                work = connection.ending_work
+                connection.close()
+                yield work
+        self._deadlines.close()
+        self._check_all_closed()
+
+    def _abort_all(self) -> None:
+        self._closing.for_each(self._open, self._abort, CONNECTION_WORK)
+
+    def _abort(self, connection: EtcdConnection) -> None:
+        if connection in self._open:
             connection.abort()
 
     # --- callbacks from connections ---

@@ -15,8 +15,8 @@ from google.protobuf.message import Message
 from txvbcast.api.etcd.backend import NO_LEADER, Backend
 from txvbcast.api.grpc.calls import CallStream, Method, StreamHandler, StreamReceiver, UnaryHandler
 from txvbcast.api.listeners.caller import CallInfo
-from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.runtime.pacer import SEND_WORK, Pacer
 
 #: How often to check for a master, and how many consecutive checks must fail before "require leader" streams are ended.
 #: A normal election finishes sooner.
@@ -60,6 +60,7 @@ class LeaderGuard:
     def __init__(self, node: Backend, clock: Clock) -> None:
         self._node = node
         self._clock = clock
+        self._pacer = Pacer(clock)
         self._streams: dict[_Guarded, None] = {}
         self._timer: Timer | None = None
         self._failed_polls = 0
@@ -97,11 +98,7 @@ class LeaderGuard:
             raise NO_LEADER
 
     def _poll(self) -> None:
-        self._timer = None
+        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         self._failed_polls = 0 if self._node.driver.view.master else self._failed_polls + 1
-        try:
-            if self._failed_polls >= FAILED_POLLS_MAX:
-                call_all([partial(guarded.stream.end, NO_LEADER) for guarded in self._streams])
-        finally:
-            if self._streams:
-                self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
+        if self._failed_polls >= FAILED_POLLS_MAX and not self._pacer.is_busy:
+            self._pacer.for_each(self._streams, lambda guarded: guarded.stream.end(NO_LEADER), 4 * SEND_WORK)

@@ -22,12 +22,15 @@ from txvbcast.api.http2.writer import FrameWriter
 from txvbcast.api.listeners.http_channel import ConnectionLimiter
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.runtime.pacer import SEND_WORK
 from txvbcast.security.access import OPEN, AuthContext
 
 log = Logger()
 
 #: How long a client may take to close its side after we closed ours.
 CLOSE_TIMEOUT_S: Final = 1.0
+#: The work of writing to a connection or closing it, for :class:`txvbcast.runtime.pacer.Pacer`.
+CONNECTION_WORK: Final = 4 * SEND_WORK
 
 _LEAVING: Final = "the node is about to be paused or stopped; use another one"
 
@@ -129,6 +132,11 @@ class Http2Connection(Protocol):
     def is_held(self) -> bool:
         """Whether the server's SETTINGS are being withheld."""
         return self._writer.is_held
+
+    @property
+    def ending_work(self) -> int:
+        """The work of draining or closing this connection, with all of its streams."""
+        return CONNECTION_WORK + 2 * SEND_WORK * self._streams.stream_count
 
     def hold(self, limit_s: float | None = None) -> None:
         """Withhold the server's SETTINGS until :meth:`release`. Call this before the connection is made.

@@ -83,6 +83,11 @@ class Demultiplexer:
         """Whether a stream is open."""
         return bool(self._streams)
 
+    @property
+    def stream_count(self) -> int:
+        """The number of open streams."""
+        return len(self._streams)
+
     def send_preface(self) -> None:
         """Send the server's SETTINGS frame, and enlarge the connection's receive window."""
         self.writer.write(
