@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any, Final, TypeVar
 
@@ -85,11 +85,17 @@ class Etcd:
     def start(self, name: str, timeout_s: float = CALL_S, /, **fields: object) -> Any:
         """Send one request to a method such as ``Put``. Return a future, or an iterator for a streaming method."""
         method = _METHODS[name]
+        if method.path in STREAMING:
+            return self.stream(name, [fields], timeout_s)
         request = method.request(**fields)
         definition = (method.path, method.request.SerializeToString, method.response.FromString)
-        if method.path in STREAMING:
-            return self._channel.stream_stream(*definition)(iter([request]), timeout_s, wait_for_ready=True)
         return self._channel.unary_unary(*definition).future(request, timeout_s, wait_for_ready=True)
+
+    def stream(self, name: str, requests: Iterable[Mapping[str, object]], timeout_s: float = CALL_S) -> Any:
+        """Send several requests to a streaming method, and return an iterator of the responses."""
+        method = _METHODS[name]
+        opened = self._channel.stream_stream(method.path, method.request.SerializeToString, method.response.FromString)
+        return opened((method.request(**fields) for fields in requests), timeout_s, wait_for_ready=True)
 
     def call(self, name: str, timeout_s: float = CALL_S, /, **fields: object) -> Any:
         """Call a unary method, and return its response."""

@@ -17,6 +17,7 @@ from tests.blackbox.workloads.admitted import Admitted
 from tests.blackbox.workloads.backups import Backups
 from tests.blackbox.workloads.connections import Connections
 from tests.blackbox.workloads.corruption import CorruptionChecks
+from tests.blackbox.workloads.crowd import Crowd
 from tests.blackbox.workloads.leases import Leases
 from tests.blackbox.workloads.locks import Locks
 from tests.blackbox.workloads.logins import Logins
@@ -31,6 +32,7 @@ from txvbcast.sim import history_check, linearizability
 #: The workloads that run beside :class:`Progress`, which also runs during an upgrade.
 WORKLOADS: Final = (
     Watches,
+    Crowd,
     Leases,
     Locks,
     Logins,

@@ -159,6 +159,15 @@ class BacklogTests(CrowdCase):
         events = [event for batch in self.calls if batch for event in batch.events]
         self.assertEqual({event.after.modified for event in events if event.before is None}, {2})
 
+    def test_compaction_spares_quiet_watches_that_wait_for_their_position(self) -> None:
+        self.patch(watches, "QUIET_CHANGES", 10)
+        self.crowd(ENTRY)
+        self.apply(*[PutOp(b"other", b"")] * 10)
+        turn(self.clock)
+        self.apply(PutOp(b"other", b""), Compact(12))
+        self.assert_paced()
+        self.assertEqual([sink.revisions for sink in self.sinks], [[]] * WATCHES)
+
     def test_trimmed_history_and_a_snapshot_end_no_watch(self) -> None:
         self.patch(history, "CHANGES", 10)
         self.crowd()
