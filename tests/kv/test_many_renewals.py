@@ -5,11 +5,13 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.lease_cluster import LeaseCluster
+from tests.kv.test_slices import EPOCH, Node
 from tests.turns import most_per_turn, turn
 from txvbcast.kv import lease_requests, lease_term, lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.runtime import pacer
-from txvbcast.wire.kv_operations import GrantLease
+from txvbcast.runtime.steps import finish
+from txvbcast.wire.kv_operations import ExpireLeases, GrantLease, encode_command
 from txvbcast.wire.messages import KeepLeases, LeaseMessage, LeaseTime
 
 LEASES, BATCH, TTL_S = 600, 10, 5
@@ -98,3 +100,13 @@ class RenewalTests(SynchronousTestCase):
         self.cluster.clock.rightNow += lessor.POLL_INTERVAL_S
         self.assertEqual(most_per_turn(self.cluster.clock, self.cluster.kv.lease_count), BATCH)
         self.assertEqual(self.cluster.kv.lease_count(), 0)
+
+
+class ExpiryTests(SynchronousTestCase):
+    def test_full_batch_of_leases_without_keys_is_applied_in_slices(self) -> None:
+        """A returning node would otherwise apply any number of such entries in one reactor turn."""
+        node, leases = Node(), tuple(range(1, 1 + lease_term.BATCH_MAX))
+        finish(node.apply([encode_command(GrantLease(lease, TTL_S)) for lease in leases]))
+        remaining = {node.kv.lease_count() for _ in node.apply([encode_command(ExpireLeases(EPOCH, leases))])}
+        self.assertGreater(len(remaining), 1)
+        self.assertEqual(node.kv.lease_count(), 0)

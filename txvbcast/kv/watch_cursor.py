@@ -70,7 +70,7 @@ ENTRY: Final = Unit(
 )
 
 
-@attrs.frozen
+@attrs.define
 class Batch:
     """Consecutive key events of one key range.
 

@@ -14,6 +14,7 @@ from tests.api.grpc.in_memory_port import WATCH, Side
 from tests.api.grpc.test_gateway import parse_responses, request
 from tests.turns import most_per_turn, turn
 from txvbcast.api.etcd import require_leader, watch
+from txvbcast.api.grpc import deadlines
 from txvbcast.api.grpc.dispatch import ServedStream
 from txvbcast.api.http2.connection import CONNECTION_WORK
 from txvbcast.config import EtcdConfig
@@ -111,6 +112,13 @@ class WatchTests(DeliveryCase):
 
     def test_watches_of_a_lost_connection_are_removed_over_several_turns(self) -> None:
         self.assert_paced(self.record(watch.EtcdWatch, "close"), self.side.protocol.connectionLost)
+
+    def test_streams_with_the_same_deadline_are_ended_over_several_turns(self) -> None:
+        self.patch(deadlines, "EXPIRED_PER_TURN", PER_TURN)
+        for _ in range(COUNT):
+            self.client.begin(WATCH, ("grpc-timeout", "1S"))
+        self.side.clock.rightNow += 2
+        self.assert_paced(self.record(ServedStream, "end"))
 
     def test_streams_that_require_a_leader_are_ended_over_several_turns(self) -> None:
         for _ in range(COUNT):
