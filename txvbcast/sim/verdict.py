@@ -374,14 +374,17 @@ class Verdict:
         world, request = self._world, Request(self._world.clock.seconds(), mode is not None)
         timeout_s = timeout_s or self.allowances.request_s(self._needed(node_id, mode))
 
+        def unless_late(error: str, ended_s: float) -> str:
+            return error or ("answered too late" if ended_s > request.sent_s + timeout_s else "")
+
         def send() -> None:
             if mode is None:
                 read = world.read(node_id, b"k0", timeout_s)
-                request.error = lambda: read.failed if read.ended_s else None
+                request.error = lambda: unless_late(read.failed, read.ended_s) if read.ended_s else None
             else:
                 payload = (b"progress %d" % len(world.outcomes)).ljust(size_bytes)
                 write = world.submit(node_id, payload, mode, timeout_s)
-                request.error = lambda: None if write.answer is None else _error_of(write.answer)
+                request.error = lambda: unless_late(_error_of(write.answer), write.ended_s) if write.ended_s else None
 
         world.nodes[node_id].deliver(send)
         return request
@@ -414,7 +417,7 @@ class Verdict:
                 return
 
 
-def _error_of(answer: Committed | BaseException) -> str:
+def _error_of(answer: Committed | BaseException | None) -> str:
     return "" if isinstance(answer, Committed) else repr(answer)
 
 
