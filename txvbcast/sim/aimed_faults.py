@@ -13,12 +13,13 @@ from txvbcast.core.effects import Effect, Install, ReadLog, ReadSnapshot, Send
 from txvbcast.core.inputs import Input, Submitted
 from txvbcast.errors import Committed
 from txvbcast.sim.faults import FAULTS, FaultInjector
+from txvbcast.sim.kv_clients import KvClients
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.kv import decode_operations
 from txvbcast.wire.kv_operations import UpdateLeases
-from txvbcast.wire.messages import Forward, Grant, Handoff, QuorumCheck, Read, Start
+from txvbcast.wire.messages import Forward, Grant, Handoff, QuorumCheck, Read, Start, Stored
 
 #: The moments that a node's effect or outgoing message marks.
 MARKS: Final[dict[type, str]] = {
@@ -26,15 +27,30 @@ MARKS: Final[dict[type, str]] = {
     Grant: "term",
     Handoff: "term",
     QuorumCheck: "confirmation",
+    Stored: "write",
     Read: "request",
     Forward: "request",
     ReadLog: "transfer",
     ReadSnapshot: "transfer",
     Install: "transfer",
 }
-MOMENTS: Final = ("acknowledgement", "confirmation", "expiry", "request", "resumption", "term", "transfer")
-#: The faults that take effect at once. Repeated names are drawn more often.
-STRIKES: Final = ("crashed", "crashed", "suspended", "suspended", "frozen", "isolated", "links_reset", "disks_slow")
+#: The kinds of moment, each with the fault that it gets most often, because that leaves its work half done.
+#: Those that keep the master come last, since a new term would clear whatever they leave behind.
+MOMENTS: Final = {
+    "acknowledgement": "crashed",
+    "term": "frozen",
+    "confirmation": "suspended",
+    "resumption": "links_reset",
+    "request": "isolated",
+    "write": "left_behind",
+    "transfer": "links_reset",
+    "expiry": "disks_slow",
+}
+#: The moments that occur only during the recovery from another fault.
+AFTERMATH: Final = ("term", "resumption", "transfer")
+#: The longest wait for a moment or a recovery, in heartbeat timeouts.
+WAIT_TIMEOUTS: Final = 10
+USUAL_FAULT_SHARE: Final = 0.7
 #: The time for which a resumed node serves its clients before it reads from its peers.
 HEAD_START_S: Final = 0.0001
 READ_TIMEOUT_S: Final = 4.0
@@ -46,58 +62,75 @@ class AimedFaults(Watcher):
     Resumptions and new terms are followed by reads even without a fault.
 
     :param every_s: the mean time between two faults.
-    :param probe: sends further reads to a running node.
     """
 
-    def __init__(
-        self, injector: FaultInjector, random: Random, every_s: float, probe: Callable[[SimNode], None]
-    ) -> None:
+    def __init__(self, injector: FaultInjector, random: Random, every_s: float, clients: KvClients) -> None:
         self.world = injector.world
         self._injector = injector
         self._random = random
         self._every_s = every_s
-        self._probe = probe
-        self._moments = random.sample(MOMENTS, random.choice([2, 3, len(MOMENTS)]))
+        self._clients = clients
+        clients.on_acknowledged = self._on_acknowledged
+        self._moments = random.sample(list(MOMENTS), random.choice([3, 5, len(MOMENTS)]))
         self._awaited: set[str] = set()
+        self._is_random = True
         self._epoch = 0
         self.world.clock.post(1.5, self._arm)
+
+    def strike_in_turn(self) -> None:
+        """Strike at each kind of moment once, and let the cluster recover in between.
+
+        Overlapping faults often hide a bug: a stale read, for example, needs a majority that has moved on.
+        """
+        self._is_random, self._awaited = False, set()
+        for moment in (each for each in MOMENTS if each not in AFTERMATH):
+            self._wait(lambda: all(node.able for node in self.world.alive) and self.world.settled())
+            self._awaited = {moment}
+            self._wait(lambda: not self._awaited)
+            self._awaited = {self._random.choice(AFTERMATH)} if self._random.random() < 0.5 else set()
+
+    def _wait(self, condition: Callable[[], bool]) -> None:
+        for _ in range(10 * WAIT_TIMEOUTS):
+            self.world.run(self.world.config.heartbeat.timeout_s / 10)
+            if condition():
+                return
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         for effect in effects:
             subject = effect.message if type(effect) is Send else effect
             if type(subject) in MARKS:
-                self.reach(MARKS[type(subject)], node)
+                self._reach(MARKS[type(subject)], node)
             if type(subject) is Start and subject.epoch > self._epoch:
                 self._epoch = subject.epoch
                 self.world.clock.post(0.0, self._read_everywhere)
         if type(event) is Submitted and UpdateLeases in map(type, decode_operations(event.items)):
-            self.reach("expiry", node)
+            self._reach("expiry", node)
 
     def on_answer(self, outcome: Outcome) -> None:
         if isinstance(outcome.answer, Committed) and outcome.node_id in self.world.nodes:
-            self.on_acknowledged(self.world.nodes[outcome.node_id])
+            self._on_acknowledged(self.world.nodes[outcome.node_id])
 
-    def on_acknowledged(self, node: SimNode) -> None:
+    def _on_acknowledged(self, node: SimNode) -> None:
         """Handle a write's acknowledgement. On the master, no other node knows yet that it has committed."""
         if node.driver.view.term is not None or self._random.random() < 0.2:
-            self.reach("acknowledgement", node)
+            self._reach("acknowledgement", node)
 
     def on_thaw(self, node: SimNode) -> None:
         if not node.deaf and self._random.random() < 0.7:
             node.deafen()
             self.world.clock.post(HEAD_START_S, node.listen)
         self.world.clock.post(0.0, self._read_everywhere)
-        self.reach("resumption", node)
+        self._reach("resumption", node)
 
-    def reach(self, moment: str, node: SimNode) -> None:
+    def _reach(self, moment: str, node: SimNode) -> None:
         """Strike after the node's current step or a little later, if this kind of moment is awaited."""
         if moment in self._awaited:
             self._awaited.remove(moment)
-            delay_s = self._random.choice([0, 0, 0, 2]) * self.world.network.conditions.delay_max_s
+            delay_s = self._random.choice([0, 0, 0, 0, 0, 2]) * self.world.network.conditions.delay_max_s
             self.world.clock.post(delay_s * self._random.random(), self._strike, moment, node)
 
     def _arm(self) -> None:
-        if not self._injector.faults_stopped:
+        if self._is_random and not self._injector.faults_stopped:
             self._awaited.add(self._random.choice(self._moments))
             self.world.clock.post(self._random.expovariate(1 / self._every_s), self._arm)
 
@@ -105,16 +138,23 @@ class AimedFaults(Watcher):
         world, injector, random = self.world, self._injector, self._random
         if injector.faults_stopped or not node.able:
             return
-        kind, timeout_s = random.choice(STRIKES), world.config.heartbeat.timeout_s
-        victim = random.choice([node.node_id, node.driver.view.master or node.node_id])
+        kind, victim, timeout_s = MOMENTS[moment], node.node_id, world.config.heartbeat.timeout_s
+        if random.random() > USUAL_FAULT_SHARE:
+            kind = random.choice([*MOMENTS.values()])
+            victim = random.choice([victim, node.driver.view.master or victim])
         world.note(f"aimed_{moment} at node {victim}: {kind}")
         if kind == "suspended":
-            injector.freeze(victim, random.uniform(2, 8) * timeout_s, clock_stands=True)
+            injector.freeze(victim, random.uniform(3, 6) * timeout_s, clock_stands=True)
+            world.nodes[victim].loses_packets = False  # the replies to what it has just sent wait for it
+        elif kind == "left_behind":  # it may need a snapshot when it resumes
+            injector.freeze(victim, random.uniform(4, 6) * timeout_s)
+            injector.part([victim], injector.others(victim))
+            injector.later(2 * timeout_s, self._clients.outdate_history)
         elif kind == "links_reset":
             for other in injector.others(victim):
                 world.network.break_link(victim, other, "the connection was reset")
         elif kind == "disks_slow":  # requests time out, but the master stays
-            world.disk_factor.update(dict.fromkeys(world.disks, random.uniform(1.0, 4.0) / world.mean_sync_s))
+            world.disk_factor.update(dict.fromkeys(world.disks, random.uniform(2.0, 4.0) / world.mean_sync_s))
             injector.later(0.1, world.disk_factor.update, dict.fromkeys(world.disks, 1.0))
         else:
             FAULTS[kind](injector, victim)
@@ -124,4 +164,4 @@ class AimedFaults(Watcher):
         for node in self.world.serving.values():
             if node.able and not self._injector.faults_stopped:
                 self.world.read(node.node_id, b"k0", READ_TIMEOUT_S)
-                self._probe(node)
+                self._clients.probe(node)

@@ -11,10 +11,10 @@ from typing import Any, Final
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
 from txvbcast.kv.reader import CommandFailed
 from txvbcast.kv.service import REQUEST_S, KeyValueService
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Unit
+from txvbcast.kv.watch_cursor import ENTRY, REVISION
 from txvbcast.sim.checks.kv_model import ModelResult, Rows
 from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.checks.leases import LeaseCheck
@@ -32,8 +32,13 @@ from txvbcast.wire.key_range import EVERYTHING, KeyRange
 RATE_MAX: Final = 20.0
 #: The fraction of requests that are cancelled if they take longer than a random time.
 CANCELLED_SHARE: Final = 0.15
-#: The fraction of the runs with passing faults in which one revision is very large.
-BULK_SHARE: Final = 0.1
+#: The fraction of the runs with passing faults in which one revision is very large, and in which a crowd watches.
+BURST_SHARE: Final = 0.12
+#: The size of that crowd, which a node cannot serve in one reactor turn, and the time for which it stays.
+CROWD_WATCHES: Final = 600
+CROWD_S: Final = 1.5
+#: The largest command that clients send only to lengthen the log.
+PADDING_BYTES_MAX: Final = 100_000
 #: The number of watches that clients keep open, per node.
 WATCHES_PER_NODE: Final = 2
 
@@ -45,6 +50,7 @@ class KvClients(Watcher):
 
     It needs disks that lose nothing, and a store with the default limits.
 
+    :ivar rate: the number of requests per second.
     :ivar watchers: this watcher and its checks, in the order in which a cluster needs them.
     :ivar on_acknowledged: called when a node has reported the result of a write.
     """
@@ -58,9 +64,12 @@ class KvClients(Watcher):
         self._commands = RandomCommands(random, self._model)
         self._services: dict[SimNode, KeyValueService] = {}
         self._subscribers: list[Subscriber] = []
+        self._crowd_members: list[Subscriber] = []
         self._outstanding: dict[Deferred[None], SimNode] = {}
-        self._request_ids = map("kv{}".format, count())
+        self._request_ids = map("kv#{}".format, count(1))
+        self._acknowledged: list[tuple[bytes, str, Committed]] = []
         self._is_stopped = False
+        self.rate = min(2 * options.rate, RATE_MAX)
         self.watchers = (self._check, self._leases, self)
         self.on_acknowledged: Callable[[SimNode], None] = lambda node: None
         weights: dict[Request, float] = {
@@ -75,6 +84,7 @@ class KvClients(Watcher):
             lambda node: self._execute(node, ops.Compact(self._recent(self._model.revision))): 0.7,
             lambda node: self._ask_lessor(node, self._commands.lease(), renews=random.random() < 0.8): 2,
             self._write: 2,
+            self._repeat: 1,
             self._tend_watches: 3,
         }
         self._mix = {request: weight * random.choice([0.2, 1, 1, 2]) for request, weight in weights.items()}
@@ -82,8 +92,9 @@ class KvClients(Watcher):
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
         world.clock.post(0.5, self._load)
-        if self._options.faults and not self._options.must_commit and self._random.random() < BULK_SHARE:
-            world.clock.post(self._random.uniform(1.0, self._options.seconds), self._send_anywhere, self._bulk)
+        for burst in (self._bulk, self._crowd) if self._options.faults and not self._options.must_commit else ():
+            if self._random.random() < BURST_SHARE:
+                world.clock.post(self._random.uniform(1.0, self._options.seconds), self._send_anywhere, burst)
 
     def on_life(self, node: SimNode) -> None:
         if node.kv_managers:
@@ -91,7 +102,7 @@ class KvClients(Watcher):
             self._services[node] = KeyValueService(node.driver, node.kv_managers[0], node.clock, lessor, later)
 
     def on_end(self) -> None:
-        for subscriber in self._subscribers:
+        for subscriber in (*self._subscribers, *self._crowd_members):
             subscriber.cancel()
         for node, service in self._services.items():
             if node.running and len(service.watches):
@@ -120,13 +131,19 @@ class KvClients(Watcher):
         for lease in LEASES:
             self._begin(node, partial(self._ask_lessor, lease=lease, renews=lease not in self._model.leases))
 
+    def outdate_history(self) -> None:
+        """Write and compact so much that the log and the key history leave an absent node behind, if both are short."""
+        running = [node for node in self._services if node.able]
+        if running and self._options.state_bytes <= PADDING_BYTES_MAX:
+            self._begin(self._random.choice(running), self._outdate_history)
+
     # --- requests ---
 
     def _load(self) -> None:
         if not self._is_stopped:
             burst = self._random.choice([1, 1, 1, 5])
             self._send_anywhere(*self._random.choices(list(self._mix), list(self._mix.values()), k=burst))
-            self.world.clock.post(self._random.expovariate(min(self._options.rate, RATE_MAX / 2)), self._load)
+            self.world.clock.post(self._random.expovariate(self.rate / 2), self._load)
 
     def _send_anywhere(self, *requests: Request) -> None:
         """Send requests to a random node. If that is paused, a few wait for it to resume."""
@@ -235,19 +252,35 @@ class KvClients(Watcher):
     async def _write(self, node: SimNode) -> None:
         """Write a key as the HTTP port does, in any mode, and repeat the request if its outcome is unknown."""
         payload, mode = self._commands.text_operation(), self._random.choice(self._options.modes)
-        attempt = partial(self._services[node].write, payload, mode, self._timeout_s(), next(self._request_ids))
+        request_id = next(self._request_ids)
+        attempt = partial(self._services[node].write, payload, mode, self._timeout_s(), request_id)
 
         async def send() -> ModelResult:
             try:
-                _, result = await attempt()
+                committed, result = await attempt()
             except OutcomeUnknown as unknown:
                 try:
-                    _, result = await attempt()
+                    committed, result = await attempt()
                 except SubmissionError:
                     raise unknown from None
+            self._acknowledged.append((payload, request_id, committed))
             return ModelResult(steps=(result.ok, result.found_version))
 
         await self._submit(node, payload, send)
+
+    async def _repeat(self, node: SimNode) -> None:
+        """Send an acknowledged write again, as a client does that has lost the response."""
+        if self._acknowledged:
+            payload, request_id, first = self._random.choice(self._acknowledged)
+            second, _ = await self._services[node].write(payload, self._options.modes[0], REQUEST_S, request_id)
+            if second != first:
+                raise Violation(f"invariant 5: request {request_id} was answered with {first}, and later with {second}")
+
+    async def _outdate_history(self, node: SimNode) -> None:
+        for _ in range(3):
+            await self._write(node)
+            await self._services[node].execute(ops.DeleteRangeOp(b"~" * self._options.state_bytes, b"\x7f"))
+            await self._execute(node, ops.Compact(self._model.revision))
 
     async def _bulk(self, node: SimNode) -> None:
         await self._execute(node, self._commands.bulk_put())
@@ -266,25 +299,31 @@ class KvClients(Watcher):
 
     async def _tend_watches(self, node: SimNode) -> None:
         """Open a watch on a node, resume another node's watch there, or change how a client reads its watch."""
-        random, check = self._random, self._check
-        self._subscribers = [each for each in self._subscribers if not each.has_ended]
-        if len(self._subscribers) < WATCHES_PER_NODE * len(self.world.serving):
-            keys = random.choice([self._commands.keys(), self._commands.keys(), EVERYTHING])
-            if random.random() < 0.6:
-                self._watch(node, keys, REVISION, max(self._recent(self._model.revision), check.first_revision) + 1)
-            else:
-                self._watch(node, keys, ENTRY, max(self._recent(check.seq), check.first_seq) + 1)
+        random = self._random
+        subscribers = self._subscribers = [each for each in self._subscribers if not each.has_ended]
+        if node.driver.applied <= self._check.first_seq:
             return
-        subscriber = random.choice([each for each in self._subscribers if not each.is_open] or self._subscribers)
-        if not subscriber.is_open or random.random() < 0.3:
-            self._subscribers.remove(subscriber)
-            subscriber.node.deliver(subscriber.cancel)
-            self._watch(node, subscriber.keys, subscriber.unit, subscriber.next)
+        for _ in range(WATCHES_PER_NODE - sum(each.node is node for each in subscribers)):
+            subscribers.append(self._watch(node, random.choice([self._commands.keys(), EVERYTHING])))
+        old = random.choice([each for each in subscribers if not each.is_open] or subscribers)
+        if not old.is_open or random.random() < 0.2:
+            subscribers.remove(old)
+            old.node.deliver(old.cancel)
+            if len(subscribers) < 2 * WATCHES_PER_NODE * len(self.world.serving):
+                subscribers.append(Subscriber(self._check, node, self._services[node], old.keys, old.unit, old.next))
         else:
-            subscriber.node.deliver(subscriber.set_full, random.random() < 0.3)
-            subscriber.node.deliver(subscriber.request_progress)
+            old.node.deliver(old.set_full, random.random() < 0.3)
+            old.node.deliver(old.request_progress)
 
-    def _watch(self, node: SimNode, keys: KeyRange, unit: Unit, first: int) -> None:
-        service = self._services[node]
-        if node.driver.applied > self._check.first_seq:
-            self._subscribers.append(Subscriber(self._check, node, service, keys, unit, first))
+    async def _crowd(self, node: SimNode) -> None:
+        for _ in range(CROWD_WATCHES if node.driver.applied > self._check.first_seq else 0):
+            self._crowd_members.append(self._watch(node, ALL_KEYS))
+            node.clock.callLater(CROWD_S, self._crowd_members[-1].cancel)
+
+    def _watch(self, node: SimNode, keys: KeyRange) -> Subscriber:
+        """Open a watch that starts in the recent past or the near future."""
+        check = self._check
+        unit, after = REVISION, max(self._recent(self._model.revision), check.first_revision)
+        if self._random.random() < 0.25:
+            unit, after = ENTRY, max(self._recent(check.seq), check.first_seq)
+        return Subscriber(check, node, self._services[node], keys, unit, after + 1)

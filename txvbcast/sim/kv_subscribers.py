@@ -72,7 +72,7 @@ class Subscriber:
             self._fail("received a batch after its end")
         expected = list(islice(self._expected(), len(batch.events)))
         for event, due in zip_longest(batch.events, [event for _, event in expected]):
-            if event != due:
+            if event != due and not self._lacks_compacted_value(event, due):
                 self._fail(f"received {event} instead of {due}")
                 return
         if expected:
@@ -90,16 +90,21 @@ class Subscriber:
             self._fail(f"was ended at {self.next}, although the history from there on is complete")
 
     def request_progress(self) -> None:
-        """Obtain a progress notification in the way of the ports, and check that it overtakes no event."""
+        """Obtain progress notifications in the ways of the ports, and check that they overtake no event."""
+        self._check_progress()
+        if self.is_open and not self._service.watches.is_current:
+            self._service.watches.when_current(self._check_progress)
+
+    def _check_progress(self) -> None:
         watches = self._service.watches
-        if not self.is_open:
-            return
-        if self.unit is ENTRY:
-            self._on_progress(watches.delivered_seq(self._watch))
-        elif not watches.is_current:
-            watches.when_current(self.request_progress)
-        elif not self._watch.is_behind:
-            self._on_progress(self._service.revision)
+        if self.is_open:
+            delivered = watches.delivered_seq if self.unit is ENTRY else watches.delivered_revision
+            self._on_progress(delivered(self._watch))
+
+    def _lacks_compacted_value(self, event: KeyEvent, due: KeyEvent | None) -> bool:
+        """Return whether an event differs only in its previous value, which a compaction has discarded."""
+        is_same_write = due is not None and (event.name, event.after) == (due.name, due.after)
+        return is_same_write and self._check.is_compacted(event.after.modified - 1)
 
     def _on_progress(self, number: int) -> None:
         self.next = max(self.next, number + 1)

@@ -55,8 +55,8 @@ TRAITS_SHARE = 0.4
 #: The fraction of runs whose clients also compact the key-value store and defragment their nodes.
 COMPACTIONS_SHARE = 0.2
 #: The fraction of runs with clients of the key-value store, and of those with passing faults that also aim some.
-KV_CLIENTS_SHARE = 0.6
-AIMED_SHARE = 0.6
+KV_CLIENTS_SHARE = 0.75
+AIMED_SHARE = 0.75
 #: The fraction of runs with scarce resources, among those with lasting faults and no reverts, and with passing faults.
 SCARCE_LASTING_SHARE = 0.7
 SCARCE_PASSING_SHARE = 0.1

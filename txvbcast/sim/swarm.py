@@ -22,7 +22,7 @@ from txvbcast.sim.clients import Clients
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.compactions import Compactions
 from txvbcast.sim.faults import FaultInjector
-from txvbcast.sim.kv_clients import KvClients
+from txvbcast.sim.kv_clients import RATE_MAX, KvClients
 from txvbcast.sim.lasting_faults import LastingFaults
 from txvbcast.sim.lease_holders import Holders
 from txvbcast.sim.node import SimNode
@@ -48,7 +48,9 @@ OPERATOR_CHECKS = 5
 #: The quality of remote clients' connections while faults are injected.
 CLIENT_CONDITIONS = ClientConditions(link_break=0.002, clog=0.002)
 #: The shortest mean time between aimed faults. Most moments occur only in a cluster that has recovered.
-AIMED_EVERY_S_MIN = 1.5
+AIMED_EVERY_S_MIN = 2.5
+#: The largest cluster whose run ends with aimed faults alone. Larger ones cost more, and have the same moments.
+AIMED_IN_TURN_NODES_MAX = 5
 #: Interval between checks whether the cluster has settled, in virtual seconds.
 POLL_INTERVAL_S = 0.05
 
@@ -138,7 +140,6 @@ class Swarm:
 
         :raises Violation: if an invariant is violated, or the cluster makes no progress after the faults end.
         """
-        world = self.world
         self._remote.begin()
         if self.options.lasting and self.options.reverts:
             return self._run_reverts()
@@ -150,18 +151,23 @@ class Swarm:
         elif self.options.platforms:
             PlatformOperations(self._injector).run(self.options.seconds)
         else:
-            world.clock.post(1.5, self._inject)
-            self._aim_faults()
-            world.run(self.options.seconds)
+            self._run_passing_faults()
         return self._finish()
 
-    def _aim_faults(self) -> None:
-        options = self.options
+    def _run_passing_faults(self) -> None:
+        world, options, aimed = self.world, self.options, None
+        world.clock.post(1.5, self._inject)
         if options.aimed and not (options.must_commit or options.lossy):
             every_s = max(options.fault_every_s, AIMED_EVERY_S_MIN)
-            aimed = AimedFaults(self._injector, Random(f"moments {self.seed}"), every_s, self._kv_clients.probe)
-            self._kv_clients.on_acknowledged = aimed.on_acknowledged
-            self.world.watchers.add(aimed)
+            aimed = AimedFaults(self._injector, Random(f"moments {self.seed}"), every_s, self._kv_clients)
+            world.watchers.add(aimed)
+        world.run(options.seconds)
+        if aimed and options.kv_clients and options.nodes <= AIMED_IN_TURN_NODES_MAX:
+            self._faults_stopped = True
+            self._clients.stop()
+            self._remote.stop()
+            self._kv_clients.rate = RATE_MAX
+            aimed.strike_in_turn()
 
     def _reverts(self) -> Reverts:
         return Reverts(self._injector, lambda: Swarm(self.seed, self.options)._reverts(), self.options.lasting_kinds)
