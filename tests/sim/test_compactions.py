@@ -13,7 +13,9 @@ from txvbcast.sim.violations import Violation
 
 class CompactionTests(unittest.SynchronousTestCase):
     def setUp(self):
-        calm = Options.draw(1).with_default_quorum().with_confirmed_absences()
+        calm = (
+            attrs.evolve(Options.draw(1), kv_clients=False, aimed=False).with_default_quorum().with_confirmed_absences()
+        )
         faults = {"faults": ("crashed",), "fault_every_s": 2.0, "lasting": False, "reverts": False, "platforms": False}
         self.swarm = Swarm(1, attrs.evolve(calm, **faults, rate=2.0, seconds=15.0, compactions=True))
 

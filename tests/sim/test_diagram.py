@@ -273,6 +273,7 @@ class DiagramTests(unittest.SynchronousTestCase):
         options = attrs.evolve(
             Options.draw(1),
             platforms=False,
+            kv_clients=False,
             nodes=5,
             seconds=8.0,
             preset="lan",

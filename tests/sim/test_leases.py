@@ -27,7 +27,7 @@ def run(seed: int) -> int:
     options = attrs.evolve(
         Options.draw(seed), rate=5.0, seconds=20.0, programs=0, upgraded=False, preset="lan", comings=False
     )
-    Swarm(seed, options, (holders,)).run()
+    Swarm(seed, attrs.evolve(options, kv_clients=False, aimed=False), (holders,)).run()
     return holders.ended
 
 

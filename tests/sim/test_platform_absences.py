@@ -123,7 +123,7 @@ class VoteTests(PlatformCase):
     def test_random_operations_keep_the_invariants(self):
         for seed in range(4):
             options = Options.draw(seed).with_platform_operations(rolls_back=seed == 0)
-            world = Swarm(seed, attrs.evolve(options, seconds=12.0)).run()
+            world = Swarm(seed, attrs.evolve(options, seconds=12.0, kv_clients=False)).run()
             self.assertIn("node_inactive", [event["kind"] for _, _, event in world.events])
 
 

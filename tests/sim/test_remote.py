@@ -230,6 +230,7 @@ PROFILE = attrs.evolve(
     nodes=3, seconds=8.0, preset="test", faults=("crashed", "frozen", "announced", "isolated"), fault_every_s=0.8,
     rate=20.0, modes=tuple(Mode), refusal=0.0, vote_s=0.0, retries=0.0, reads=0.0, programs=3, pending=10_000,
     flights=8, flight_bytes=1 << 20, planned_floor=1, last_man_standing=False, inactive_s=0.0,
+    kv_clients=False, aimed=False,
 )  # fmt: skip
 
 

@@ -50,7 +50,7 @@ MOMENTS: Final = {
 AFTERMATH: Final = ("term", "resumption", "transfer")
 #: The longest wait for a moment or a recovery, in heartbeat timeouts.
 WAIT_TIMEOUTS: Final = 10
-USUAL_FAULT_SHARE: Final = 0.7
+USUAL_FAULT_SHARE: Final = 0.5
 #: The time for which a resumed node serves its clients before it reads from its peers.
 HEAD_START_S: Final = 0.0001
 READ_TIMEOUT_S: Final = 4.0
@@ -87,7 +87,7 @@ class AimedFaults(Watcher):
             self._wait(lambda: all(node.able for node in self.world.alive) and self.world.settled())
             self._awaited = {moment}
             self._wait(lambda: not self._awaited)
-            self._awaited = {self._random.choice(AFTERMATH)} if self._random.random() < 0.5 else set()
+            self._awaited = {self._random.choice(AFTERMATH)} if self._random.random() < 0.3 else set()
 
     def _wait(self, condition: Callable[[], bool]) -> None:
         for _ in range(10 * WAIT_TIMEOUTS):
@@ -116,7 +116,7 @@ class AimedFaults(Watcher):
             self._reach("acknowledgement", node)
 
     def on_thaw(self, node: SimNode) -> None:
-        if not node.deaf and self._random.random() < 0.7:
+        if not node.deaf and self._random.random() < 0.85:
             node.deafen()
             self.world.clock.post(HEAD_START_S, node.listen)
         self.world.clock.post(0.0, self._read_everywhere)
@@ -126,8 +126,10 @@ class AimedFaults(Watcher):
         """Strike after the node's current step or a little later, if this kind of moment is awaited."""
         if moment in self._awaited:
             self._awaited.remove(moment)
-            delay_s = self._random.choice([0, 0, 0, 0, 0, 2]) * self.world.network.conditions.delay_max_s
-            self.world.clock.post(delay_s * self._random.random(), self._strike, moment, node)
+            delay_s = self._random.choice([0, 0, 2]) * self.world.network.conditions.delay_max_s
+            self.world.clock.post(
+                delay_s * self._random.random() if self._is_random else 0.0, self._strike, moment, node
+            )
 
     def _arm(self) -> None:
         if self._is_random and not self._injector.faults_stopped:
@@ -139,12 +141,12 @@ class AimedFaults(Watcher):
         if injector.faults_stopped or not node.able:
             return
         kind, victim, timeout_s = MOMENTS[moment], node.node_id, world.config.heartbeat.timeout_s
-        if random.random() > USUAL_FAULT_SHARE:
+        if self._is_random and random.random() > USUAL_FAULT_SHARE:
             kind = random.choice([*MOMENTS.values()])
             victim = random.choice([victim, node.driver.view.master or victim])
         world.note(f"aimed_{moment} at node {victim}: {kind}")
         if kind == "suspended":
-            injector.freeze(victim, random.uniform(3, 6) * timeout_s, clock_stands=True)
+            injector.freeze(victim, random.uniform(4, 8) * timeout_s, clock_stands=True)
             world.nodes[victim].loses_packets = False  # the replies to what it has just sent wait for it
         elif kind == "left_behind":  # it may need a snapshot when it resumes
             injector.freeze(victim, random.uniform(4, 6) * timeout_s)
