@@ -24,7 +24,7 @@ WRITE_TIMEOUT_S = 10.0
 #: The steps and messages per second and member that a master needs for all clients of a run with lasting faults.
 STEPS_PER_MEMBER = 140
 #: The bytes per second that a member receives for the other clients of such a run.
-OTHER_BYTES_PER_S = 15_000
+OTHER_BYTES_PER_S = 20_000
 
 
 @attrs.frozen
