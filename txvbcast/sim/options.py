@@ -221,7 +221,7 @@ class Options:
             return options
         if random.random() < SCARCE_LASTING_SHARE and options.nodes <= SCARCE_NODES_MAX:
             options = attrs.evolve(
-                options, queue_bytes=random.choices([THIN_QUEUE_BYTES, QueueConfig().max_bytes], [2, 3])[0]
+                options, queue_bytes=THIN_QUEUE_BYTES if random.random() < 0.5 else QueueConfig().max_bytes
             )
             options = options.with_scarcity(Scarcity.draw(random, options.nodes))
         return attrs.evolve(options, replayed=has_defaults and random.random() < REPLAYED_SHARE)

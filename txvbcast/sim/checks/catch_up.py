@@ -79,14 +79,22 @@ class OneSnapshot(Watcher):
             if type(effect) is ReceiveSnapshotChunk and node.node_id not in self.world.witnesses:
                 self._check(node.node_id, effect.chunk)
 
+    def _can_transfer(self, ignores_scarcity: bool) -> bool:
+        """Return whether the faults leave a member no reason to give up its source."""
+        faults = self._machines.faults.values()
+        is_working = all(each.links == "working" and not each.disk_hangs for each in faults)
+        is_prompt = self._allowances.is_steady() or (ignores_scarcity and not any(each.slowness_s for each in faults))
+        return is_working and is_prompt and not self._machines.cut_nodes()
+
     def _check(self, node_id: int, chunk: SnapshotChunk) -> None:
         world, before = self.world, self._received.pop(node_id, None)
-        is_working = all(each.links == "working" and not each.disk_hangs for each in self._machines.faults.values())
-        if not (is_working and self._allowances.is_steady()) or self._machines.cut_nodes():
-            return
         if chunk.offset and world.clock.seconds() >= self._calm_s:
             self._received[node_id] = chunk
         if before is None or before.name == chunk.name:
+            return
+        is_same_source = before.name.partition(":")[0] == chunk.name.partition(":")[0]
+        is_restarted = is_same_source and before.offset + len(before.data) < before.size
+        if not self._can_transfer(is_restarted):
             return
         grown_bytes = log_bytes(world, before.seq)
         if grown_bytes < (SERVED_TIMES - 1) * world.config.queue.max_bytes:
