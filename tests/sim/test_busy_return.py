@@ -184,6 +184,7 @@ class SingleSnapshotTests(ReturnCase):
         self.patch(participant, "LAGGING_BYTES_MAX", 0)
         self.pause(4, link_share=0.9)
         self.wait_for(0.1)
+        self.assertEqual(self.replica(3).follower.transfer.source, 2)
 
     def progress(self) -> list[float]:
         events = [event for *_, event in self.world.events if "received_bytes" in event]
@@ -194,7 +195,6 @@ class SingleSnapshotTests(ReturnCase):
 
     def outrun(self, fraction=0.0) -> None:
         transfer = self.replica(3).follower.transfer
-        self.assertEqual(transfer.source, 2)
         self.world.run_until(lambda: self.replica(1).journal.begin > transfer.seq, 10, "the master drops entries")
         self.assertLess(self.progress()[-1], 1)
         self.rate = 1
