@@ -20,6 +20,7 @@ from tests.blackbox.ports import eventually
 from tests.blackbox.processes import Freeze
 from tests.blackbox.workloads.progress import await_commits
 from txvbcast.admin_client.http_client import Api
+from txvbcast.core.liveness import LONG_STOP_S
 from txvbcast.deploy.init_files import CERTS
 
 #: The announced duration, and the time for which a request may be queued. A passing session reaches neither.
@@ -114,6 +115,35 @@ class SimultaneousAbsences(_Absences):
 
     def request(self, lab: Lab, hypervisor: Hypervisor, heartbeat_timeout_s: float) -> None:
         hypervisor.pause(*self.nodes)
+
+
+class LongAbsence(_Absences):
+    """A node stays frozen until the others have dropped the entries that it lacks. It must return with one snapshot."""
+
+    def begin(self, lab: Lab) -> None:
+        def snapshots() -> int:
+            events = lab[self.nodes[0]].api.events({"from": 0, "follow": 0})
+            return sum(
+                event["received_bytes"] == event["receiving_bytes"] for event in events if "received_bytes" in event
+            )
+
+        before = snapshots()
+        super().begin(lab)
+        if (count := snapshots() - before) != 1:
+            raise Violation(f"node {self.nodes[0]} received {count} snapshots after one long absence")
+
+    def request(self, lab: Lab, hypervisor: Hypervisor, heartbeat_timeout_s: float) -> None:
+        others = [lab[k] for k in self.nodes[1:]]
+
+        def write_past(seq: int) -> bool:
+            others[0].api.send("PUT", "/v1/kv/ballast", body=bytes(256 << 10))
+            return all(node.await_status()["log_begin"] > seq for node in others)
+
+        def outrun() -> None:
+            time.sleep(LONG_STOP_S)  # after a shorter pause, the node would find the entries on its old links
+            eventually(lab, "the log is compacted", partial(write_past, others[0].await_status()["committed"]))
+
+        hypervisor.pause(self.nodes[0], meanwhile=outrun)
 
 
 class CrossedAbsences(_Absences):

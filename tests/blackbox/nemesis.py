@@ -12,6 +12,7 @@ from tests.blackbox import machine
 from tests.blackbox.absences import (
     CrossedAbsences,
     Evacuation,
+    LongAbsence,
     PlatformEvacuation,
     QueuedAbsences,
     SimultaneousAbsences,
@@ -38,7 +39,7 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
 #: The faults that only a session of the whole product injects.
 SOLE_KINDS: Final[tuple[type[Disturbance], ...]] = (
     QueuedAbsences, SimultaneousAbsences, CrossedAbsences, Evacuation, PlatformEvacuation, FailMaster, FreezeLockWaiter,
-    CorruptDisk, LoseDisk, RollBackDisk, RevertDisk, Diverge, Join, AddStore, SlowMachines, WrappedJobs,
+    CorruptDisk, LoseDisk, RollBackDisk, RevertDisk, Diverge, Join, AddStore, SlowMachines, WrappedJobs, LongAbsence,
 )  # fmt: skip
 
 #: The range of fault durations: from too short to be noticed, to several heartbeat timeouts.
