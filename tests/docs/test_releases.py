@@ -41,4 +41,4 @@ class FeatureLevelTests(unittest.SynchronousTestCase):
 class VersionTests(unittest.SynchronousTestCase):
     def test_package_and_changelog_have_the_current_version(self) -> None:
         self.assertEqual(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"], __version__)
-        self.assertEqual(re.findall(r"^## (.*)", CHANGELOG.read_text(), re.MULTILINE)[0], __version__)
+        self.assertEqual(re.findall(r"^## (?!Unreleased$)(.*)", CHANGELOG.read_text(), re.MULTILINE)[0], __version__)
