@@ -95,6 +95,7 @@ class VerdictTests(unittest.SynchronousTestCase):
 class RandomRunTests(unittest.SynchronousTestCase):
     def assert_found(self, name):
         found = hunt(name)
+        self.flushLoggedErrors(Violation)
         self.assertIn(found.invariant, MUTANTS[name].trips, found.text)
 
     def test_member_that_is_normal_with_a_backlog_is_found(self):
