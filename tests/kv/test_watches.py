@@ -7,12 +7,13 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.fake_node import FakeNode
+from tests.kv.snapshots import install_snapshot
 from txvbcast.kv import watch_cursor, watches
 from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, Unit
 from txvbcast.kv.watches import Watch, Watches
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.kv_operations import DeleteRangeOp, encode_command
+from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, encode_command
 
 
 class Sink:
@@ -67,6 +68,16 @@ class WatchesTests(SynchronousTestCase):
         self.assertEqual([sink.received for sink in sinks], [[]] * 6)
         self.clock.advance(0)
         self.assertEqual([sink.received for sink in sinks], [[*self.names, "k39"], ["k39", "k39"], []] * 2)
+
+    def test_snapshot_that_lacks_the_next_events_ends_synced_watches(self) -> None:
+        sinks, source = [self.watch(b"k", unit) for unit in (REVISION, ENTRY)], FakeNode()
+        source.begin_revisions()
+        for name in (*self.names, "k missed", "k retained"):
+            source.submit("kv", put_payload(name, b""))
+        source.submit("kv", encode_command(Compact(source.kv.store.revision)))
+        install_snapshot(source.kv, self.node.kv)
+        self.clock.advance(0)
+        self.assertEqual([sink.received for sink in sinks], [[self.watches.oldest(unit)] for unit in (REVISION, ENTRY)])
 
     def test_sink_that_raises_is_ended_and_the_others_miss_nothing(self) -> None:
         broken, sink = self.watch(b"k"), self.watch(b"k")
