@@ -19,7 +19,7 @@ from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.kv import decode_operations
 from txvbcast.wire.kv_operations import UpdateLeases
-from txvbcast.wire.messages import Forward, Grant, Handoff, QuorumCheck, Read, Start, Stored
+from txvbcast.wire.messages import Forward, Grant, Handoff, Order, QuorumCheck, Read, Start, Stored
 
 #: The moments that a node's effect or outgoing message marks.
 MARKS: Final[dict[type, str]] = {
@@ -27,6 +27,7 @@ MARKS: Final[dict[type, str]] = {
     Grant: "term",
     Handoff: "term",
     QuorumCheck: "confirmation",
+    Order: "order",
     Stored: "write",
     Read: "request",
     Forward: "request",
@@ -41,6 +42,7 @@ MOMENTS: Final = {
     "term": "frozen",
     "confirmation": "suspended",
     "resumption": "links_reset",
+    "order": "stranded",
     "request": "isolated",
     "write": "left_behind",
     "transfer": "links_reset",
@@ -54,6 +56,8 @@ USUAL_FAULT_SHARE: Final = 0.5
 #: The time for which a resumed node serves its clients before it reads from its peers.
 HEAD_START_S: Final = 0.0001
 READ_TIMEOUT_S: Final = 4.0
+#: The writes that a stranded node receives. On a master, they leave entries that its successor lacks.
+STRANDED_WRITES: Final = 6
 
 
 class AimedFaults(Watcher):
@@ -152,6 +156,8 @@ class AimedFaults(Watcher):
             injector.freeze(victim, random.uniform(4, 6) * timeout_s)
             injector.part([victim], injector.others(victim))
             injector.later(2 * timeout_s, self._clients.outdate_history)
+        elif kind == "stranded":
+            self._strand(victim, timeout_s)
         elif kind == "links_reset":
             for other in injector.others(victim):
                 world.network.break_link(victim, other, "the connection was reset")
@@ -161,6 +167,25 @@ class AimedFaults(Watcher):
         else:
             FAULTS[kind](injector, victim)
         self._read_everywhere()
+
+    def _strand(self, victim: int, timeout_s: float) -> None:
+        """Cut a node off while it receives writes, and let it miss more than one term."""
+        injector, network, others = self._injector, self.world.network, self._injector.others(victim)
+        pairs = {pair for other in others for pair in ((victim, other), (other, victim))}
+        network.cut |= pairs
+        injector.later(5 * timeout_s, network.cut.difference_update, pairs)
+        for number in range(STRANDED_WRITES):
+            injector.later(number * timeout_s / 20, self._write, victim)
+        injector.later(4 * timeout_s, self._depose, others)
+
+    def _depose(self, candidates: Sequence[int]) -> None:
+        for node_id in () if self._injector.faults_stopped else candidates:
+            if self.world.nodes[node_id].driver.view.term is not None:
+                self._injector.kill(node_id)
+
+    def _write(self, node_id: int) -> None:
+        if node_id in self.world.serving and self._injector.able(node_id) and not self._injector.faults_stopped:
+            self.world.submit(node_id, b"k0=stranded %d" % len(self.world.outcomes))
 
     def _read_everywhere(self) -> None:
         for node in self.world.serving.values():
