@@ -165,7 +165,7 @@ class RandomRunTests(unittest.SynchronousTestCase):
         for seed in seeds:
             options = Options.draw(seed)
             slow = SlowApplies(seed, longest_s=1.0, bytes_max=20_000 if seed % 3 == 0 else None)
-            Swarm(seed, attrs.evolve(options, rate=min(options.rate, rate_max)), [slow]).run()
+            Swarm(seed, attrs.evolve(options, rate=min(options.rate, rate_max), aimed=False), [slow]).run()
             slowed += slow.slowed
         self.assertGreater(slowed, 0)
 
