@@ -79,6 +79,7 @@ class Batch:
     :ivar examined: how many events were examined, including those of other keys and the work on their index.
     :ivar is_last: whether the batch reaches the end of the key history.
     :ivar encoded: a cache in which the watches that receive this batch can share their messages.
+    :ivar revision: for watches by revision, the last one that this batch completes. The store may be further ahead.
     """
 
     events: Sequence[KeyEvent]
@@ -87,6 +88,7 @@ class Batch:
     examined: int = 0
     is_last: bool = True
     encoded: dict[Any, Any] = attrs.field(factory=dict)
+    revision: int = 0
 
     def entries(self) -> Iterator[tuple[int, list[KeyEvent]]]:
         """Yield the seq and the events of each log entry, for a batch that was read by :data:`ENTRY`.

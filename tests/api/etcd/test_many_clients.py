@@ -73,6 +73,13 @@ class WatchTests(DeliveryCase):
         self.check_order()
         self.assertEqual(len(encoded), 10)
 
+    def test_header_of_a_delayed_response_covers_no_later_event(self) -> None:
+        self.watch(b"a", range_end=b"b", prev_kv=True)  # its response is encoded last
+        self.commit(*[put(b"a")] * 5)
+        self.side.clock.advance(0)
+        own = [response for response in self.responses() if response.watch_id == COUNT]
+        self.assertEqual([(each.events[-1].kv.mod_revision, each.header.revision) for each in own], [(2, 2), (6, 6)])
+
     def test_grpc_and_json_watches_of_one_batch_get_their_own_encoding(self) -> None:
         self.side.connect()
         head = self.side.feed(request("/v3/watch", b'{"create_request": {"key": "YQ==", "range_end": "Yg=="}}'))
