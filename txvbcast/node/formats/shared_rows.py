@@ -29,9 +29,13 @@ class SharedRows:
     current: Mapping[str, Any]
     seq: int
 
-    def empty(self) -> dict[str, Any]:
-        """Return the dictionary to decode into. It starts with the current keys, so that they are shared too."""
-        return dict.fromkeys(self.current, _UNSEEN)
+    def add_keys(self, rows: dict[str, Any]) -> Steps[None]:
+        """Put the current keys into the empty dictionary ``rows``, so that they are shared too."""
+        keys = list(self.current)
+        while keys:
+            rows.update(dict.fromkeys(keys[-STEP_ROWS:], _UNSEEN))
+            del keys[-STEP_ROWS:]
+            yield
 
     def add(self, rows: dict[str, Any], decoded: Mapping[str, Any], delta_seq: int) -> None:
         """Add decoded rows of the delta that ends at ``delta_seq`` to ``rows``."""
