@@ -143,6 +143,13 @@ class SlowMemberTests(ReturnCase):
     def test_member_with_syncs_of_one_second_becomes_normal(self) -> None:
         self.assert_becomes_normal(5, sync_s=1.0)
 
+    def test_member_with_syncs_of_one_second_works_off_more_than_it_can_hold(self) -> None:
+        self.patch(participant, "LAGGING_BYTES_MAX", 16 * SIZE)
+        self.start()
+        self.pause(8)
+        Machines(self.world).change(3, sync_s=1.0)
+        self.assertLess(self.wait_until_normal(15), 5)
+
     @extended
     def test_witness_with_syncs_of_one_second_becomes_normal(self) -> None:
         self.assert_becomes_normal(5, frozenset({3}), sync_s=1.0)
