@@ -245,11 +245,13 @@ class Verdict:
                     raise self.violation(late)
                 began_s = self._world.clock.seconds()
                 self.note_slowness()
+            if not any(map(self.allowances.load, self._world.nodes)):
+                continue
             # Further requests of each kind would take the spare resources that a catch-up needs.
             if all(text.startswith("invariant 29") for text, _ in problems):
                 left_s = began_s + self.recovery_s - self._world.clock.seconds()
                 self._wait(lambda: set(serving) - self.absent <= self._was_ready, left_s)
-            elif any(map(self.allowances.load, self._world.nodes)):
+            else:
                 self._wait(lambda: False, len(self._writers) * self._timeout_s)
         return exemption
 
