@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
@@ -9,6 +10,9 @@ from tests.sim.test_mutants import hunt
 from tests.tiers import extended
 from txvbcast.config import LeasesConfig
 from txvbcast.sim.machines import Cycle, Machines
+from txvbcast.sim.options import Options
+from txvbcast.sim.scarcity import Scarcity
+from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.verdict import Verdict
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
@@ -41,6 +45,16 @@ class VerdictTests(unittest.SynchronousTestCase):
             self.machines.change(3, sync_s=3.0, process=process)
             self.stop_secretly((1, 2), 0, 20)
             self.assert_rejects("invariant 25: a broadcast")
+
+    def test_high_load_excuses_no_outage(self):
+        self.start()
+        self.patch(self.verdict.allowances, "load", lambda node_id: 0.7)
+        self.stop_secretly((1, 2, 3), 0, 60)
+        self.assert_rejects("although the load is below the capacity")
+
+    def test_drawn_options_can_be_reduced_to_fewer_nodes(self):
+        options = attrs.evolve(Options.draw(8), nodes=3, scarcity=Scarcity((4, 5), cpu_quota=0.5))
+        self.assertEqual(Swarm(8, options).options.scarcity.scarce_nodes, (3,))
 
     def test_recurring_failures_are_rejected(self):
         self.start()
@@ -105,4 +119,4 @@ class RandomRunTests(unittest.SynchronousTestCase):
         self.assert_found("newer_snapshot_restarts_transfer")
 
     def test_announcement_that_is_worse_than_silence_is_found(self):
-        self.assert_found("handover_dawdles")
+        self.assert_found("handover_is_delayed")

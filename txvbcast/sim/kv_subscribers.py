@@ -79,6 +79,8 @@ class Subscriber:
             self._position, self._stalled_polls = expected[-1][0] + 1, 0
             last = self.unit.number_of(batch.events[-1])
             self._on_progress(last - 1 if last == batch.unfinished else last)
+            if self.unit is REVISION:
+                self._on_progress(batch.revision)
         self.request_progress()
 
     def on_compacted(self, oldest: int) -> None:

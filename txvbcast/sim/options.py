@@ -62,7 +62,7 @@ SCARCE_LASTING_SHARE = 0.7
 SCARCE_PASSING_SHARE = 0.1
 #: The largest cluster with lasting faults and scarce resources. Such runs are long.
 SCARCE_NODES_MAX = 5
-#: The fraction of runs with lasting faults, default quorum rules and no reverts that are replayed in silence.
+#: The fraction of lasting runs with default quorum rules and no reverts that are replayed without announcements.
 REPLAYED_SHARE = 0.4
 #: The log between two snapshots, and the shorter retention, in a run with thin links. Its writes are large.
 THIN_STATE_BYTES = 200_000
@@ -102,7 +102,7 @@ class Options:
     :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
     :ivar reverts: whether the run with lasting faults begins with those of :mod:`~txvbcast.sim.reverts`.
     :ivar compactions: whether the clients of :mod:`~txvbcast.sim.compactions` run too, unless disks lose entries.
-    :ivar kv_clients: whether those of :mod:`~txvbcast.sim.kv_clients` do.
+    :ivar kv_clients: whether the clients of :mod:`~txvbcast.sim.kv_clients` run, unless disks lose entries.
     :ivar aimed: whether the faults of :mod:`~txvbcast.sim.aimed_faults` are added, in a run that permits any fault.
     :ivar scarcity: the CPU quota, the bandwidth and the steady load.
     :ivar replayed: whether the lasting faults are replayed without announcements, to compare the gaps between commits.

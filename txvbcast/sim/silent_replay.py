@@ -61,7 +61,10 @@ class SilentReplay:
         elections += len(world.nodes) if machines.cut_nodes() else 0
         timeouts_s = (HANDOVER_TIMEOUTS + ELECTION_TIMEOUTS * elections) * world.config.heartbeat.timeout_s
         slowness_s = allowances.slowness_s(world.nodes) + world.mean_sync_s
-        return timeouts_s + HANDOVER_FACTOR * slowness_s + allowances.backlog_s(world.nodes)
+        faultless = [k for k, faults in machines.faults.items() if not faults.active()]
+        backlogs_s = sorted(allowances.backlog_s([k]) for k in set(faultless) - machines.cut_nodes())
+        majority_s = min(backlogs_s[len(world.nodes) // 2 :], default=allowances.backlog_s(world.nodes))
+        return timeouts_s + HANDOVER_FACTOR * slowness_s + majority_s
 
     def add_round(self, began_s: float, margin_s: float) -> None:
         """Record a round that ends now, for :meth:`compare_gaps`."""

@@ -93,7 +93,12 @@ class Swarm:
 
     def __init__(self, seed: int, options: Options | None = None, watchers: Sequence[Watcher] = ()) -> None:
         self.seed = seed
-        options = self.options = options or Options.draw(seed)
+        options = options or Options.draw(seed)
+        scarce = tuple(k for k in options.scarcity.scarce_nodes if k <= options.nodes)  # a caller may reduce the nodes
+        if scarce != options.scarcity.scarce_nodes:
+            scarcity = attrs.evolve(options.scarcity, scarce_nodes=scarce or (options.nodes,))
+            options = attrs.evolve(options, scarcity=scarcity)
+        self.options = options
         self._random = Random(f"applications {seed}")
         self._clients = Clients(options, Random(f"clients {seed}"))
         self._windows = _Windows(options.window)

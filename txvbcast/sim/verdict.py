@@ -123,6 +123,8 @@ class Verdict:
         self._wait(lambda: False, RECOVERY_TIMEOUTS * self._timeout_s)
         self._check_lone_masters()
         if exemption := self._await_service(serving, began_s):
+            if exemption is Exemption.OVERLOAD:
+                self._check_overloaded()
             if exemption is not Exemption.LONG_STOPS or not self._check_between_stops():
                 world.exemptions[exemption.value] += 1
             return exemption
@@ -215,7 +217,7 @@ class Verdict:
         """Restore the default log retention if a node lags by more than a reduced one. Return whether that was so."""
         world, queue = self._world, QueueConfig()
         journals = [world.nodes[node_id].driver.replica.journal for node_id in serving]
-        if world.config.queue == queue or min(each.tail for each in journals) >= max(each.begin for each in journals):
+        if world.config.queue == queue or all(one.tail >= other.begin for one in journals for other in journals):
             return False
         world.exemptions[Exemption.SHORT_LOG.value] += 1
         world.config = attrs.evolve(world.config, queue=queue)
@@ -239,10 +241,11 @@ class Verdict:
             problems = list(self._problems(serving))
             if not problems:
                 break
-            late = next((text for text, needed in problems if elapsed_s >= self.allowances.recovery_s(needed)), "")
+            late = [(text, needed) for text, needed in problems if elapsed_s >= self.allowances.recovery_s(needed)]
             if late and not self._exemption(able):
-                if not self._lengthen_short_log(sorted(able[Exemption.LONG_SYNCS])):
-                    raise self.violation(late)
+                text, needed = late[0]
+                if not self._lengthen_short_log(sorted(able[Exemption.LONG_SYNCS] & needed)):
+                    raise self.violation(text)
                 began_s = self._world.clock.seconds()
                 self.note_slowness()
             if not any(map(self.allowances.load, self._world.nodes)):
@@ -283,6 +286,16 @@ class Verdict:
                     f"invariant 30: node {node_id} stays ready, but does not serve ({request.error() or 'no result'})"
                 )
                 yield text, self._needed(node_id, None)
+
+    def _check_overloaded(self) -> None:
+        """Require a commit if the load is the only limit, because it stays below the capacity."""
+        machines, until_s = self._machines, self._world.clock.seconds() + self.recovery_s
+        if self.reverted or machines.cut_nodes() or any(faults.active() for faults in machines.faults.values()):
+            return
+        while not self.commits():
+            if self._world.clock.seconds() > until_s:
+                raise self.violation("invariant 25: no transaction commits, although the load is below the capacity")
+            self._wait(lambda: False, self._timeout_s)
 
     def _check_lone_masters(self) -> None:
         """Require that a master which hears no majority ends its term, unless stops keep restarting its timers."""

@@ -1,4 +1,4 @@
-"""Invariants 41 and 43: the key-value store is linearizable, and keys live and die with their current lease.
+"""Invariants 41 and 43: the key-value store is linearizable, and only a key's current lease deletes it.
 
 The log is the linearization. Each response must match the model at some entry between its request and itself.
 """
