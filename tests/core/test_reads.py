@@ -54,6 +54,61 @@ class ConfirmingReadTests(unittest.SynchronousTestCase):
         self.assertNotIn(ReadAt, self.responses(request))
 
 
+class QuickestQuorumTests(unittest.SynchronousTestCase):
+    """Consecutive reads on the master, node 1, between two heartbeats."""
+
+    def start(self, nodes: int) -> set[int]:
+        """Settle a cluster, and return the followers that the second of two reads asks."""
+        world = self.world = World(1, nodes)
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        self.replica = world.nodes[1].driver.replica
+        self.asked: set[int] = set()
+        send = ReplicaContext.send
+
+        def record(context: ReplicaContext, to: int, message: Any) -> None:
+            if isinstance(message, QuorumCheck):
+                self.asked.add(to)
+            send(context, to, message)
+
+        self.patch(ReplicaContext, "send", record)
+        self.wait_for_heartbeat()
+        self.assertEqual(self.read(), set(range(2, nodes + 1)))
+        return self.read()
+
+    def wait_for_heartbeat(self) -> None:
+        beat = self.replica.heartbeats.beat
+        self.world.run_until(lambda: self.replica.heartbeats.beat > beat, 1.0, "a heartbeat is sent", 0.001)
+
+    def read(self) -> set[int]:
+        """Read within 10 ms of simulated time, and return the followers that were asked."""
+        self.asked = set()
+        read = self.world.read(1, b"k")
+        self.world.run_until(lambda: bool(read.ended_s), 0.01, "the read ends", 0.0001)
+        self.assertEqual(read.failed, "")
+        return self.asked
+
+    def test_read_asks_only_a_quorum(self) -> None:
+        self.assertEqual([len(self.start(nodes)) for nodes in (1, 2, 3, 4, 5)], [0, 1, 1, 2, 2])
+
+    def test_stopped_follower_delays_one_read_and_is_not_asked_for_the_next(self) -> None:
+        quickest = self.start(5)
+        for _ in range(2):
+            self.world.freeze(stopped := min(quickest))
+            self.assertEqual(self.read(), {2, 3, 4, 5})
+            self.assertNotIn(stopped, quickest := self.read())
+
+    def test_all_followers_are_asked_again_after_a_heartbeat(self) -> None:
+        self.start(3)
+        self.wait_for_heartbeat()
+        self.assertEqual(self.read(), {2, 3})
+
+    def test_master_that_was_paused_asks_all_followers(self) -> None:
+        self.start(3)
+        self.asked = set()
+        self.replica.step(self.replica.context.now_s, inputs.PauseSeen(5.0, "a test", False))
+        self.assertEqual(self.asked, {2, 3})
+
+
 class MasterChangeTests(unittest.SynchronousTestCase):
     """Reads while node 1 loses its mastership."""
 

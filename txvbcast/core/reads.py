@@ -3,15 +3,18 @@
 The master confirms with a majority that no higher epoch has been promised, which needs neither clocks nor leases. All
 waiting reads share one round. A follower's request counts as its own confirmation, so with up to three voters a read on
 any node takes a single round trip.
+
+The first round after each heartbeat asks all members. To save CPU time, later rounds ask only the quorum that responded
+first, and the other members after a short delay.
 """
 
 from __future__ import annotations
 
 import attrs
 
-from txvbcast.core.context import ReplicaContext
+from txvbcast.core.context import WIDEN_CHECK, ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.effects import ReadFailed, ReadReady
+from txvbcast.core.effects import ReadFailed, ReadReady, SetTimer
 from txvbcast.core.inputs import ReadRequested
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
@@ -19,6 +22,9 @@ from txvbcast.core.membership_table import is_quorum
 from txvbcast.core.roll_call import RollCall
 from txvbcast.core.term_state import Round
 from txvbcast.wire.messages import OPERATIONS_LEVEL, QuorumCheck, QuorumCheckReply, Read, ReadAt
+
+#: A round waits at most this long for the quickest quorum before it asks the other members.
+WIDEN_AFTER_S = 0.008
 
 
 @attrs.define(eq=False)
@@ -57,7 +63,8 @@ class QuorumChecks:
 
     def _respond(self, term: MasterTerm, peer: int, nonce: int, seq: int) -> None:
         self.context.send(peer, ReadAt(nonce, seq))
-        term.notify_now(peer)  # the peer must apply up to that seq before it serves the read
+        if peer != self.context.me:
+            term.notify_now(peer)  # the peer must apply up to that seq before it serves the read
 
     def prove(self, term: MasterTerm) -> None:
         """Start a new round to confirm mastership after this node was paused."""
@@ -65,11 +72,12 @@ class QuorumChecks:
             self.context.reach(CoverageProbe.PROOF_REPLACES_ROUND)
             term.reads.asked = term.reads.round.reads + term.reads.asked
         term.reads.proving = True
+        term.reads.quickest.clear()
         term.reads.round = None
         self.begin(term)
 
     def begin(self, term: MasterTerm) -> None:
-        """Ask all members to confirm this node's leadership, if that is needed and no round is in progress."""
+        """Ask the members to confirm this node's leadership, if that is needed and no round is in progress."""
         if term.reads.round is not None or not (term.reads.proving or (term.reads.asked and term.opened)):
             return
         self.nonce += 1
@@ -77,8 +85,27 @@ class QuorumChecks:
         if term.opened:
             term.reads.asked = []
         term.reads.round = Round(self.nonce, self.journal.committed, reads, {self.context.me})
-        self.context.send_others(QuorumCheck(term.epoch, self.nonce))
+        self._ask(term, term.reads.round)
         self._finish(term)
+
+    def _ask(self, term: MasterTerm, current: Round) -> None:
+        context, quickest, check = self.context, term.reads.quickest, QuorumCheck(term.epoch, current.nonce)
+        for peer in context.others:
+            if peer in quickest or not quickest:
+                context.send(peer, check)
+            else:
+                current.omitted += (peer,)
+        if current.omitted and not term.reads.is_timer_armed:  # consecutive rounds share one timer
+            term.reads.is_timer_armed = True
+            context.out.append(SetTimer(WIDEN_CHECK, WIDEN_AFTER_S))
+
+    def widen(self, term: MasterTerm) -> None:
+        """Send the check of the current round to the members that it has omitted."""
+        term.reads.is_timer_armed = False
+        if (current := term.reads.round) is not None:
+            for peer in current.omitted:
+                self.context.send(peer, QuorumCheck(term.epoch, current.nonce))
+            current.omitted = ()
 
     def begin_roll_call(self, term: MasterTerm) -> RollCall:
         """Ask all members to respond, with a nonce that no other check of this term has."""
@@ -103,12 +130,15 @@ class QuorumChecks:
             return
         term.reads.round = None
         term.reads.proving = False
+        if done.reads:
+            term.reads.quickest = done.agreed
         for peer, nonce in done.reads:
             self._respond(term, peer, nonce, done.seq)
         self.begin(term)
 
     def on_tick(self, term: MasterTerm) -> None:
         """Resend the leadership check in case it was lost, and recount its replies in case voters were removed."""
+        term.reads.quickest.clear()
         if term.reads.round is not None:
             self.context.reach(CoverageProbe.QUORUM_ASKED_AGAIN)
             self.context.send_others(QuorumCheck(term.epoch, term.reads.round.nonce))

@@ -11,12 +11,16 @@ from txvbcast.wire.messages import HandoverWhy, Resumed, SnapshotChecksum
 
 @attrs.define(eq=False)
 class Round:
-    """A round in which the master confirms its leadership. Its reads may be served once ``seq`` is applied."""
+    """A round in which the master confirms its leadership. Its reads may be served once ``seq`` is applied.
+
+    :ivar omitted: the members that have not been asked yet.
+    """
 
     nonce: int
     seq: int
     reads: list[tuple[int, int]]
     agreed: set[int]
+    omitted: tuple[int, ...] = ()
 
 
 @attrs.define(eq=False)
@@ -25,11 +29,15 @@ class PendingReads:
 
     :ivar asked: the (node ID, nonce) of each read that waits for the next round.
     :ivar proving: whether the master must confirm its leadership after a pause, even without reads.
+    :ivar quickest: the quorum that confirmed the latest reads; empty if the next round asks all members.
+    :ivar is_timer_armed: whether the timer that asks a round's omitted members is running.
     """
 
     asked: list[tuple[int, int]] = attrs.field(factory=list)
     round: Round | None = None
     proving: bool = False
+    quickest: set[int] = attrs.field(factory=set)
+    is_timer_armed: bool = False
 
 
 @attrs.define(eq=False)
