@@ -121,19 +121,20 @@ class CampaignResult:
 Task = Callable[[int, bool], Result]
 
 
-def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = ()) -> Result:
+def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = (), options: Options | None = None) -> Result:
     """Simulate one seed in this process and return its result.
 
     A failure that is only logged also counts as a violation, so that no error goes unnoticed.
 
     :param soak: simulate about half an hour, with rarer faults and a lower load.
     :param watchers: observers of the run, in addition to the invariant checks.
+    :param options: replaces the options that the seed would draw.
     """
     began_s = time.process_time()
     counters, reach, critical = TraceCounters(), CoverageWatcher(), _CriticalEvents()
     globalLogPublisher.addObserver(critical)
     try:
-        swarm = Swarm(seed, Options.draw(seed, soak), (counters, reach, *watchers))
+        swarm = Swarm(seed, options or Options.draw(seed, soak), (counters, reach, *watchers))
         violation = _violation(swarm)
         gc.collect()  # log unhandled Deferred errors now, so that they count against this run
     finally:
