@@ -94,7 +94,13 @@ def makeService(options: Options) -> service.IService:
     gc.disable()  # startup objects are long-lived; txvbcast.daemon.process.freeze_heap enables it again
     from twisted.internet import reactor  # imported late, because twistd installs the reactor first
 
-    from txvbcast.daemon.process import Launch, NodeProcess, install_signal_handlers, queue_log_while_running
+    from txvbcast.daemon.process import (
+        Launch,
+        NodeProcess,
+        install_signal_handlers,
+        queue_log_while_running,
+        schedule_huge_pages,
+    )
 
     use_monotonic_time(reactor)
     twistd: Any = options.parent
@@ -112,6 +118,7 @@ def makeService(options: Options) -> service.IService:
         raise SystemExit(f"vbcast: {error}") from None
     install_signal_handlers(reactor, file, queue, process.reload)
     queue_log_while_running(reactor, queue)
+    schedule_huge_pages(reactor)
     return process
 
 

@@ -7,7 +7,9 @@ import gc
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -28,6 +30,8 @@ from txvbcast.daemon.recent_lines import RecentLines
 from txvbcast.daemon.systemd import Supervisor
 from txvbcast.errors import ConfigError, CorruptStore, DiskFull, NodeRemoved, StoreError, reason_of
 from txvbcast.events import Event
+from txvbcast.runtime.huge_pages import use_huge_pages
+from txvbcast.runtime.threads import start_thread
 from txvbcast.service import Service
 from txvbcast.service.halting import exit_with_failure, stop
 from txvbcast.store.space import Space
@@ -41,6 +45,9 @@ FREE_SPACE_POLL_S: Final = 5.0
 #: The threshold of the youngest garbage collector generation, which is the default from Python 3.13 on. With the
 #: earlier default of 700, short-lived objects under load trigger collections that traverse the whole key history.
 YOUNG_OBJECTS: Final = 2000
+
+#: Moving the heap to huge pages waits this long, so that it does not compete with joining the cluster.
+HUGE_PAGES_DELAY_S: Final = 5.0
 
 
 # --- exit --------------------------------------------------------------------------------
@@ -163,6 +170,16 @@ def freeze_heap() -> None:
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
+
+
+def schedule_huge_pages(reactor: Any) -> None:
+    """Move the heap to huge pages in a thread, :data:`HUGE_PAGES_DELAY_S` after the reactor has started."""
+
+    def start() -> None:
+        with suppress(RuntimeError):  # the process is at its limit of threads
+            start_thread(threading.Thread(target=use_huge_pages, name="txvbcast-huge-pages", daemon=True))
+
+    reactor.callWhenRunning(reactor.callLater, HUGE_PAGES_DELAY_S, start)
 
 
 class NodeProcess(service.MultiService):
