@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from txvbcast.net.link import Link
 from txvbcast.runtime.callbacks import call_all
@@ -21,7 +21,7 @@ class LinkSender:
         self._up = up
         self._turn = turn
         self._is_running = True
-        self._unflushed: dict[Link, None] = {}
+        self._unflushed: dict[Link, Callable[[], None]] = {}
         self._will_flush = False
         self._encoded: tuple[Message, bytes] | None = None
 
@@ -33,8 +33,10 @@ class LinkSender:
         link = self._up.get(to)
         if link is None:
             return
-        link.send(self._frame_of(message))
-        self._unflushed[link] = None
+        if self._encoded is None or self._encoded[0] is not message:  # one message often goes to several peers
+            self._encoded = (message, encode_frame(message))
+        link.send(self._encoded[1])
+        self._unflushed[link] = link.flush
         if not self._will_flush and self._is_running:
             self._turn.at_end_first(self._flush)
             self._will_flush = True
@@ -47,14 +49,8 @@ class LinkSender:
         """Schedule no more flushes. Each link sends its queued frames when it is closed."""
         self._is_running = False
 
-    def _frame_of(self, message: Message) -> bytes:
-        """Encode ``message``, reusing the frame if the same message is sent to several peers in a row."""
-        if self._encoded is None or self._encoded[0] is not message:
-            self._encoded = (message, encode_frame(message))
-        return self._encoded[1]
-
     def _flush(self) -> None:
         self._will_flush = False
         self._encoded = None
-        links, self._unflushed = self._unflushed, {}
-        call_all([link.flush for link in links])
+        flushes, self._unflushed = self._unflushed, {}
+        call_all(flushes.values())

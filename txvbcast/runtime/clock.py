@@ -89,12 +89,14 @@ class EndOfTurnQueue:
     def at_end(self, call: Callable[[], None]) -> None:
         """Queue ``call`` to run once at the end of this reactor turn."""
         self._calls.append(call)
-        self._arm()
+        if not self._is_armed:
+            self._arm()
 
     def at_end_first(self, call: Callable[[], None]) -> None:
         """Queue ``call`` to run once, before any pending callbacks from :meth:`at_end`."""
         self._urgent.append(call)
-        self._arm()
+        if not self._is_armed:
+            self._arm()
 
     def restart(self) -> None:
         """Set a new timer, in case the queue has lost its own. A second timer does no harm."""
@@ -102,9 +104,8 @@ class EndOfTurnQueue:
         self._arm()
 
     def _arm(self) -> None:
-        if not self._is_armed:
-            self._clock.callLater(0, self._end)
-            self._is_armed = True  # only now, so that the next call tries again if callLater raises
+        self._clock.callLater(0, self._end)
+        self._is_armed = True  # only now, so that the next call tries again if callLater raises
 
     def _end(self) -> None:
         try:

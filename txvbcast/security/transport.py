@@ -24,7 +24,7 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
-from txvbcast.runtime.sockets import send
+from txvbcast.runtime.sockets import ImmediateWriter
 
 #: The size of a TLS record header: type, version and length.
 _HEADER_BYTES: Final = 5
@@ -38,19 +38,6 @@ _ADDED_BYTES: Final = _HEADER_BYTES + 8 + 1 + 16
 _RECORD_BYTES: Final = 1 << 14
 
 
-class _ImmediateWriter:
-    """A TCP transport wrapper that writes to the socket immediately, and buffers only what the socket cannot take."""
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._connection, name)
-
-    def write(self, data: bytes) -> None:
-        send(self._connection, data)
-
-
 class _RecordTracker:
     """Tracks TLS record boundaries in the incoming byte stream."""
 
@@ -62,16 +49,15 @@ class _RecordTracker:
     def end(self, data: bytes) -> list[int]:
         """Process received data, and return the size of each TLS record that ends in it."""
         data = self._header + data
-        offset, sizes = self._missing, []
-        if offset and offset <= len(data):
-            sizes.append(self._size)
-        while offset + _HEADER_BYTES <= len(data):
-            self._size = _HEADER_BYTES + int.from_bytes(data[offset + 3 : offset + _HEADER_BYTES], "big")
+        offset, length = self._missing, len(data)
+        sizes = [self._size] if 0 < offset <= length else []
+        while offset + _HEADER_BYTES <= length:
+            self._size = _HEADER_BYTES + (data[offset + 3] << 8 | data[offset + 4])
             offset += self._size
-            if offset <= len(data):
+            if offset <= length:
                 sizes.append(self._size)
         self._header = data[offset:]
-        self._missing = max(offset - len(data), 0)
+        self._missing = offset - length if offset > length else 0
         return sizes
 
 
@@ -82,21 +68,23 @@ class _Transport(TLSMemoryBIOProtocol):
     """
 
     transport: Any
+    wrappedProtocol: Any
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)  # type: ignore[no-untyped-call]
         self._records = _RecordTracker()
-        self._handshake_done = False
+        self._established: SSL.Connection | None = None  # set between the handshake and the loss of the connection
         self.on_lost: Callable[[], None] = lambda: None
 
     def makeConnection(self, transport: Any) -> None:
         """Attach to the TCP transport and start the handshake."""
         super().makeConnection(transport)  # type: ignore[no-untyped-call]
         directlyProvides(self, providedBy(transport), ISSLTransport)  # Twisted would provide only ISSLTransport
-        self.transport = _ImmediateWriter(transport)
+        self.transport = ImmediateWriter(transport)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.on_lost()
+        self._established = None
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
 
     def dataReceived(self, data: bytes) -> None:
@@ -106,37 +94,13 @@ class _Transport(TLSMemoryBIOProtocol):
         pending output. Twisted's implementation is still used during the handshake, and whenever a record is small
         enough to be a TLS alert.
         """
-        sizes = self._records.end(data)
-        if self._is_ready() and all(size > _ALERT_BYTES for size in sizes):
-            self._read(data, sizes)
+        connection, sizes = self._established, self._records.end(data)
+        if connection is None or self.disconnecting or (sizes and min(sizes) <= _ALERT_BYTES):
+            super().dataReceived(data)  # type: ignore[no-untyped-call]
+            if connection is None and self.connected:
+                handle = self.getHandle()  # type: ignore[no-untyped-call]
+                self._established = None if handle.get_peer_finished() is None else handle
             return
-        super().dataReceived(data)  # type: ignore[no-untyped-call]
-        if not self._handshake_done and self.connected:
-            self._handshake_done = self.getHandle().get_peer_finished() is not None  # type: ignore[no-untyped-call]
-
-    def write(self, data: bytes) -> None:
-        """Encrypt ``data`` and send all its records in one write. Twisted's implementation writes them one by one."""
-        if not (data and self._is_ready()):
-            super().write(data)  # type: ignore[no-untyped-call]
-            return
-        connection: SSL.Connection = self.getHandle()  # type: ignore[no-untyped-call]
-        try:
-            connection.sendall(data)
-        except SSL.Error:
-            super().write(data)  # type: ignore[no-untyped-call]
-            return
-        self.transport.write(connection.bio_read(len(data) + (len(data) // _RECORD_BYTES + 2) * _ADDED_BYTES))
-
-    def loseWriteConnection(self) -> None:
-        """Emulate a TCP half-close: send close_notify, and keep reading until the other end also closes."""
-        self.loseConnection()  # type: ignore[no-untyped-call]
-
-    def _is_ready(self) -> bool:
-        """Return whether the handshake is complete and shutdown has not started."""
-        return self._handshake_done and bool(self.connected) and not self.disconnecting
-
-    def _read(self, data: bytes, sizes: list[int]) -> None:
-        connection: SSL.Connection = self.getHandle()  # type: ignore[no-untyped-call]
         connection.bio_write(data)
         chunks = []
         try:
@@ -148,8 +112,26 @@ class _Transport(TLSMemoryBIOProtocol):
             self.failVerification(Failure())  # type: ignore[no-untyped-call]
             return
         if chunks:
-            protocol: Any = self.wrappedProtocol
-            protocol.dataReceived(b"".join(chunks))
+            self.wrappedProtocol.dataReceived(b"".join(chunks))
+
+    def write(self, data: bytes) -> None:
+        """Encrypt ``data`` and send all its records in one write. Twisted's implementation writes them one by one."""
+        connection = self._established
+        if connection is None or self.disconnecting or not data:
+            super().write(data)  # type: ignore[no-untyped-call]
+            return
+        try:
+            sent = connection.send(data)  # one record, which is usually enough
+            if sent < len(data):
+                connection.sendall(memoryview(data)[sent:])
+        except SSL.Error:
+            super().write(data)  # type: ignore[no-untyped-call]
+            return
+        self.transport.write(connection.bio_read(len(data) + (len(data) // _RECORD_BYTES + 2) * _ADDED_BYTES))
+
+    def loseWriteConnection(self) -> None:
+        """Emulate a TCP half-close: send close_notify, and keep reading until the other end also closes."""
+        self.loseConnection()  # type: ignore[no-untyped-call]
 
 
 def start_tls(

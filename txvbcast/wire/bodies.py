@@ -20,6 +20,7 @@ T = TypeVar("T")
 M = TypeVar("M", Message, ClientMessage)
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")
+_DECODING_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 def _decoders_of(family: Family[M]) -> dict[int, msgspec.msgpack.Decoder[M]]:
@@ -97,8 +98,8 @@ def decode(decoder: msgspec.msgpack.Decoder[T], body: bytes | bytearray, name: s
     """
     try:
         return decoder.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"the body is not a {name}: {_clipped(error)}") from error
+    except _DECODING_ERRORS as error:
+        raise _mismatch(name, error) from error
 
 
 def decode_message(family: Family[M], number: int, body: bytes | bytearray) -> M:
@@ -106,7 +107,14 @@ def decode_message(family: Family[M], number: int, body: bytes | bytearray) -> M
 
     :raises RemoteProtocolError: the body does not match that type.
     """
-    return decode(family.decoders[number], body, family.classes[number].__name__)
+    try:
+        return family.decoders[number].decode(body)
+    except _DECODING_ERRORS as error:
+        raise _mismatch(family.classes[number].__name__, error) from error
+
+
+def _mismatch(name: str, error: Exception) -> RemoteProtocolError:
+    return RemoteProtocolError(f"the body is not a {name}: {_clipped(error)}")
 
 
 def _clipped(error: Exception) -> str:
