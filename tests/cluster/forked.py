@@ -6,23 +6,17 @@ gets a new interpreter.
 
 from __future__ import annotations
 
-import atexit
 import functools
-import json
 import os
 import signal
-import socket
-import subprocess
 import sys
-import threading
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
-from tests import ROOT
+from tests.runner.forking import NODE_MODULES, ForkedProcess, ForkServer
 from tests.tiers import THOROUGH
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 
@@ -30,7 +24,6 @@ from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 POLL_INTERVAL_S: Final = 0.1
 #: How long a test waits for a condition by default. It is reached only if the test fails.
 WAIT_S: Final = 90.0
-_EXIT_POLL_INTERVAL_S: Final = 0.02
 
 
 def _startup_variables() -> dict[str, str]:
@@ -41,72 +34,9 @@ def _startup_variables() -> dict[str, str]:
 _SERVER_VARIABLES: Final = _startup_variables()
 
 
-class _Server:
-    """The connection to the fork server, which lives as long as this process."""
-
-    def __init__(self) -> None:
-        self._socket, theirs = socket.socketpair()
-        with theirs:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.cluster.fork_server", str(theirs.fileno())],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                cwd=ROOT,
-                pass_fds=[theirs.fileno()],
-            )
-        self._lines = self._socket.makefile()
-        self._lock = threading.Lock()
-        atexit.register(self._stop)
-
-    def ask(self, **request: object) -> Any:
-        with self._lock:
-            self._socket.sendall(f"{json.dumps(request)}\n".encode())
-            response = self._lines.readline()
-        if not response:
-            raise ChildProcessError(f"the fork server exited with status {self._process.wait()}")
-        return json.loads(response)
-
-    def _stop(self) -> None:
-        self._socket.shutdown(socket.SHUT_RDWR)
-        self._process.wait()
-        self._lines.close()
-        self._socket.close()
-
-
-_server = functools.cache(_Server)
-
-
-@attrs.define(eq=False)
-class ForkedProcess:
-    """A child of the fork server, with the methods of :class:`subprocess.Popen` that tests use."""
-
-    pid: int
-    returncode: int | None = None
-    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
-
-    def poll(self) -> int | None:
-        with self._lock:
-            if self.returncode is None:
-                self.returncode = _server().ask(poll=self.pid)
-        return self.returncode
-
-    def wait(self, timeout: float | None = None) -> int:
-        began_s = time.monotonic()
-        while (status := self.poll()) is None:
-            if timeout is not None and time.monotonic() - began_s > timeout:
-                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
-            time.sleep(_EXIT_POLL_INTERVAL_S)
-        return status
-
-    def send_signal(self, number: int) -> None:
-        if self.poll() is None:
-            os.kill(self.pid, number)
-
-    def terminate(self) -> None:
-        self.send_signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        self.send_signal(signal.SIGKILL)
+@functools.cache
+def _server() -> ForkServer:
+    return ForkServer.inherited or ForkServer.start(NODE_MODULES)
 
 
 def fork_node(config: Path, log: Path, network: str | None = None) -> ForkedProcess:
@@ -121,16 +51,7 @@ def can_fork() -> bool:
 
 def fork(arguments: Sequence[str], log: Path, directory: Path, network: str | None = None) -> ForkedProcess:
     """Start the equivalent of ``python ARGUMENTS`` in ``directory``."""
-    log.touch()
-    pid = _server().ask(
-        arguments=arguments,
-        log=str(log),
-        directory=str(directory),
-        environment=dict(os.environ),
-        umask=_umask(),
-        network=network,
-    )
-    return ForkedProcess(pid)
+    return _server().fork([sys.executable, *arguments], log, directory, network)
 
 
 @attrs.define(eq=False)
@@ -180,9 +101,3 @@ class ForkedCluster(LocalCluster):
 
     def wait_settled(self, timeout_s: float = WAIT_S) -> float:
         return super().wait_settled(timeout_s)
-
-
-def _umask() -> int:
-    umask = os.umask(0o022)
-    os.umask(umask)
-    return umask

@@ -59,9 +59,9 @@ def good(number: int, rng: Random) -> bytes:
     return rng.choice(_GOOD[number])
 
 
+_SAMPLES: Final = (*messages().values(), *client_messages().values())
 _GOOD: Final = {
-    number: [encode(message) for message in (*messages().values(), *client_messages().values()) if type(message) is cls]
-    for number, cls in _CLASSES.items()
+    number: [encode(message) for message in _SAMPLES if type(message) is cls] for number, cls in _CLASSES.items()
 }
 
 

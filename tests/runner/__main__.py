@@ -19,12 +19,15 @@ import attrs
 
 from tests import ROOT
 from tests.runner import durations
+from tests.runner.forking import JOB_MODULES, ForkServer
 from tests.runner.plan import Tier, all_modules, plan
 from tests.runner.scheduler import Scheduler
 from tests.runner.tasks import Check, Result, Task, Trial
 
 #: The default maximum number of jobs of normal priority that run at once. Many of them mostly wait for nodes.
 SLOTS: Final = 5
+#: The number of jobs from which it pays to import their common modules in advance.
+SHARING_JOBS_MIN: Final = 4
 
 CHECKS: Final = (
     Check("types", ("mypy", "--strict", "txvbcast")),
@@ -73,7 +76,10 @@ def run(arguments: argparse.Namespace, scratch: Path) -> tuple[list[Result], lis
     tasks: list[Task] = [] if arguments.names or arguments.extended else list(CHECKS)
     # The names are short because tests create Unix sockets in these directories.
     tasks += [Trial(job, scratch / str(n), ROOT / f"_trial_temp-{os.getpid():x}-{n}") for n, job in enumerate(jobs)]
-    scheduler = Scheduler(tasks, scratch, arguments.jobs, durations.load())
+    shares_imports = len(jobs) >= SHARING_JOBS_MIN and not arguments.thorough
+    # In a group of its own, the server outlives a signal to this group, so the jobs can still be stopped cleanly.
+    server = ForkServer.start(JOB_MODULES if shares_imports else (), process_group=0)
+    scheduler = Scheduler(tasks, scratch, arguments.jobs, durations.load(), server)
     results, obsolete = [], []
     with contextlib.closing(scheduler.run()) as finished:
         for task, its_results in finished:

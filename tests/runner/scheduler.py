@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from tests.runner.durations import Times
+from tests.runner.forking import ForkServer
 from tests.runner.plan import Priority
 from tests.runner.tasks import Process, Result, Task
 
-_POLL_INTERVAL_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.2
 #: A progress line is printed after this much silence.
 _SILENCE_S: Final = 60.0
 #: How long interrupted tasks may clean up before they are killed.
@@ -36,7 +37,10 @@ class Scheduler:
     :ivar times: the times of the finished tasks.
     """
 
-    def __init__(self, tasks: Sequence[Task], scratch: Path, slots: int, recorded: Mapping[str, Times]) -> None:
+    def __init__(
+        self, tasks: Sequence[Task], scratch: Path, slots: int, recorded: Mapping[str, Times], server: ForkServer
+    ) -> None:
+        self._server = server
         self._slots = {Priority.EXCLUSIVE: 1, Priority.SENSITIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
         self._recorded = recorded
         self._waiting = sorted(tasks, key=self._length_s, reverse=True)
@@ -72,7 +76,7 @@ class Scheduler:
             if task.priority in allowed:
                 self._waiting.remove(task)
                 output = self._scratch / f"{len(self._waiting)}.log"
-                self._running[task] = Process.start(task.command(), task.priority, output)
+                self._running[task] = Process.start(self._server, task.command(), task.priority, output)
 
     def _has_room_for(self, task: Task) -> bool:
         tasks = [task, *(other for other in self._running if other.priority is task.priority)]
@@ -98,7 +102,7 @@ class Scheduler:
         self._finished += task.size
         failed = sum(result.outcome == "failed" for result in results)
         outcome = f"{failed} FAILED" if failed else "ok"
-        times = Times(task.name, time.monotonic() - process.began_s, process.cpu_s)
+        times = Times(task.name, time.monotonic() - process.began_s, process.child.cpu_s)
         self.times.append(times)
         self._print(f"{task.name}: {outcome} ({times.wall_s:.0f} s, {times.cpu_s:.0f} s CPU)")
         return results
@@ -117,4 +121,4 @@ class Scheduler:
             time.sleep(_POLL_INTERVAL_S)
         for process in processes:
             process.signal_group(signal.SIGKILL)
-            process.popen.wait()
+            process.child.wait()

@@ -7,7 +7,6 @@ import json
 import os
 import shlex
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from typing import Final
 import attrs
 
 from tests import ROOT
+from tests.runner.forking import ForkedProcess, ForkServer
 from tests.runner.plan import Job, Priority
 
 #: The number of output lines that are shown for a process that failed.
@@ -41,36 +41,23 @@ class Result:
 
 @attrs.define(eq=False)
 class Process:
-    """A command that runs in a process group of its own, so that its children can be stopped with it.
+    """A command that runs in a process group of its own, so that its children can be stopped with it."""
 
-    :ivar cpu_s: the CPU time of the process and of the children that it has waited for, once it has exited.
-    """
-
-    popen: subprocess.Popen[bytes]
+    child: ForkedProcess
     output: Path
     began_s: float = attrs.field(factory=time.monotonic)
-    cpu_s: float = 0.0
 
     @classmethod
-    def start(cls, command: Sequence[str], priority: Priority, output: Path) -> Process:
-        niceness = ("nice", "-n", "19") if priority is Priority.CPU_BOUND else ()
-        with output.open("wb") as file:
-            popen = subprocess.Popen(
-                [*niceness, *command], stdin=subprocess.DEVNULL, stdout=file, stderr=file, process_group=0
-            )
-        return cls(popen, output)
+    def start(cls, server: ForkServer, command: Sequence[str], priority: Priority, output: Path) -> Process:
+        niceness = 19 if priority is Priority.CPU_BOUND else 0
+        return cls(server.fork(command, output, Path.cwd(), niceness=niceness, is_job=True), output)
 
     def has_exited(self) -> bool:
-        if self.popen.returncode is None:
-            pid, status, usage = os.wait4(self.popen.pid, os.WNOHANG)
-            if pid:
-                self.popen.returncode = os.waitstatus_to_exitcode(status)
-                self.cpu_s = usage.ru_utime + usage.ru_stime
-        return self.popen.returncode is not None
+        return self.child.poll() is not None
 
     def signal_group(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.popen.pid, number)
+            os.killpg(self.child.pid, number)
 
     def tail(self) -> str:
         return "\n".join(self.output.read_text(errors="replace").splitlines()[-_TAIL_LINES:])
@@ -92,7 +79,7 @@ class Check:
         return 0
 
     def results(self, process: Process) -> list[Result]:
-        if process.popen.returncode == 0:
+        if process.child.returncode == 0:
             return []
         return [Result(self.name, "failed", process.tail(), f".venv/bin/{shlex.join(self.words)}")]
 
@@ -143,7 +130,7 @@ class Trial:
             if running is None:
                 found[name] = Result(name, outcome, detail, f"scripts/test {name}", line["wall_s"], line["cpu_s"])
         results = list(found.values())
-        status, missing = process.popen.returncode, self.size - len(found)
+        status, missing = process.child.returncode, self.size - len(found)
         if missing > 0 or status != 0 and all(result.outcome != "failed" for result in results):
             detail = f"{process.tail()}\nThe test process exited with status {status}; {missing} tests did not finish."
             name = running or self.job.name

@@ -132,6 +132,25 @@ class RunnerTests(unittest.TestCase):
         self.assertIn("skipped 2: no tape drive", self.expect("0 passed, 0 failed, 2 skipped", 0))
         self.assertIn("--no-skips forbids: no tape drive", self.expect("0 passed, 2 failed", 1, "--no-skips"))
 
+    @extended
+    def test_jobs_share_imports_but_no_reactor_and_fork_into_their_own_group(self) -> None:
+        source = """
+            import sys
+            from twisted.internet import reactor
+            from tests.runner.forking import ForkServer
+
+            class T(unittest.TestCase):
+                def test_job(self):
+                    holders = [n for n, m in sys.modules.items() if type(vars(m).get("reactor")) is object]
+                    self.assertEqual({name.partition(".")[0] for name in holders}, {"klein"})
+                    Path("child.py").write_text("import os; print(os.getpgrp()); exit(3)")
+                    child = ForkServer.inherited.fork([sys.executable, "child.py"], Path("out"), Path.cwd())
+                    self.assertEqual((child.wait(), int(Path("out").read_text())), (3, os.getpid()))
+            """
+        for package in "abcd":
+            self.add_module(f"{package}/test_job", source)
+        self.expect("4 passed, 0 failed", 0)
+
     def test_failed_checks_count_as_failures(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.environment["FAILING"] = "/.venv/bin/"

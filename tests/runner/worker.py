@@ -21,6 +21,9 @@ from twisted.trial.runner import TestSuite, TrialRunner
 
 from tests.runner.plan import load
 
+#: The garbage collection threshold. With the default of 700, tests that build large states mostly traverse them.
+YOUNG_OBJECTS = 20_000
+
 
 class JsonReporter(Reporter):
     """A trial reporter that also writes each test's outcome as a JSON line."""
@@ -81,6 +84,7 @@ def main(tests_path: str, results_path: str, directory: str) -> int:
     gc.disable()  # modules are never garbage, so no collection needs to visit them
     suite = TestSuite([test for name, ids in wanted.items() for test in load(name) if test.id() in ids])
     gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
     with open(results_path, "w") as results:
         result = TrialRunner(partial(JsonReporter, results), workingDirectory=directory).run(suite)

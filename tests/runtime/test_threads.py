@@ -11,8 +11,8 @@ from txvbcast.runtime.threads import wait_interruptibly
 from txvbcast.store.sqlite import SqliteStore
 
 
-def blocks_sigterm(thread):
-    lines = Path(f"/proc/self/task/{thread.native_id}/status").read_text().splitlines()
+def blocks_sigterm(thread_id):
+    lines = Path(f"/proc/self/task/{thread_id}/status").read_text().splitlines()
     (mask,) = (int(line.split()[1], 16) for line in lines if line.startswith("SigBlk:"))
     return bool(mask >> (signal.SIGTERM - 1) & 1)
 
@@ -23,8 +23,8 @@ class SignalMaskTests(unittest.TestCase):
         store, _ = SqliteStore.open(Path(self.mktemp()).absolute(), 1, "test", reactor, self.fail)
         self.addCleanup(store.close)
         started = set(threading.enumerate()) - before
-        self.assertEqual({blocks_sigterm(thread) for thread in started}, {True})
-        self.assertFalse(blocks_sigterm(threading.current_thread()))
+        self.assertEqual({blocks_sigterm(thread.native_id) for thread in started}, {True})
+        self.assertFalse(blocks_sigterm(threading.get_native_id()))
 
 
 class WaitTests(unittest.SynchronousTestCase):
