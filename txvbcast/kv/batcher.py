@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import attrs
+import msgspec
 from twisted.internet.defer import Deferred
 
 from txvbcast.data_node import DataNode
@@ -12,8 +12,7 @@ from txvbcast.errors import SubmissionError
 from txvbcast.wire.messages import Label, Mode
 
 
-@attrs.frozen
-class BatchSink:
+class BatchSink(msgspec.Struct, frozen=True):
     """Receives the outcomes of a batch of commands, and fires each command's Deferred.
 
     Implements :class:`txvbcast.data_node.OutcomeSink`.

@@ -11,13 +11,16 @@ from collections.abc import Sequence
 from typing import Final
 
 from txvbcast.core.epochs import master_of
-from txvbcast.kv.executor import COPIED_BYTES_MAX, Selection, copied_bytes
+from txvbcast.kv.executor import COPIED_BYTES_MAX, copied_bytes, selected
 from txvbcast.kv.store import KvStore
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.kv_operations import ExpireLeases, GrantLease, PutOp, TxnCommand, UpdateLeases
 
 #: The first five bytes of an encoded ``Put`` and ``PutOp``. Most payloads are one of these, and need no decoding.
 _PUTS: Final = (b"\x94\xa3put", b"\x94\xa3set")
+#: The same for a ``TxnCommand``. It needs no decoding if it lacks MessagePack's nil, with which a put keeps a value.
+_TRANSACTION: Final = b"\x92\xa3txn"
+_NIL: Final = 0xC0
 
 
 def rejections(store: KvStore, payloads: Sequence[bytes], origin: int) -> dict[int, str]:
@@ -25,14 +28,15 @@ def rejections(store: KvStore, payloads: Sequence[bytes], origin: int) -> dict[i
 
     :param origin: the node that created or forwarded the payloads, or 0 for a client of this node.
     """
-    first = min(payloads, default=b"")[:5]
-    if first in _PUTS and max(payloads).startswith(first):  # then all payloads between them start the same way
-        return {}
-    return {
-        offset: reason
-        for offset, payload in enumerate(payloads)
-        if payload[:5] not in _PUTS and (reason := _rejection(store, payload, origin))
-    }
+    if len(payloads) > 1 and (first := min(payloads)[:5]) in _PUTS and max(payloads).startswith(first):
+        return {}  # all payloads between those two start the same way
+    found = {}
+    for offset, payload in enumerate(payloads):
+        kind = payload[:5]
+        is_harmless = kind in _PUTS or kind == _TRANSACTION and _NIL not in payload
+        if not is_harmless and (reason := _rejection(store, payload, origin)):
+            found[offset] = reason
+    return found
 
 
 def _rejection(store: KvStore, payload: bytes, origin: int) -> str:
@@ -58,4 +62,4 @@ def _copied_by(store: KvStore, transaction: TxnCommand) -> int:
         transaction.check()
     except ValueError:
         return 0
-    return max(copied_bytes(store, Selection(steps, [held] * len(steps)).planned(), None) for held in (True, False))
+    return max(copied_bytes(store, selected(steps, [held] * len(steps)), None) for held in (True, False))

@@ -22,7 +22,7 @@ def name_of(key: bytes) -> str:
         text = key.decode()
     except UnicodeDecodeError:
         return MARK + key.decode("latin-1")
-    return name_of_text(text)
+    return text if text >= FIRST_TEXT else name_of_text(text)
 
 
 def name_of_text(text: str) -> str:
@@ -32,7 +32,7 @@ def name_of_text(text: str) -> str:
 
 def key_of(name: str) -> bytes:
     """Convert a stored key name back to the binary key; the inverse of :func:`name_of`."""
-    return name[1:].encode("latin-1") if name.startswith(MARK) else name.encode()
+    return name.encode() if name >= FIRST_TEXT else name[1:].encode("latin-1")
 
 
 def text_of(name: str) -> str | None:

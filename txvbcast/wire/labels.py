@@ -88,9 +88,14 @@ def _part(label: Label, begin: int, count: int) -> Label:
 
 def labels_of(flight: Flight) -> Sequence[Label]:
     """Return the labels (resource managers and request IDs) of a flight's transactions, excluding rejected ones."""
-    labels, count = flight.labels, len(flight.items)
-    if flight.indices is None and sum([label.count for label in labels]) == count and all(map(_is_valid, labels)):
-        return labels  # the common case
+    unlabelled = len(flight.items)
+    for label in flight.labels:
+        if is_deduplicated(label) and not _is_valid(label):
+            break
+        unlabelled -= label.count
+    else:
+        if flight.indices is None and not unlabelled:
+            return flight.labels  # the common case
     return tuple(_remaining_labels(flight))
 
 

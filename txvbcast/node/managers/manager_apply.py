@@ -124,9 +124,9 @@ class Applier:
                 raise
         else:
             results = self._apply[name](run)
-        if len(results) != len(run):
+        if len(results) != len(run.payloads):
             raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
-        return results if set(map(type, results)) <= _ONLY_BYTES else self._as_bytes(run, results)
+        return results if _ONLY_BYTES.issuperset(map(type, results)) else self._as_bytes(run, results)
 
     def _skip(self, name: str, run: Run) -> None:
         """Handle transactions for a manager that this node does not have. Internal ones are kept for it."""
