@@ -54,8 +54,10 @@ class Pacer:
         def job(remaining: list[T]) -> Job:
             remaining.reverse()
             while remaining:  # freeing all items together would take long too
-                with log.failuresHandled("unexpected error while serving a client"):
+                try:
                     call(remaining.pop())
+                except Exception:  # noqa: BLE001 - the other calls must still run
+                    log.failure("unexpected error while serving a client")
                 yield work
 
         self.run(job(list(items)))
