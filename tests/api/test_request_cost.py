@@ -5,10 +5,13 @@ from __future__ import annotations
 import gc
 import json
 from base64 import b64encode
+from cProfile import Profile
+from pathlib import Path
 from typing import Any
 
+import txvbcast
 from tests.api.etcd.test_services import ServicesCase
-from tests.api.grpc.in_memory_port import PUT, TXN
+from tests.api.grpc.in_memory_port import PUT, RANGE, TXN
 from tests.api.grpc.test_gateway import Http1Case, parse_responses
 from tests.api.http.test_app import HttpCase, until
 from tests.api.native.test_protocol import ClientCase, submit
@@ -85,6 +88,28 @@ class EtcdTests(ServicesCase):
         self.assertEqual(len(self.ask(TXN, success=[read, read] + [count] * 100).responses), 102)
         code, message = self.ask(TXN, **nested(read, 2, 2))
         self.assertEqual((code, "reads the same keys too often" in message), (8, True))
+
+
+class CallCountTests(ServicesCase):
+    """A single request runs mostly cold code, so its CPU time follows its number of Python calls."""
+
+    def calls(self, path: str, **request: Any) -> int:
+        """Count the package's calls from the first HTTP/2 frame to the response, on a node that commits at once."""
+        for _ in range(2):  # fills the caches of header fields
+            self.ask(path)
+        with Profile() as profile:
+            self.assertTrue(self.ask(path, **request).header.revision)
+        package = str(Path(txvbcast.__file__).parent)
+        own = [each for each in profile.getstats() if getattr(each.code, "co_filename", "").startswith(package)]
+        return sum(each.callcount for each in own)
+
+    def test_get_stays_within_its_limit(self) -> None:
+        self.ask(PUT, key=b"k")
+        self.assertLessEqual(self.calls(RANGE, key=b"k"), 108)
+
+    def test_create_stays_within_its_limit(self) -> None:
+        compare, put = {"key": b"k", "target": "MOD"}, {"request_put": {"key": b"k"}}
+        self.assertLessEqual(self.calls(TXN, compare=[compare], success=[put]), 160)
 
 
 class NativeTests(ClientCase):

@@ -133,7 +133,7 @@ class KeyValueService:
     async def _sorted_reader(self) -> KvReader:
         for _ in self._kv.sort_keys():
             await deferLater(self._clock, 0.0)
-        return await self.reader()
+        return self._reader
 
     async def read(self, timeout_s: float = REQUEST_S, *, is_local: bool = False, is_range: bool = False) -> KvReader:
         """Return a reader that reflects everything that was committed at the time of the call.
@@ -144,7 +144,7 @@ class KeyValueService:
         """
         if not (is_local and self._node.serves_local_reads):
             await self._node.read_barrier(timeout_s)
-        return await self.reader(is_range)
+        return await self._sorted_reader() if is_range else self._reader
 
     async def run(self, steps: Steps[T]) -> T:
         """Run the first of ``steps`` now and each further one in a reactor turn of its own, and return the result."""

@@ -30,6 +30,24 @@ class PreviousValueTests(SynchronousTestCase):
             self.assertIn("header", ours.call_json(path, {"key": "YQ=="}, EVE))
 
 
+class AllKeysTests(SynchronousTestCase):
+    def test_permission_on_all_keys_covers_only_its_own_action(self):
+        for allowed, served in (
+            (Allowed.READ, [True, False]),
+            (Allowed.WRITE_ONLY, [False, True]),
+            (Allowed.WRITE, [True, True]),
+        ):
+            ours = Ours(self)
+            ours.driver.users.roles["all"] = (Permission(allowed, b"\0", None),)
+            ours.driver.users.put("eve", User(("all",)))
+            requests = [{"success": [{kind: {"key": "YQ=="}}]} for kind in ("request_range", "request_put")]
+            self.assertEqual([ours.call_json("kv/txn", each, EVE) != DENIED for each in requests], served)
+            for path in ("kv/range", "kv/put", "kv/deleterange"):
+                self.assertEqual(ours.call_json(path, {}, EVE), (3, "etcdserver: key is not provided"))
+            withdrawn = attrs.evolve(EVE, credential=Credential(CredentialKind.TOKEN, b"token"))
+            self.assertEqual([ours.call_json("kv/txn", each, withdrawn) for each in requests], [DENIED, DENIED])
+
+
 class RootRoleTests(SynchronousTestCase):
     def test_adding_root_succeeds_only_for_an_administrator_and_changes_nothing(self):
         ours = Ours(self)

@@ -15,6 +15,7 @@ from twisted.trial import unittest
 
 from tests.cluster.embedded import reactor, until
 from txvbcast.api.listeners.scheduler import ACCEPTS_MAX, ClientScheduler, ScheduledPort, Stage
+from txvbcast.runtime.clock import EndOfTurnQueue
 
 
 class QueueTests(unittest.SynchronousTestCase):
@@ -24,6 +25,16 @@ class QueueTests(unittest.SynchronousTestCase):
         self.clock = Clock()
         self.served: list[str] = []
         self.scheduler = ClientScheduler(self.clock, lambda: len(self.served))
+
+    def test_slice_ends_with_the_turn_and_needs_no_timer_of_its_own(self) -> None:
+        turn = EndOfTurnQueue(self.clock)
+        scheduler = ClientScheduler(self.clock, lambda: len(self.served), turn)
+        for name in "ab":
+            self.assertTrue(scheduler.may_run(Stage.ESTABLISHED))
+            self.served.append(name)
+            turn.at_end(list)
+            self.assertEqual((scheduler.may_run(Stage.ESTABLISHED), len(self.clock.getDelayedCalls())), (False, 1))
+            self.clock.advance(0)
 
     def test_established_clients_do_not_wait_for_new_ones(self) -> None:
         for stage, name in ((Stage.NEW, "a"), (Stage.NEW, "b"), (Stage.ESTABLISHED, "X"), (Stage.ESTABLISHED, "Y")):

@@ -18,9 +18,10 @@ class KeyRangeMessage(Protocol):
 
 def end_of(request: KeyRangeMessage) -> bytes | None:
     """Return the exclusive end of a request's key range, or None if the range has no upper bound."""
-    if not request.range_end:
-        return bytes(request.key) + b"\0"
-    return None if request.range_end == b"\0" else bytes(request.range_end)
+    end = request.range_end
+    if not end:
+        return request.key + b"\0"
+    return None if end == b"\0" else end
 
 
 def key_value(name: str, value: StoredValue) -> KeyValue:

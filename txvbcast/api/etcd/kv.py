@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import TypeVar
@@ -11,7 +12,7 @@ import attrs
 
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend, etcd_errors
-from txvbcast.api.etcd.convert import end_of, key_value
+from txvbcast.api.etcd.convert import end_of, fill
 from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
@@ -29,14 +30,7 @@ from txvbcast.api.etcd.proto.messages import (
     TxnResponse,
 )
 from txvbcast.api.etcd.ranges import fill_chunk, range_chunks
-from txvbcast.api.etcd.validation import (
-    check_delete,
-    check_put,
-    check_range,
-    check_txn,
-    put_command,
-    txn_command,
-)
+from txvbcast.api.etcd.validation import ParsedTxn, check_range, delete_command, put_command
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code
 from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.caller import CallInfo
@@ -45,9 +39,11 @@ from txvbcast.kv.reader import KvReader
 from txvbcast.kv.retention import ResultRetention
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
-from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
+from txvbcast.wire.kv_operations import Compact, OpResponse
 
 _Chunked = TypeVar("_Chunked", RangeResponse, DeleteRangeResponse)
+#: An executed operation whose response needs keys from the store: that response, the request and the result.
+_Read = tuple[ResponseOp, RequestOp, OpResponse]
 
 
 @attrs.define
@@ -80,11 +76,12 @@ class KvService:
         self._node = node
         self._clock = clock
         self._budget = budget
-        self._check_txn = partial(check_txn, operations_max=node.settings.max_txn_ops)
+        self._txn_ops_max = node.settings.max_txn_ops
 
     def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's gRPC methods."""
-        txn = attrs.evolve(rpcs.TXN, validate=self._check_txn, txn_ops_max=self._node.settings.max_txn_ops)
+        validate = partial(ParsedTxn, operations_max=self._txn_ops_max)
+        txn = attrs.evolve(rpcs.TXN, validate=validate, txn_ops_max=self._txn_ops_max)
         return (
             rpcs.RANGE.bind(self.range),
             rpcs.PUT.bind(self.put),
@@ -98,9 +95,13 @@ class KvService:
     async def range(self, request: RangeRequest, caller: CallInfo) -> RangeResponse | ChunkedResponse:
         """Read a key range. The result is a :class:`ChunkedResponse` if it takes several steps to build."""
         check_range(request)
-        with etcd_errors():
-            reader = await self._node.kv.read(is_local=request.serializable, is_range=bool(request.range_end))
-            found = await self._node.kv.run(reader.range_of_revision(request.key, end_of(request), request.revision))
+        reader = await self._node.read(is_local=request.serializable, is_range=bool(request.range_end))
+        key, end = request.key, end_of(request)
+        if request.revision > 0:
+            with etcd_errors():
+                found = await self._node.kv.run(reader.range_of_revision(key, end, request.revision))
+        else:
+            found = reader.range(key, end)
         self._node.operations["request_range"] += 1
         chunks = range_chunks(request, found, self._node.header())
         first, second = next(chunks), next(chunks, None)
@@ -108,20 +109,18 @@ class KvService:
 
     async def put(self, request: PutRequest, caller: CallInfo) -> PutResponse:
         """Write a key."""
-        check_put(request)
         result = await self._node.submit(put_command(request))
         self._node.operations["request_put"] += 1
-        if not request.prev_kv:
-            return PutResponse(header=self._node.header(result.revision))
-        with etcd_errors():
-            response = _put_response(await self._node.kv.reader(), request, result.done or OpResponse(0, 0))
-        response.header.CopyFrom(self._node.header(result.revision))
+        response = PutResponse()
+        self._node.fill_header(response.header, result.revision)
+        if request.prev_kv:
+            with etcd_errors():
+                _fill_previous(response, await self._node.kv.reader(), result.done or OpResponse(0, 0))
         return response
 
     async def delete(self, request: DeleteRangeRequest, caller: CallInfo) -> DeleteRangeResponse | ChunkedResponse:
         """Delete a key range."""
-        check_delete(request)
-        result = await self._node.submit(DeleteRangeOp(request.key, end_of(request)))
+        result = await self._node.submit(delete_command(request))
         self._node.operations["request_delete_range"] += 1
         step, header = result.done or OpResponse(0, 0), self._node.header(result.revision)
         chunks = _delete_chunks(await self._node.kv.reader(), request, step, header)
@@ -135,22 +134,26 @@ class KvService:
 
     async def transact(self, request: TxnRequest, caller: CallInfo) -> TxnResponse | ChunkedResponse:
         """Handle Txn: evaluate the comparisons, then run the success or the failure operations."""
-        self._check_txn(request)
-        command, ranges = txn_command(request), tuple(_ranges(request))
-        is_range = any(each.range_end for each in ranges)
-        if command.changes_nothing:
-            reader = await self._node.read(is_local=all(each.serializable for each in ranges), is_range=is_range)
-            result, reader = await self._node.kv.run(reader.evaluate(command))
+        node, parsed = self._node, ParsedTxn(request, self._txn_ops_max)
+        is_range = reads_past = False
+        for each in parsed.ranges:
+            is_range, reads_past = is_range or bool(each.range_end), reads_past or each.revision > 0
+        if parsed.writes:
+            result = await node.submit(parsed.command)
+            reader = await node.kv.reader(is_range)
         else:
-            result = await self._node.submit(command)
-            reader = await self._node.kv.reader(is_range)
-        response = TxnResponse(header=self._node.header(result.revision))
-        with etcd_errors():
-            step = (checked(result).done or OpResponse(0, 0)).steps[0]
-        self._node.operations.update(_executed(request, step))
-        position = 0 if any(each.revision > 0 for each in ranges) else step.place
-        limit = _ReadLimit(response_budget.BUDGET_BYTES + 2 * reader.size_since(position))
-        chunks = _txn_chunks(response, _fill_txn(response, reader, request, step, limit), self._node.kv.retention)
+            reader = await node.read(is_local=all(each.serializable for each in parsed.ranges), is_range=is_range)
+            result, reader = await node.kv.run(reader.evaluate(parsed.command))
+            with etcd_errors():
+                checked(result)
+        assert result.done is not None
+        response, step = TxnResponse(), result.done.steps[0]
+        node.fill_header(response.header, result.revision)
+        reads = _outline(response, request, step, node.operations)
+        if not reads:
+            return response
+        limit = _ReadLimit(response_budget.BUDGET_BYTES + 2 * reader.size_since(0 if reads_past else step.place))
+        chunks = _txn_chunks(response, _fill_reads(reads, reader, limit), node.kv.retention)
         first = next(chunks)
         return response if first is response else ChunkedResponse(chain((first,), chunks), self._clock, self._budget)
 
@@ -160,11 +163,10 @@ class KvService:
         return CompactionResponse(header=self._node.header(result.revision))
 
 
-def _put_response(reader: KvReader, request: PutRequest, step: OpResponse) -> PutResponse:
-    change = next(reader.events(step.place, 1), None) if request.prev_kv else None
-    if change is None or change.before is None:
-        return PutResponse()
-    return PutResponse(prev_kv=key_value(change.name, change.before))
+def _fill_previous(response: PutResponse, reader: KvReader, step: OpResponse) -> None:
+    change = next(reader.events(step.place, 1), None)
+    if change is not None and change.before is not None:
+        fill(response.prev_kv, change.name, change.before)
 
 
 def _delete_chunks(
@@ -194,41 +196,46 @@ def _txn_chunks(
     yield response
 
 
-def _fill_txn(
-    response: TxnResponse, reader: KvReader, request: TxnRequest, step: OpResponse, limit: _ReadLimit
-) -> Iterator[int | None]:
-    """Add the responses of all operations in the branch that ran to a TxnResponse.
+def _outline(response: TxnResponse, request: TxnRequest, step: OpResponse, counts: Counter[str]) -> list[_Read]:
+    """Add a response for each operation in the branches that ran, and count it. Return those that still lack keys.
 
-    They are built in place, because protobuf copies a message that is put into another. Yield the number of bytes
-    that each step of the work adds, and None where the work must pause.
+    The responses are built in place, because protobuf copies a message that is put into another.
     """
     response.succeeded = step.succeeded
-    for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
-        yield from _fill_op(response.responses.add(), reader, operation, done, limit)
+    operations, reads = request.success if step.succeeded else request.failure, []
+    for offset, done in enumerate(step.steps):
+        operation, added = operations[offset], response.responses.add()
+        kind = operation.WhichOneof("request")
+        assert kind is not None
+        if kind == "request_txn":
+            added.response_txn.header.SetInParent()
+            reads += _outline(added.response_txn, operation.request_txn, done, counts)
+            continue
+        counts[kind] += 1
+        if kind == "request_put":
+            added.response_put.header.revision = done.revision
+        if kind != "request_put" or operation.request_put.prev_kv:
+            reads.append((added, operation, done))
+    return reads
 
 
-def _fill_op(
-    response: ResponseOp, reader: KvReader, operation: RequestOp, step: OpResponse, limit: _ReadLimit
-) -> Iterator[int | None]:
-    revision = ResponseHeader(revision=step.revision)
-    kind = operation.WhichOneof("request")
-    if kind == "request_range":
-        request = operation.request_range
-        found = yield from reader.range_at(request.key, end_of(request), step.place, request.revision)
-        pages = range_chunks(request, found, revision)
-        del found  # lets the listing close as soon as it has been read
-        yield from limit.counted(_merge(response.response_range, pages))
-    elif kind == "request_put":
-        response.response_put.MergeFrom(_put_response(reader, operation.request_put, step))
-        response.response_put.header.CopyFrom(revision)
-        if operation.request_put.prev_kv:
+def _fill_reads(reads: Sequence[_Read], reader: KvReader, limit: _ReadLimit) -> Iterator[int | None]:
+    """Complete the responses of an outline. Yield the bytes that each step adds, and None where the work must pause."""
+    for response, operation, step in reads:
+        revision = ResponseHeader(revision=step.revision)
+        kind = operation.WhichOneof("request")
+        if kind == "request_range":
+            request = operation.request_range
+            found = yield from reader.range_at(request.key, end_of(request), step.place, request.revision)
+            pages = range_chunks(request, found, revision)
+            del found  # lets the listing close as soon as it has been read
+            yield from limit.counted(_merge(response.response_range, pages))
+        elif kind == "request_put":
+            _fill_previous(response.response_put, reader, step)
             yield response.ByteSize()
-    elif kind == "request_delete_range":
-        chunks = _delete_chunks(reader, operation.request_delete_range, step, revision)
-        yield from _merge(response.response_delete_range, chunks)
-    else:
-        response.response_txn.header.SetInParent()
-        yield from _fill_txn(response.response_txn, reader, operation.request_txn, step, limit)
+        else:
+            chunks = _delete_chunks(reader, operation.request_delete_range, step, revision)
+            yield from _merge(response.response_delete_range, chunks)
 
 
 def _merge(response: _Chunked, chunks: Iterator[_Chunked]) -> Iterator[int | None]:
@@ -238,23 +245,3 @@ def _merge(response: _Chunked, chunks: Iterator[_Chunked]) -> Iterator[int | Non
             yield size_bytes
         if number > 1:  # most responses have at most two chunks
             yield None
-
-
-def _executed(request: TxnRequest, step: OpResponse) -> Iterator[str]:
-    """Yield the kind of each operation in the branches that ran."""
-    for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
-        kind = operation.WhichOneof("request")
-        if kind == "request_txn":
-            yield from _executed(operation.request_txn, done)
-        elif kind is not None:
-            yield kind
-
-
-def _ranges(request: TxnRequest) -> Iterable[RangeRequest]:
-    """Yield all range requests in a transaction, including those in nested transactions."""
-    for operation in (*request.success, *request.failure):
-        kind = operation.WhichOneof("request")
-        if kind == "request_range":
-            yield operation.request_range
-        elif kind == "request_txn":
-            yield from _ranges(operation.request_txn)

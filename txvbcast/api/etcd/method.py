@@ -38,7 +38,7 @@ class UnaryMethod(Method, Generic[Request, Response]):
     """
 
     check: RequestCheck[Request] | None = attrs.field(kw_only=True)
-    validate: Callable[[Request], None] | None = attrs.field(kw_only=True)
+    validate: Callable[[Request], object] | None = attrs.field(kw_only=True)
 
     def bind(self, call: Callable[[Request, CallInfo], Response | Awaitable[Response | ChunkedResponse]]) -> Self:
         """Return this method with ``call`` as its handler."""
@@ -71,7 +71,7 @@ def unary(
     requirement: Requirement,
     *,
     check: RequestCheck[Request] | None,
-    validate: Callable[[Request], None] | None = None,
+    validate: Callable[[Request], object] | None = None,
 ) -> UnaryMethod[Request, Response]:
     """Define a unary method, and take the types of its handler from the message classes."""
     return UnaryMethod(path, request, response, json_path, requirement, check=check, validate=validate)

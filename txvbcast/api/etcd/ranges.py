@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Any, Final
 
 from txvbcast.api.etcd.convert import fill
@@ -19,6 +20,9 @@ ROWS_AT_ONCE: Final = 1000
 CHUNK_KEYS: Final = 500
 CHUNK_BYTES: Final = 112 << 10
 
+_BY_KEY: Final = RangeRequest.KEY
+_DESCEND: Final = RangeRequest.DESCEND
+_FILTERS: Final = attrgetter("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 _FIELD_GETTERS: Final[Mapping[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: key_of(row[0]),
     RangeRequest.VERSION: lambda row: row[1].writes,
@@ -48,20 +52,21 @@ def range_chunks(request: RangeRequest, found: Listing, header: ResponseHeader) 
     rows: Iterable[Row]
     if request.count_only:
         rows, passed = (), 0
-    elif request.sort_target == RangeRequest.KEY and not _bounds(request):
-        rows = reversed(found) if request.sort_order == RangeRequest.DESCEND else found
+    elif request.sort_target == _BY_KEY and not any(_FILTERS(request)):
+        rows = reversed(found) if request.sort_order == _DESCEND else found
     else:
         rows, passed = yield from _select(request, found)
     returned = min(passed, request.limit) if request.limit > 0 else passed
     # An open listing records every write, so it is closed before the response can wait for its client.
-    rows, remaining = iter((yield from _collect(islice(rows, returned)))), returned
+    rows = islice(rows, returned)
+    rows = iter([*rows] if returned < ROWS_AT_ONCE else (yield from _collect(rows)))
     del found
-    last = _chunk(islice(rows, returned), not request.keys_only)
-    if len(last.kvs) < returned:
+    last, has_values = RangeResponse(), not request.keys_only
+    if fill_chunk(last.kvs.add, rows, has_values) < returned:
         while last.kvs:
-            remaining -= len(last.kvs)
             yield last
-            last = _chunk(islice(rows, remaining), not request.keys_only)
+            last = RangeResponse()
+            fill_chunk(last.kvs.add, rows, has_values)
     last.header.CopyFrom(header)
     last.more, last.count = returned < passed, count
     yield last
@@ -77,27 +82,23 @@ def _collect(rows: Iterator[Row]) -> Generator[RangeResponse, None, list[Row]]:
     return collected
 
 
-def _chunk(rows: Iterator[Row], has_values: bool) -> RangeResponse:
-    chunk = RangeResponse()
-    fill_chunk(chunk.kvs.add, rows, has_values)
-    return chunk
-
-
-def fill_chunk(add: Callable[[], KeyValue], rows: Iterator[Row], has_values: bool = True) -> None:
-    """Fill the messages that ``add`` creates with as many of the next keys as fit in one chunk of a response."""
-    size_bytes = 0
-    for name, value in islice(rows, CHUNK_KEYS):
+def fill_chunk(add: Callable[[], KeyValue], rows: Iterator[Row], has_values: bool = True) -> int:
+    """Fill the messages that ``add`` creates with as many of the next keys as fit in one chunk. Return their number."""
+    count = size_bytes = 0
+    for name, value in rows:
         fill(add(), name, value, has_values)
+        count += 1
         size_bytes += len(name) + len(value.value) if has_values else len(name)
-        if size_bytes >= CHUNK_BYTES:
+        if size_bytes >= CHUNK_BYTES or count == CHUNK_KEYS:
             break
+    return count
 
 
 def _select(request: RangeRequest, found: Listing) -> Generator[RangeResponse, None, tuple[Iterable[Row], int]]:
     """Filter and sort keys, yielding an empty chunk after each step. Return the keys that pass, and their number."""
     target, order, bounds = request.sort_target, request.sort_order, _bounds(request)
-    is_sorted = bool(order) or target != RangeRequest.KEY
-    sorting: dict[str, Any] = {"key": _FIELD_GETTERS[target], "reverse": order == RangeRequest.DESCEND}
+    is_sorted = bool(order) or target != _BY_KEY
+    sorting: dict[str, Any] = {"key": _FIELD_GETTERS[target], "reverse": order == _DESCEND}
     # As in etcd, a request with a sort target but no sort order sorts only the first ``limit + 1`` keys.
     needs_all = order or bounds or not 0 < request.limit < len(found)
     candidates, runs = islice(found, None if needs_all else request.limit + 1), []

@@ -30,7 +30,7 @@ PUT: Final = unary(
     "/v3/kv/put",
     needs.WRITE_KEYS,
     check=permissions.may_put,
-    validate=validation.check_put,
+    validate=validation.put_command,
 )
 DELETE_RANGE: Final = unary(
     "/etcdserverpb.KV/DeleteRange",
@@ -39,7 +39,7 @@ DELETE_RANGE: Final = unary(
     "/v3/kv/deleterange",
     needs.WRITE_KEYS,
     check=permissions.may_delete,
-    validate=validation.check_delete,
+    validate=validation.delete_command,
 )
 TXN: Final = unary(
     "/etcdserverpb.KV/Txn",
@@ -48,7 +48,7 @@ TXN: Final = unary(
     "/v3/kv/txn",
     needs.KEYS,
     check=permissions.may_transact,
-    validate=validation.check_txn,
+    validate=validation.ParsedTxn,
 )
 COMPACT: Final = unary(
     "/etcdserverpb.KV/Compact",

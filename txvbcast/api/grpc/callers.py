@@ -34,14 +34,13 @@ def authenticate(method: Method, caller: CallInfo, by_token: ByToken) -> CallInf
 
     :raises CallError: if the token is invalid, or the connection lacks the required TLS.
     """
-    if caller.auth.has_all_permissions or caller.auth.is_admitted:
-        return caller
-    if caller.auth == WITHOUT_TLS:
+    auth, metadata = caller.auth, caller.metadata
+    if auth.trust is WITHOUT_TLS.trust:
         raise TLS_REQUIRED.error()
-    if method.requirement is NOTHING:  # a client that logs in again may still send its old token
+    token = metadata.get("token") or metadata.get("authorization", "").removeprefix(_BEARER)
+    if not token or auth.has_all_permissions or auth.is_admitted:
         return caller
-    token = caller.metadata.get("token") or caller.metadata.get("authorization", "").removeprefix(_BEARER)
-    if not token:
+    if method.requirement is NOTHING:  # a client that logs in again may still send its old token
         return caller
     try:
         return attrs.evolve(caller, auth=by_token(token, caller.peer.rpartition(":")[0]))

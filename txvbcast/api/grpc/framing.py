@@ -51,6 +51,10 @@ class MessageReader:
 
         :raises CallError: if a message is too large or cannot be decompressed.
         """
+        size = len(data) - PREFIX_BYTES
+        if not self._buffer and size <= self._bytes_max and int.from_bytes(data[:PREFIX_BYTES]) == size:
+            yield data[PREFIX_BYTES:]  # one whole, uncompressed message needs no buffer
+            return
         self._buffer += data
         while len(self._buffer) >= self._needed_bytes:
             size = int.from_bytes(self._buffer[1:PREFIX_BYTES])

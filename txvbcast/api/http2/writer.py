@@ -219,8 +219,10 @@ class FrameWriter:
             call()
 
     def _resume(self) -> None:
-        self._push()
-        self._start_queued_calls()
+        if self._ready:
+            self._push()
+        if self._queued_calls:
+            self._start_queued_calls()
 
     def _start_queued_calls(self) -> None:
         self._starting.run(self._startable_calls())

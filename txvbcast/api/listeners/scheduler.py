@@ -20,7 +20,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.api.listeners.waiting_input import LookaheadConnection
-from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 
 log = Logger()
 
@@ -46,10 +46,14 @@ class ClientScheduler:
     """The queues of client work that all ports of a node share. The ports' connection limits also limit the queues.
 
     :param seconds: a monotonic clock.
+    :param turn: the node's queue, whose timer most requests need anyway.
     """
 
-    def __init__(self, clock: Clock, seconds: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, clock: Clock, seconds: Callable[[], float] = time.monotonic, turn: EndOfTurnQueue | None = None
+    ) -> None:
         self._clock = clock
+        self._turn = turn or EndOfTurnQueue(clock)
         self.seconds = seconds
         self._queues: list[dict[Callable[[], None], None]] = [{} for _ in Stage]
         self._timer: Timer | None = None
@@ -61,9 +65,12 @@ class ClientScheduler:
             return False
         if self._began_s is not None:
             return self.seconds() < self._began_s + SLICES_S[stage]
-        self._arm()
+        self._turn.at_end(self._end_slice)
         self._began_s = self.seconds()
         return True
+
+    def _end_slice(self) -> None:
+        self._began_s = None
 
     def add(self, stage: Stage, call: Callable[[], None]) -> None:
         """Queue ``call`` after the other work of its stage."""
@@ -86,11 +93,10 @@ class ClientScheduler:
             self._timer = self._clock.callLater(0, self._serve)
 
     def _serve(self) -> None:
-        self._timer = self._began_s = None
-        if any(self._queues):
-            for stage in reversed(Stage):
-                if not self._is_held(stage):
-                    self._serve_slice(stage)
+        self._timer = None
+        for stage in reversed(Stage):
+            if not self._is_held(stage):
+                self._serve_slice(stage)
 
     def _is_held(self, stage: Stage) -> bool:
         """Return whether ``stage`` waits for the handshakes that have begun, which would otherwise time out."""
