@@ -27,7 +27,7 @@ from tests.blackbox.maintenance import AddStore, Join
 from tests.blackbox.migrations import DropConnections, DropLarge, PauseMachine, RefuseTcp
 from tests.blackbox.partitions import Bridge, CutMaster, Deafen, Flap, Lose, Mute, Reset, Shatter, SlowLink, Split
 from tests.blackbox.processes import Depose, Freeze, FreezeAnnounced, Kill, MoveMaster, Starve, Stop
-from tests.blackbox.slow_machines import SlowMachines
+from tests.blackbox.slow_machines import SlowMachines, StarveMaster
 
 KINDS: Final[tuple[type[Disturbance], ...]] = (
     Kill, Stop, Freeze, Depose, FreezeAnnounced, Starve, MoveMaster,
@@ -40,6 +40,7 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
 SOLE_KINDS: Final[tuple[type[Disturbance], ...]] = (
     QueuedAbsences, SimultaneousAbsences, CrossedAbsences, Evacuation, PlatformEvacuation, FailMaster, FreezeLockWaiter,
     CorruptDisk, LoseDisk, RollBackDisk, RevertDisk, Diverge, Join, AddStore, SlowMachines, WrappedJobs, LongAbsence,
+    StarveMaster,
 )  # fmt: skip
 
 #: The range of fault durations: from too short to be noticed, to several heartbeat timeouts.

@@ -1,4 +1,4 @@
-"""Slowness of all machines at once, as when a backup loads their hosts and their shared storage."""
+"""Slow machines, as when a backup loads the shared storage, or a live migration throttles the master."""
 
 from __future__ import annotations
 
@@ -8,14 +8,18 @@ from collections.abc import Sequence
 from typing import Final, Self
 
 from tests.blackbox.disks import SlowDisk
-from tests.blackbox.disturbance import SoleFault
+from tests.blackbox.disturbance import SoleFault, Violation
 from tests.blackbox.lab import Lab
 from tests.blackbox.workloads.progress import await_commits
+from tests.cluster.throttle import STARVED, throttled
+from txvbcast.node.slowness import symptoms
 
 #: The delay of each sync. An election then takes longer than the default heartbeat timeout.
 _SYNC_MS: Final = 150
 #: The announced duration, which a passing session does not reach.
 _LONG_S: Final = 180
+#: The time for which a throttled master may stay, which allows for two failed attempts.
+_STARVED_S: Final = 40
 
 
 class SlowMachines(SoleFault):
@@ -40,3 +44,43 @@ class SlowMachines(SoleFault):
             lab.wait_other_master(master.node_id)
             await_commits(lab, "after the master's announcement, while all disks were slow")
         lab.wait_healthy()
+
+
+class StarveMaster(SoleFault):
+    """The master is throttled without notice. It must hand over, unless the other nodes report slowness too."""
+
+    @classmethod
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls(tuple(node_ids))
+
+    def begin(self, lab: Lab) -> None:
+        earlier = lab[lab.wait_master()]  # an absence ends its term, which may be sticky
+        body = {"kind": "snapshot", "expected_ms": _LONG_S * 1000}
+        change = earlier.api.send("POST", "/v1/inactive", body=body, wait_s=_LONG_S).to_json()
+        lab.wait_other_master(earlier.node_id)
+        earlier.api.send("DELETE", f"/v1/inactive/{change['change_id']}")
+        if not self._throttle_master(lab):
+            self._throttle_master(lab)
+        lab.wait_healthy()
+
+    def _throttle_master(self, lab: Lab) -> bool:
+        """Throttle the master until it is replaced. Return False if that had another reason, such as a handback."""
+        lab.wait_healthy()
+        master = lab[lab.wait_master()]
+        handovers, was_alone = master.log.read_text().count(STARVED), True
+
+        def has_moved() -> bool:
+            nonlocal was_alone
+            statuses = [node.await_status() for node in lab.nodes.values() if node is not master]
+            was_alone &= all(each.peer == master.node_id for one in statuses for each in symptoms(one["slowness"]))
+            return all(one["master"] not in (None, master.node_id) for one in statuses)
+
+        with throttled(master, running_s=0.03):
+            try:
+                lab.wait("the throttled master is replaced", has_moved, _STARVED_S)
+            except TimeoutError:
+                if was_alone:
+                    raise Violation(f"node {master.node_id} stays master, although it alone is throttled") from None
+                return True
+        await_commits(lab, "after the throttled master was replaced")
+        return master.log.read_text().count(STARVED) > handovers

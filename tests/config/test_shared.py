@@ -16,7 +16,7 @@ snapshot_every: 8MiB
 kv: {quota: 1GiB, history_changes: 500, history_bytes: 4MiB}
 quorum: {planned_floor: 2, last_man_standing: true}
 inactivity: {margin: 2.5, max: 2h, at_once: 2}
-master: {handback: false, handback_delay: 3s}
+master: {handback: false, handback_delay: 3s, leave_when_starved: false}
 queue: {max_bytes: 2GiB, max_age: 1h}
 leases: {hold_max: 5m}
 corruption_check_interval: off
@@ -39,6 +39,10 @@ class SharedSettingsTests(unittest.TestCase):
         self.assertFalse(parse(LEAST + "master: {handback: true}", "node1.yaml").protocol.master.has_handback_delay)
         shared = shared_settings(parse(LEAST + "master: {handback_delay: 1s}", "node1.yaml"))
         self.assertTrue(parse(LEAST + yaml.safe_dump(shared), "node1.yaml").protocol.master.has_handback_delay)
+
+    def test_key_that_earlier_releases_reject_is_left_out_at_its_default(self) -> None:
+        shared = shared_settings(parse(LEAST + "master: {handback: false}", "node1.yaml"))
+        self.assertEqual(shared, {"master": {"handback": False}})
 
     def test_unset_floor_differs_from_one_after_a_join(self) -> None:
         for section, is_set in (("{planned_floor: 1}", True), ("{last_man_standing: true}", False)):

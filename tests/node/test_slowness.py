@@ -9,6 +9,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
+from txvbcast.core.inputs import Slowness
 from txvbcast.node.link_monitor import LinkSample
 from txvbcast.node.slowness import LOG_INTERVAL_S, SlownessMonitor
 from txvbcast.runtime.histogram import Histogram
@@ -23,7 +24,10 @@ class MonitorCase(SynchronousTestCase):
         self.heartbeat = SimpleNamespace(timeout_s=0.4)
         view = SimpleNamespace(node_id=1, member_ids=[1, 2], config=SimpleNamespace(heartbeat=self.heartbeat))
         self.logged = self.enterContext(capturedLogs())
-        self.monitor = SlownessMonitor(view, self.writes, lambda peer: self.link, self.clock, lambda: self.cpu_s)
+        self.reports: list[Slowness | None] = []
+        self.monitor = SlownessMonitor(
+            view, self.writes, lambda peer: self.link, self.clock, lambda: self.cpu_s, self.reports.append
+        )
         self.monitor.start()
         self.run_for(20)
 
@@ -118,6 +122,50 @@ class TimerTests(MonitorCase):
     def test_stopping_cancels_the_timer(self) -> None:
         self.monitor.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
+
+
+class StarvationTests(MonitorCase):
+    def throttle(self, seconds: float, period_ms: int, cpu: float = 0.1) -> None:
+        self.run_for(seconds, runs=lambda at_ms: at_ms % period_ms == 0, cpu=cpu)
+
+    def was_starved(self) -> bool:
+        return any(each.starved_ms for each in self.reports if each)
+
+    def test_severe_throttling_is_reported_before_it_counts_as_starvation(self) -> None:
+        for period_ms in (100, 200, 250, 1000):
+            self.reports.clear()
+            self.throttle(5, period_ms)
+            self.assertEqual((self.reports[-1].cpu, self.was_starved()), (True, False))
+            self.throttle(1, period_ms)
+            self.assertTrue(self.was_starved(), period_ms)
+            self.run_for(2)
+            self.assertEqual(self.reports[-1].starved_ms, 0)
+            self.run_for(11)
+
+    def test_slightly_late_timers_rare_stops_and_own_work_are_no_starvation(self) -> None:
+        self.throttle(30, 40)
+        self.run_for(30, runs=lambda at_ms: at_ms % 1500 >= 350)
+        self.throttle(30, 200, cpu=0.9)
+        self.assertFalse(self.was_starved())
+
+    def test_pause_between_brief_throttles_is_no_starvation(self) -> None:
+        for pause_s in (1, 3, 6, 60):
+            self.throttle(2, 200)
+            self.clock.advance(pause_s)
+            self.throttle(2, 200)
+            self.run_for(5)
+        self.assertFalse(self.was_starved())
+
+    def test_report_is_withdrawn_after_a_pause_until_there_are_new_samples(self) -> None:
+        self.clock.advance(3)
+        self.run_for(3)
+        self.assertIsNone(self.reports[-1])
+        self.run_for(4)
+        self.assertEqual(self.reports[-1], Slowness())
+
+    def test_report_has_the_slow_disk_and_links(self) -> None:
+        self.run_for(8, 100, round_trip_s=0.2, loses_every_ms=10)
+        self.assertEqual(self.reports[-1], Slowness(disk=True, slow_links=frozenset({2}), lossy_links=frozenset({2})))
 
 
 class LinkTests(MonitorCase):

@@ -56,8 +56,9 @@ class BusyNodes(Watcher):
 class ScarcityTests(unittest.SynchronousTestCase):
     def test_throttled_node_is_busy_and_reports_its_slowness(self):
         busy, resources = BusyNodes(), Resources(Scarcity((3,), cpu_quota=0.006, cpu_period_s=0.25))
-        World(1, 3, watchers=[busy, resources]).run(7)
-        slow = {k for k, monitor in resources.monitors.items() if monitor.to_json()["late_ms"]}
+        world = World(1, 3, watchers=[busy, resources])
+        world.run(7)
+        slow = {k for k, node in world.nodes.items() if node.assembled.slowness.to_json()["late_ms"]}
         self.assertEqual((busy.nodes, slow), ({3}, {3}))
 
     def test_senders_share_the_inbound_bandwidth(self):

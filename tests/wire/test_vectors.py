@@ -35,6 +35,7 @@ LATER_FIELDS = {
     "Heartbeat.backlogged",
     "HeartbeatReply.backlogged",
     "HeartbeatReply.chain",
+    "HeartbeatReply.slow",
     "Inactive.continues",
     "Inactive.owner",
     "LogSummary.tentative",

@@ -21,6 +21,9 @@ MANAGERS: Final = "resource_managers"
 #: The sections whose items :func:`compared_settings` lists one by one, as ``SECTION.NAME``.
 NAMED_SECTIONS: Final = (MANAGERS, "actions")
 
+#: The keys that earlier releases reject in a section that they know. They are copied only if they are not the default.
+LATER_KEYS: Final = ("master.leave_when_starved",)
+
 
 def cluster_wide_values(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the value of each cluster-wide setting, by its dotted YAML key.
@@ -62,6 +65,7 @@ def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
     """
     values = cluster_wide_values(attrs.asdict(config) if isinstance(config, Config) else config)
     stated = stated_defaults(config) if isinstance(config, Config) else {}
+    stated |= {key: False for key in LATER_KEYS if values.get(key) == DEFAULTS[key]}
     changed = {key.partition(".")[0] for key, value in values.items() if value != DEFAULTS.get(key) or stated.get(key)}
     return nested({key: values[key] for key in values if key.partition(".")[0] in changed and stated.get(key, True)})
 

@@ -102,9 +102,11 @@ class MemberReports:
     :ivar snapshot_sums: the snapshot checksums, by the range of the log that they cover and then by member.
     :ivar check_sums: the checksums from a corruption check that the master has not published yet, by member.
     :ivar unanswered: the number of heartbeats in a row to which a member has not replied, although it was not silent.
+    :ivar slow: each member's ``slow`` flags, and when they arrived.
     """
 
     applied: dict[int, int] = attrs.field(factory=dict)
     snapshot_sums: dict[tuple[int, int, int], dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
     check_sums: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     unanswered: dict[int, int] = attrs.field(factory=dict)
+    slow: dict[int, tuple[int, float]] = attrs.field(factory=dict)

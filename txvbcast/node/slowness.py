@@ -1,4 +1,4 @@
-"""Detect a slow disk, late timers and slow links, for the log and ``vbcast doctor``. The protocol ignores the result.
+"""Detect a slow disk, late timers and slow links, for the log, ``vbcast doctor`` and a starved master's handover.
 
 Slowness is a condition that lasts or recurs. A single pause or stall, however long, is reported elsewhere.
 """
@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import attrs
 from twisted.logger import Logger
 
+from txvbcast.core.inputs import Slowness
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.histogram import Histogram
 from txvbcast.wire.status import LinkSlowness, SlownessStatus
 
-if TYPE_CHECKING:  # the doctor does not load the core
+if TYPE_CHECKING:  # the doctor does not load the replica
     from txvbcast.core.view import ReplicaView
     from txvbcast.node.link_monitor import LinkSample
 
@@ -44,6 +45,11 @@ QUIET_PACKETS: Final = 4
 BUSY_FRACTION: Final = 0.35
 #: The time after a pause in which a node catches up, and takes no samples. A pause is a timer that is this late.
 RECOVERY_S: Final = 2.0
+
+#: A node is starved once half of its timers have been later than the limit for this long, without such a gap.
+STARVED_LATE_S, STARVED_AFTER_S, STARVED_GAP_S = 0.03, 5.0, 1.5
+#: After a start or a pause, a node samples for this long before it reports to the protocol.
+REPORT_AFTER_S: Final = 2.0
 
 #: A symptom is logged once it has lasted this long, and again after the interval at the earliest.
 LOG_AFTER_S, LOG_INTERVAL_S = 2.0, 300.0
@@ -112,6 +118,31 @@ class _Series:
         return round(1000 * statistics.median(self.excesses(now_s, limit_s) or [0]))
 
 
+class _Shortage:
+    """The latest period in which timers were severely late again and again. A long delay counts only as one timer."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque()
+        self._began_s = self._late_at_s = -math.inf
+
+    def add(self, now_s: float, late_s: float) -> int:
+        """Record a timer's delay. Return the median delay in milliseconds if the node is starved, or else 0."""
+        is_late = late_s > STARVED_LATE_S
+        if now_s - late_s - self._late_at_s > STARVED_GAP_S or late_s > RECOVERY_S:
+            if not is_late:
+                return 0
+            self._began_s = now_s
+        self._samples.append((now_s, late_s))
+        while now_s - self._samples[0][0] > STARVED_AFTER_S:
+            self._samples.popleft()
+        if is_late:
+            self._late_at_s = now_s
+        if self._late_at_s - self._began_s < STARVED_AFTER_S:
+            return 0
+        median_s = statistics.median_low(each for _, each in self._samples)
+        return round(1000 * median_s) if median_s > STARVED_LATE_S else 0
+
+
 @attrs.define
 class _LinkSeries:
     """The recent samples of one link, and its counters at the latest."""
@@ -139,6 +170,7 @@ class SlownessMonitor:
     :param writes: the durations of the store's writes.
     :param sample_link: returns the counters of the link to a peer, or None if there is no link.
     :param cpu_s: returns the reactor thread's CPU time.
+    :param report: passes the measurements to the protocol, or None while there are too few.
     """
 
     def __init__(
@@ -148,12 +180,15 @@ class SlownessMonitor:
         sample_link: Callable[[int], LinkSample | None],
         clock: Clock,
         cpu_s: Callable[[], float],
+        report: Callable[[Slowness | None], None] = lambda measured: None,
     ) -> None:
         self._view = view
         self._writes = writes
         self._sample_link = sample_link
         self._clock = clock
         self._cpu_s = cpu_s
+        self._report = report
+        self._shortage, self._starved_ms = _Shortage(), 0
         self._timer: Timer | None = None
         self._ticks = 0
         self._recovered_s = -math.inf
@@ -170,7 +205,8 @@ class SlownessMonitor:
         self._schedule()
 
     def stop(self) -> None:
-        """Stop sampling."""
+        """Stop sampling, and withdraw the last report."""
+        self._report(None)
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
@@ -213,12 +249,28 @@ class SlownessMonitor:
             return
         if elapsed_s - delay_s > RECOVERY_S:
             self._recovered_s = now_s + RECOVERY_S
-        self._lateness.add(now_s, elapsed_s, 0.0 if was_busy else elapsed_s - delay_s)
+        late_s = 0.0 if was_busy else elapsed_s - delay_s
+        self._lateness.add(now_s, elapsed_s, late_s)
+        was_starved, self._starved_ms = self._starved_ms > 0, self._shortage.add(now_s, late_s)
         if sync_s is not None:
             self._syncs.add(now_s, max(elapsed_s, sync_s), sync_s)
         self._sample_links(now_s)
-        if now_s - self._checked_s >= LOG_AFTER_S:
-            self._warn(now_s)
+        is_due = now_s - self._checked_s >= LOG_AFTER_S
+        # If all nodes are throttled at once, the followers must report that before the master counts as starved.
+        if is_due or was_starved or late_s > LATE_S_MAX:
+            status = self.to_json()
+            self._report(self._summary(status) if now_s >= self._recovered_s + REPORT_AFTER_S else None)
+            if is_due:
+                self._warn(now_s, status)
+
+    def _summary(self, status: SlownessStatus) -> Slowness:
+        return Slowness(
+            cpu=status["late_ms"] > 0,
+            disk=status["sync_ms"] > 0,
+            slow_links=frozenset(link["node_id"] for link in status["links"] if link["round_trip_ms"]),
+            lossy_links=frozenset(link["node_id"] for link in status["links"] if link["retransmissions"]),
+            starved_ms=self._starved_ms,
+        )
 
     def _take_mean_sync_s(self) -> float | None:
         """Return the mean duration of the writes since the previous call, or None if there were none."""
@@ -238,8 +290,8 @@ class SlownessMonitor:
             link.add(now_s, counters)
             self._links[peer] = link
 
-    def _warn(self, now_s: float) -> None:
-        found = {(each.kind, each.peer): each.text for each in symptoms(self.to_json())}
+    def _warn(self, now_s: float, status: SlownessStatus) -> None:
+        found = {(each.kind, each.peer): each.text for each in symptoms(status)}
         self._logged_s = {key: at_s for key, at_s in self._logged_s.items() if now_s - at_s < LOG_INTERVAL_S}
         for key, text in found.items():
             if key in self._present and key not in self._logged_s:

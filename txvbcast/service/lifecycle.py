@@ -49,7 +49,6 @@ async def shut_down(components: Components, started: Started | None) -> None:
     await drained
     if isinstance(node, RunningNode):
         node.progress.stop()
-        node.slowness.stop()
         await node.assembled.stop()
         node.driver.halt()  # Fails outstanding requests, while their clients are still connected.
         if api is not None:

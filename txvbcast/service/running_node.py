@@ -94,7 +94,6 @@ class RunningNode:
         warn_about_actions(action_problems(config.actions))
         if not self.driver.halted:
             self.progress.start()
-            self.slowness.start()
         log.info(
             "node {node_id} ({name}) of cluster {cluster} started: incarnation {incarnation}, last seq {last_seq}",
             node_id=config.node_id,
@@ -145,9 +144,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             driver=driver,
             assembled=assembled,
             progress=ProgressMonitor(driver, components.turn, components.periodic, callbacks.halted),
-            slowness=SlownessMonitor(
-                driver.view, store.write_timer.durations, network.sample_link, components.clock, time.thread_time
-            ),
+            slowness=assembled.slowness,
             viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver), users=components.users),
             session_keys=SessionKeyPublisher(
                 driver, components.users, lambda: components.credentials, components.turn.at_end

@@ -30,7 +30,7 @@ STEPS_PER_ENTRY = 10
 class Allowances:
     """Remembers each machine's faults and backlog since the cluster last recovered, because their effects last.
 
-    :ivar leaders: the nodes that were a master or a candidate in that time. A slow one is not replaced.
+    :ivar leaders: the nodes that were a master or a candidate in that time. A slow one may stay.
     """
 
     def __init__(self, world: Cluster, machines: Machines, scarcity: Scarcity) -> None:

@@ -25,6 +25,7 @@ from txvbcast.core.catchup import WINDOW_ENTRIES
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.scarcity import Scarcity
+from txvbcast.sim.starved_masters import MOVING, STAYING
 from txvbcast.wire.messages import Mode
 
 #: The faults that add and remove members. ``Options.comings`` enables them independently of the other faults.
@@ -54,6 +55,8 @@ MEMBER_REVERTS_SHARE = 0.6
 #: The share of runs with overlapping operations of a platform, and of the other runs whose absences have traits.
 PLATFORM_SHARE = 0.1
 TRAITS_SHARE = 0.4
+#: The fraction of the remaining runs in which the master is throttled.
+STARVED_SHARE = 0.08
 #: The fraction of runs whose clients also compact the key-value store and defragment their nodes.
 COMPACTIONS_SHARE = 0.2
 #: The fraction of runs with clients of the key-value store, and of those with passing faults that also aim some.
@@ -109,6 +112,7 @@ class Options:
     :ivar scarcity: the CPU quota, the bandwidth and the steady load.
     :ivar replayed: whether the lasting faults are replayed without announcements, to compare the gaps between commits.
     :ivar hold_max_s: the longest time for which absences suspend a lease.
+    :ivar starved: the situation of :mod:`~txvbcast.sim.starved_masters` that takes the place of ``faults``, if any.
     """
 
     nodes: int
@@ -151,6 +155,7 @@ class Options:
     scarcity: Scarcity = attrs.field(factory=Scarcity)
     replayed: bool = False
     hold_max_s: float = LeasesConfig().hold_max_s
+    starved: str = ""
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -207,6 +212,9 @@ class Options:
             return options._draw_lasting(lasting)
         if not soak and (platforms := Random(f"platforms {seed}")).random() < PLATFORM_SHARE:
             return options.with_platform_operations(rolls_back=platforms.random() < 0.2)
+        if not soak and (starved := Random(f"starved masters {seed}")).random() < STARVED_SHARE:
+            situation = starved.choice(starved.choice([MOVING, STAYING]))
+            return options.with_starved_master(situation, nodes=starved.choice([3, 3, 4, 5]))
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
             options = options.with_scarcity(Scarcity.draw(scarce, nodes))
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
@@ -241,6 +249,11 @@ class Options:
         calm = attrs.evolve(self.with_confirmed_absences(), faults=(), platforms=True, seconds=25.0, rate=5.0)
         usual = calm.with_default_quorum()
         return usual.with_lossy_disks() if rolls_back else usual
+
+    def with_starved_master(self, situation: str, nodes: int = 3) -> Options:
+        """Return a copy of these options with a throttled master, and with no other reason for an election."""
+        calm = self.with_confirmed_absences().with_default_quorum(nodes)
+        return attrs.evolve(calm, faults=(), starved=situation, rate=5.0, handback=True, disk_s=(0.0002, 0.002))
 
     def with_default_quorum(self, nodes: int = 3) -> Options:
         """Return a copy of these options with the default quorum rules, and with announcements from platforms."""

@@ -11,7 +11,6 @@ import attrs
 from zope.interface import implementer
 
 from txvbcast.interfaces import IResourceManager, Tx
-from txvbcast.node.slowness import SlownessMonitor
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.cpu import STEP_S
 from txvbcast.sim.network import PACKET_BYTES
@@ -111,7 +110,7 @@ class Ballast:
 
 
 class Resources(Watcher):
-    """Imposes a :class:`Scarcity` until the faults end, and runs the nodes' slowness monitors.
+    """Imposes a :class:`Scarcity` until the faults end.
 
     The steady load does not wait for results. Like a load balancer, it prefers the nodes that are normal.
 
@@ -120,7 +119,6 @@ class Resources(Watcher):
 
     def __init__(self, scarcity: Scarcity) -> None:
         self.scarcity = scarcity
-        self.monitors: dict[int, SlownessMonitor] = {}
         self.commits_s: list[float] = []
         self._has_ended = False
 
@@ -138,10 +136,6 @@ class Resources(Watcher):
     def on_life(self, node: SimNode) -> None:
         if node.node_id in self.scarcity.scarce_nodes and not self._has_ended:
             node.cpu.limit(self.scarcity.cpu_quota, self.scarcity.cpu_period_s)
-        writes = node.store.write_timer.durations
-        monitor = SlownessMonitor(node.driver.view, writes, node.sample_link, node.clock, lambda: node.cpu.used_s)
-        self.monitors[node.node_id] = monitor
-        monitor.start()
 
     def on_fault(self, what: str) -> None:
         if what == "peace":

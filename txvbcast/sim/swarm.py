@@ -33,6 +33,7 @@ from txvbcast.sim.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.reverts import Reverts
 from txvbcast.sim.scarcity import Resources
 from txvbcast.sim.slices import SlowApplies
+from txvbcast.sim.starved_masters import StarvedMasters
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -156,6 +157,8 @@ class Swarm:
             )
         elif self.options.platforms:
             PlatformOperations(self._injector).run(self.options.seconds)
+        elif self.options.starved and not self.options.faults:
+            StarvedMasters(self.world, self._injector.random, self.options.starved).run()
         else:
             self._run_passing_faults()
         return self._finish()

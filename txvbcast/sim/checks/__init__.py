@@ -16,6 +16,7 @@ from txvbcast.sim.checks.promises import Promises
 from txvbcast.sim.checks.reads import ReadCheck
 from txvbcast.sim.checks.reverts import IntactDisks
 from txvbcast.sim.checks.standings import StandingCheck
+from txvbcast.sim.checks.starvation import StarvationCheck
 from txvbcast.sim.checks.steps import Steps
 from txvbcast.sim.checks.terms import Terms
 from txvbcast.sim.checks.votes import Everywhere, Votes
@@ -42,5 +43,6 @@ def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
         Votes(facts),
         Everywhere(facts),
         LimitCheck(facts),
+        StarvationCheck(facts),
     )
     return (Steps(facts, checks), Agreement(), *checks, EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())

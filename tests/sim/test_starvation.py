@@ -1,0 +1,200 @@
+"""Simulations of a master that is short of CPU."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import attrs
+from twisted.trial import unittest
+
+from tests.sim.mutants import MUTANTS, PROFILES, QUIET
+from tests.tiers import extended
+from txvbcast.config import MasterConfig
+from txvbcast.core import disk_identity, member_entries
+from txvbcast.core.inputs import Slowness
+from txvbcast.sim.machines import Cycle, Machines
+from txvbcast.sim.scarcity import Resources, Scarcity
+from txvbcast.sim.starved_masters import MOVING, STAYING
+from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.world import World
+from txvbcast.wire.messages import SLOW_CPU, SLOW_DISK, SLOW_LINK, STARVATION_LEVEL, Handoff, HeartbeatReply
+
+STARVED = Slowness(cpu=True, starved_ms=100)
+
+
+class StarvationCase(unittest.SynchronousTestCase):
+    def start(self, nodes=3, **options):
+        self.world = world = World(1, nodes, **options)
+        world.run_until(lambda: world.master() == 1 and world.settled(), 20, "the start", 0.05)
+        self.machines = Machines(world)
+
+    def moves(self):
+        """Return the time and the successor of each handover for lack of CPU."""
+        reasons = ((at_s, event["reason"]) for at_s, _, event in self.world.events)
+        suffix = ": this node alone is short of CPU"
+        return [(at_s, int(text.removesuffix(suffix).split()[-1])) for at_s, text in reasons if text.endswith(suffix)]
+
+    def assert_moves(self, *successors, within_s=0.5):
+        self.world.run(within_s)
+        self.assertEqual([to for _, to in self.moves()], list(successors))
+
+    def announce(self, node_id):
+        self.world.nodes[node_id].sink.begin("snapshot", {"expected_s": 900}, "job", False)
+
+
+class RuleTests(StarvationCase):
+    """The decision, with given measurements."""
+
+    def start(self, nodes=3, **options):
+        super().start(nodes, **options)
+        for node_id, node in self.world.nodes.items():
+            node.assembled.slowness.stop()
+            self.measure(node_id, Slowness())
+
+    def measure(self, node_id, measured):
+        self.world.nodes[node_id].driver.note_slowness(measured)
+        self.world.run(0.15)
+
+    def drop(self, node_id, kind):
+        node = self.world.nodes[node_id]
+        receive = node.driver.received
+        return self.patch(
+            node.driver, "received", lambda peer, message: type(message) is kind or receive(peer, message)
+        )
+
+    def test_replies_report_each_kind_of_slowness_except_on_the_link_to_the_master(self):
+        self.start()
+        for measured, flags in (
+            (Slowness(cpu=True, disk=True), SLOW_CPU | SLOW_DISK),
+            (Slowness(slow_links=frozenset({3})), SLOW_LINK),
+            (Slowness(lossy_links=frozenset({3})), SLOW_LINK),
+            (Slowness(slow_links=frozenset({1}), lossy_links=frozenset({1})), 0),
+        ):
+            self.measure(2, measured)
+            self.assertEqual(self.world.nodes[1].driver.replica.term.reports.slow[2][0], flags)
+
+    def test_successor_neither_leaves_nor_hands_back_until_it_is_absent(self):
+        self.start()
+        self.measure(1, STARVED)
+        self.measure(1, Slowness())
+        self.measure(2, STARVED)
+        self.assert_moves(2, within_s=6)
+        self.assertEqual(self.world.master(), 2)
+        self.announce(2)
+        self.assert_moves(2)
+        self.assertEqual(self.world.master(), 1)
+
+    def test_master_stays_while_another_voter_is_short_of_cpu_or_does_not_know(self):
+        self.start()
+        for measured in (None, Slowness(cpu=True)):
+            self.measure(3, measured)
+            self.measure(1, STARVED)
+            self.assert_moves()
+        self.measure(3, Slowness(disk=True))
+        self.assert_moves(2)
+
+    def test_old_reports_do_not_count(self):
+        self.start()
+        dropping = self.drop(1, HeartbeatReply)
+        for number in range(15):
+            self.world.submit(1, b"k=%d" % number)  # the acknowledgements keep the followers normal
+            self.measure(1, STARVED if number > 10 else Slowness())
+        self.assertEqual(self.moves(), [])
+        dropping.restore()
+        self.assert_moves(2)
+
+    def test_witness_slow_link_and_lagging_voter_are_passed_over(self):
+        self.start(5, witnesses=frozenset({2}))
+        self.machines.change(4, disk_hangs=True)
+        self.world.submit(1, b"k=1")
+        self.world.run(0.2)
+        self.measure(1, Slowness(cpu=True, slow_links=frozenset({3}), starved_ms=100))
+        self.assert_moves(5)
+
+    def test_announcement_cancels_the_planned_handover(self):
+        self.start()
+        self.machines.change(1, disk_hangs=True)
+        self.world.submit(1, b"k=1")
+        self.measure(1, STARVED)
+        self.assertIsNotNone(self.world.nodes[1].driver.replica.term.plan)
+        self.announce(3)
+        self.world.run(0.05)
+        self.machines.repair(1)
+        self.assert_moves()
+
+    def test_handback_has_precedence(self):
+        self.start()
+        self.announce(1)
+        self.world.run(0.5)
+        self.measure(2, STARVED)
+        self.world.nodes[1].sink.end("job", "done")
+        self.assert_moves(within_s=2)
+        self.assertEqual(self.world.master(), 1)
+
+    def test_setting_turns_the_rule_off_until_it_is_reloaded(self):
+        self.start()
+        driver = self.world.nodes[1].driver
+        config = driver.config
+        driver.reconfigure(attrs.evolve(config, master=MasterConfig(leave_when_starved=False)))
+        self.measure(1, STARVED)
+        self.assert_moves()
+        driver.reconfigure(config)
+        self.assert_moves(2)
+
+    def test_nothing_moves_at_a_lower_feature_level(self):
+        for module in (disk_identity, member_entries):
+            self.patch(module, "LEVEL", STARVATION_LEVEL - 1)
+        self.start()
+        self.measure(1, STARVED)
+        self.assert_moves()
+
+    def test_sole_voter_stays(self):
+        self.start(1)
+        self.measure(1, STARVED)
+        self.assert_moves()
+
+    @extended
+    def test_failed_attempts_back_off_across_terms_and_try_each_voter(self):
+        self.start()
+        for node_id in (2, 3):
+            self.drop(node_id, Handoff)
+        for _ in range(45):
+            self.measure(1, STARVED)
+            self.world.run(0.85)
+        self.assert_moves(2, 3, 2, 3)
+        self.assertEqual([round(later[0] - earlier[0]) for earlier, later in pairwise(self.moves())], [5, 10, 20])
+
+
+class ThrottleTests(StarvationCase):
+    """The decision, with the nodes' own measurements."""
+
+    def test_idle_master_leaves_after_about_five_seconds(self):
+        self.start()
+        self.world.run(2)
+        self.machines.change(1, cpu_stalls=Cycle(0.19, 0.01))
+        self.assert_moves(within_s=5)
+        self.assert_moves(2, within_s=2)
+
+    @extended
+    def test_quota_on_the_master_moves_it_and_equal_quotas_at_most_once(self):
+        for nodes, quota, counts in (((1,), 0.012, [1]), ((1, 2, 3), 0.012, [0, 1]), ((1, 2, 3), 0.016, [0, 1])):
+            self.world = World(1, 3, watchers=[Resources(Scarcity(nodes, cpu_quota=quota, cpu_period_s=0.25))])
+            self.world.run(30)
+            self.assertIn(len(self.moves()), counts)
+
+
+@extended
+class RandomRunTests(unittest.SynchronousTestCase):
+    def test_master_moves_only_in_the_situations_that_call_for_it(self):
+        for seed, situation in enumerate((*MOVING, *STAYING)):
+            Swarm(seed, QUIET.with_starved_master(situation)).run()
+
+    def test_mutants_of_the_rule_are_found(self):
+        mutants = [each for each in MUTANTS.values() if 49 in each.trips]
+        self.assertIn(MUTANTS["starved_masters_flap"], mutants)
+        for each in mutants:
+            with each.patch():
+                violation = self.assertRaises(Violation, Swarm(each.seed, PROFILES[each.profile]).run)
+            self.assertEqual(violation.invariant, 49, each.name)
+            self.flushLoggedErrors(Violation)
