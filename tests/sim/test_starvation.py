@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS, PROFILES, QUIET
 from tests.tiers import extended
-from txvbcast.config import MasterConfig
+from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core import disk_identity, member_entries
 from txvbcast.core.inputs import Slowness
 from txvbcast.sim.machines import Cycle, Machines
@@ -123,6 +123,27 @@ class RuleTests(StarvationCase):
         self.machines.repair(1)
         self.assert_moves()
 
+    def test_successor_stays_if_it_is_elected_before_the_handoff_arrives(self):
+        self.start()
+        self.machines.change(1, disk_hangs=True)
+        self.measure(1, STARVED)
+        self.machines.change(1, process="frozen")
+        self.world.run(1)
+        self.machines.repair(1)
+        self.assert_moves(2, within_s=3)
+        self.assertEqual(self.world.master(), 2)
+
+    def test_slow_promise_causes_no_other_election(self):
+        self.start()
+        self.measure(2, Slowness(disk=True))
+        self.world.events.clear()
+        self.machines.change(1, disk_hangs=True)
+        self.measure(1, STARVED)
+        self.world.run(0.85)
+        self.machines.repair(1)
+        self.assert_moves(3)
+        self.assertEqual([k for _, k, event in self.world.events if event.get("role") == "claiming"], [3])
+
     def test_handback_has_precedence(self):
         self.start()
         self.announce(1)
@@ -156,7 +177,7 @@ class RuleTests(StarvationCase):
 
     @extended
     def test_failed_attempts_back_off_across_terms_and_try_each_voter(self):
-        self.start()
+        self.start(config=ProtocolConfig(1, (), master=MasterConfig(handback_delay_s=0.5)))
         for node_id in (2, 3):
             self.drop(node_id, Handoff)
         for _ in range(45):

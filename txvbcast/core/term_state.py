@@ -44,12 +44,14 @@ class PendingReads:
 class HandoverPlan:
     """A planned leadership transfer to node ``to``, which waits until that node has stored the whole log.
 
+    :ivar extra_s: the time that a starved master adds to each timeout of the handover.
     :ivar roll_call: the check that the successor is running, before a master that must leave stops waiting for that.
     """
 
     to: int
     why: HandoverWhy
     until_s: float
+    extra_s: float = 0.0
     roll_call: RollCall | None = None
 
 

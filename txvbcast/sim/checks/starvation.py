@@ -11,7 +11,7 @@ from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
-from txvbcast.wire.messages import STARVATION_LEVEL, ClaimWhy, Handoff, HandoverWhy, Role, Standing
+from txvbcast.wire.messages import STARVATION_LEVEL, Handoff, HandoverWhy, Role, Standing
 
 
 class StarvationCheck(Check):
@@ -29,14 +29,13 @@ class StarvationCheck(Check):
         return {Notify: self._on_event}
 
     def _on_handoff(self, node: SimNode, event: Received) -> None:
-        candidacy = node.driver.replica.mastership.core.candidacy
-        if candidacy is not None and candidacy.why is ClaimWhy.HANDOVER and candidacy.epoch in self._offered:
-            self._accepted.add(candidacy.epoch)
+        assert isinstance(event.message, Handoff)
+        if event.message.epoch == node.driver.view.promised and event.message.epoch in self._offered:
+            self._accepted.add(event.message.epoch)
 
     def _on_event(self, node: SimNode, effect: Notify) -> None:
-        view = node.driver.view
-        term = node.driver.replica.term
-        if effect.event.get("role") != "handing_over" or term is None or term.plan is None:
+        view, term, event = node.driver.view, node.driver.replica.term, effect.event
+        if event["kind"] != "mastership" or event.get("role") != "handing_over" or term is None or term.plan is None:
             return
         if term.plan.why in (HandoverWhy.OPERATOR, HandoverWhy.STARVED):
             self._offered.add(view.promised)
