@@ -23,7 +23,7 @@ def own_addresses(config: ProtocolConfig) -> Addresses:
     """Return the addresses that a node with this configuration advertises."""
     peer = next((member.peer for member in config.members if member.id == config.node_id), None)
     ports = config.advertised
-    return Addresses(*(str(address or "") for address in (peer, ports.client, ports.http, ports.etcd)))
+    return Addresses(str(peer or ""), str(ports.client or ""), str(ports.http or ""), str(ports.etcd or ""))
 
 
 def advertised_by(

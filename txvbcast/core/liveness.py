@@ -133,7 +133,8 @@ class Liveness:
         If the peer is configured with a longer timeout than this node, that value is used, because the peer then waits
         longer before it falls back from UDP to TCP.
         """
-        return max(self.heartbeat.timeout_s, self.theirs_s.get(peer, 0.0)) + self.leeway_s
+        ours_s, theirs_s = self.heartbeat.timeout_s, self.theirs_s.get(peer, 0.0)
+        return (theirs_s if theirs_s > ours_s else ours_s) + self.leeway_s  # every step calls this, and max() is slow
 
     def is_silent(self, peer: int, now_s: float) -> bool:
         """Return whether ``peer`` has not been heard from within its timeout."""
