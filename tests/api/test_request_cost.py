@@ -16,6 +16,7 @@ from tests.api.grpc.test_gateway import Http1Case, parse_responses
 from tests.api.http.test_app import HttpCase, until
 from tests.api.native.test_protocol import ClientCase, submit
 from tests.api.test_response_budget import LARGE, stored_node
+from txvbcast.api.etcd.proto.messages import RangeRequest
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.calls import CallError
 from txvbcast.api.http.app import HttpApi
@@ -110,6 +111,22 @@ class CallCountTests(ServicesCase):
     def test_create_stays_within_its_limit(self) -> None:
         compare, put = {"key": b"k", "target": "MOD"}, {"request_put": {"key": b"k"}}
         self.assertLessEqual(self.calls(TXN, compare=[compare], success=[put]), 160)
+
+
+class ResponseTimerTests(ServicesCase):
+    def is_sent_at_once(self, count: int) -> bool:
+        """Confirm ``count`` reads, and return whether a response is written before the end of the reactor turn."""
+        self.driver.holding = []
+        streams = [self.client.call(RANGE, RangeRequest(key=b"k")) for _ in range(count)]
+        for barrier in self.driver.holding:
+            barrier.callback(1)
+        is_sent = bool(self.side.transport.value())
+        self.client.pump()
+        self.assertEqual([self.client.status(each) for each in streams], [(0, "")] * count)
+        return is_sent
+
+    def test_lone_response_is_sent_at_once_and_several_share_a_write(self) -> None:
+        self.assertEqual([self.is_sent_at_once(count) for count in (1, 2)], [True, False])
 
 
 class NativeTests(ClientCase):

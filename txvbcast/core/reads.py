@@ -167,7 +167,10 @@ class Reads:
     @property
     def pending(self) -> int:
         """The number of reads that are still waiting."""
-        return len(self.gathering) + sum(len(batch.tickets) for batch in self.batches.values())
+        pending = len(self.gathering)
+        for batch in self.batches.values():
+            pending += len(batch.tickets)
+        return pending
 
     def on_request(self, request: ReadRequested) -> None:
         """Queue a linearizable read, or fail it if too many are pending."""
@@ -225,7 +228,8 @@ class Reads:
         for nonce, batch in tuple(self.batches.items()):
             if batch.seq is not None and batch.seq <= self.journal.applied:
                 del self.batches[nonce]
-                self.context.out.extend(ReadReady(ticket, self.journal.applied) for ticket in batch.tickets)
+                for ticket in batch.tickets:
+                    self.context.out.append(ReadReady(ticket, self.journal.applied))
 
     def on_tick(self, hears_master: bool) -> None:
         """Fail reads that have timed out, early enough for the reason to reach the client."""

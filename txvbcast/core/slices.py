@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate
 
 from txvbcast.core.effects import SubmissionSlice
 
@@ -15,7 +14,11 @@ Unanswered = list[tuple[int, SubmissionSlice]]
 
 def placed(tx_slices: Sequence[SubmissionSlice]) -> Unanswered:
     """Concatenate ranges of submitted transactions, and return an (offset, range) pair for each."""
-    return list(zip(accumulate([tx_slice.count for tx_slice in tx_slices], initial=0), tx_slices, strict=False))
+    found, offset = [], 0
+    for tx_slice in tx_slices:
+        found.append((offset, tx_slice))
+        offset += tx_slice.count
+    return found
 
 
 def count(unanswered: Unanswered) -> int:

@@ -181,9 +181,10 @@ class KeyValueService:
         :raises ValueError: the command exceeds ``limits.payload``.
         """
         result = decode_outcome(await self._batcher.submit(encode_command(command)))
-        if result.failure is CommandFailure.TOO_COSTLY and not compares_many_ranges(command):
-            result = await self._resubmit(command)
-        if checked(result).revision > self.revision:
+        if result.failure:
+            may_fit_later = result.failure is CommandFailure.TOO_COSTLY and not compares_many_ranges(command)
+            result = checked(await self._resubmit(command) if may_fit_later else result)
+        if result.revision > self.revision:
             await self._catch_up(result, REQUEST_S)
         return result
 

@@ -86,6 +86,11 @@ class EndOfTurnQueue:
         self._calls: deque[Callable[[], None]] = deque()
         self._is_armed = False
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no callback is queued or running, so that the next one needs a new timer."""
+        return not self._is_armed
+
     def at_end(self, call: Callable[[], None]) -> None:
         """Queue ``call`` to run once at the end of this reactor turn."""
         self._calls.append(call)

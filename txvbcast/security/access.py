@@ -123,6 +123,9 @@ class Access(Protocol):
     def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
         """Return whether the caller may perform ``action`` on every key in ``key_range``."""
 
+    def may_use_all_keys(self, auth: AuthContext) -> bool:
+        """Return whether the caller may read and write all keys. If so, its transactions need no further checks."""
+
     def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:
         """Require permission for ``action`` on every key in ``key_range``.
 
@@ -198,6 +201,10 @@ class Open:
 
     def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
         """Permit every action."""
+        return True
+
+    def may_use_all_keys(self, auth: AuthContext) -> bool:
+        """Permit reading and writing all keys."""
         return True
 
     def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:

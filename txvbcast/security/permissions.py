@@ -73,7 +73,7 @@ class PermissionSet:
     :param announceable: the IDs of the members whose absences those roles may announce, or ``ALL_MEMBERS``.
     """
 
-    __slots__ = ("announceable", "may_admin", "may_operate", "read", "runnable", "write")
+    __slots__ = ("announceable", "has_all_keys", "may_admin", "may_operate", "read", "runnable", "write")
 
     def __init__(
         self,
@@ -91,6 +91,7 @@ class PermissionSet:
         self.write = _ALL if writes else _key_ranges(permissions, Allowed.WRITE, Allowed.WRITE_ONLY)
         reads = writes or Action.READ in everywhere
         self.read = _ALL if reads else _key_ranges(permissions, Allowed.READ, Allowed.WRITE)
+        self.has_all_keys = self.read.covers(EVERYTHING) and self.write.covers(EVERYTHING)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, PermissionSet) and all(

@@ -94,11 +94,6 @@ def check_manager(rm: str) -> None:
         raise ValueError(f"resource manager names that begin with {INTERNAL_PREFIX} are reserved for the nodes")
 
 
-def may_all(access: Access, auth: AuthContext) -> bool:
-    """Return whether the caller may read and write all keys. If so, its transactions need no further checks."""
-    return access.may(auth, Action.WRITE) and access.may(auth, Action.READ)
-
-
 def check_transaction(access: Access, auth: AuthContext, payload: bytes, keys_of: KeysOf | None) -> None:
     """Check that the caller may submit a transaction with this payload.
 

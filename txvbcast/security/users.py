@@ -206,6 +206,10 @@ class Users:
         """Return whether the caller may perform ``action`` on every key in ``key_range``."""
         return auth is OPEN or self._has_all(auth) or self._granted(auth).allow(action, key_range)
 
+    def may_use_all_keys(self, auth: AuthContext) -> bool:
+        """Return whether the caller may read and write all keys."""
+        return auth is OPEN or self._granted(auth).has_all_keys or self._has_all(auth)
+
     def _has_all(self, auth: AuthContext) -> bool:
         return auth.has_all_permissions and not self.is_withdrawn(auth)
 

@@ -9,7 +9,7 @@ import attrs
 
 from txvbcast.events import Event
 from txvbcast.security.access import Access, Action, AuthContext
-from txvbcast.security.requirements import key_range_of, may_all
+from txvbcast.security.requirements import key_range_of
 from txvbcast.wire.status import LeasesStatus, NodeStatus
 
 
@@ -38,7 +38,7 @@ class Visibility:
     @property
     def limited_user(self) -> str:
         """The caller's name if it may see only the results of its own transactions, and otherwise an empty string."""
-        return "" if may_all(self.access, self.auth) else self.auth.user
+        return "" if self.access.may_use_all_keys(self.auth) else self.auth.user
 
     def sees_lease(self, names: Collection[str]) -> bool:
         """Return whether to list a lease that has these keys: if it has none, or the caller may access one of them."""

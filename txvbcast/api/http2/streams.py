@@ -62,6 +62,10 @@ class StreamOwner(Protocol):
     def budget(self) -> ReceiveBudget:
         """The port's memory budget for large, partially received messages."""
 
+    @property
+    def stream_count(self) -> int:
+        """The number of open streams."""
+
     def on_end(self, stream: Http2Stream, /) -> None:
         """Close a stream whose response has been sent completely."""
 
@@ -105,7 +109,7 @@ class Http2Stream(OutStream):
 
         :param last: the serialized frame that ends the stream.
         """
-        self._owner.writer.respond(self, headers, data, last)
+        self._owner.writer.respond(self, headers, data, last, self._owner.stream_count == 1)
 
     def begin(self, headers: bytes) -> None:
         """Send the response's field block in a HEADERS frame."""

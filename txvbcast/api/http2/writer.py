@@ -96,15 +96,20 @@ class FrameWriter:
 
     # --- streams ---
 
-    def respond(self, stream: OutStream, headers: bytes, data: bytes, last: bytes) -> None:
+    def respond(self, stream: OutStream, headers: bytes, data: bytes, last: bytes, is_alone: bool) -> None:
         """Send a complete response: headers, data and a final frame.
 
         :param last: the serialized frame that ends the stream.
+        :param is_alone: whether the connection has no other stream, whose frames could share the write.
         """
         stream_id = stream.stream_id
         if self._try_reserve(stream, len(data)):
             stream.last = last
-            self.write(frame(HEADERS, END_HEADERS, stream_id, headers) + frame(DATA, 0, stream_id, data) + last)
+            response = frame(HEADERS, END_HEADERS, stream_id, headers) + frame(DATA, 0, stream_id, data) + last
+            if is_alone and not self._gathered and self._turn.is_idle:  # this saves a timer, and overtakes nothing
+                send(self._transport, response)
+            else:
+                self.write(response)
             stream.on_sent()
             return
         self.write(frame(HEADERS, END_HEADERS, stream_id, headers))
