@@ -28,6 +28,8 @@ LEVEL_10 = "c62ac7f"
 LEVEL_11 = "fa85c8e"
 #: The last release with feature level 12.
 LEVEL_12 = "0e9a45a"
+#: The last release with feature level 13.
+LEVEL_13 = "7ed7ac2"
 
 
 def run_earlier(code: Path, *words: object) -> subprocess.CompletedProcess[str]:
@@ -45,7 +47,7 @@ class ReleasedCommandTests(RoundTripCase):
 
     async def check(self, with_snapshot: bool) -> None:
         nodes = await self.run_workload(2, with_snapshot)
-        for commit in (LEVEL_7, LEVEL_10, LEVEL_11, LEVEL_12):
+        for commit in (LEVEL_7, LEVEL_10, LEVEL_11, LEVEL_12, LEVEL_13):
             code, backup, new = (self.folder / f"{name}-{commit}" for name in ("code", "backup", "new"))
             unpack_earlier(code, commit)
             for words in (("backup", backup), ("verify", backup), ("init", new, "--nodes", 1, "--insecure")):
@@ -53,7 +55,7 @@ class ReleasedCommandTests(RoundTripCase):
                 self.assertEqual(result.returncode, 0, (commit, result.stderr))
             result = await deferToThread(run_earlier, code, "restore", backup, new)
             self.assertEqual((result.returncode, list(new.rglob("log.sqlite"))), (1, []))
-            self.assertIn("use a newer release" if commit in (LEVEL_11, LEVEL_12) else "OverflowError", result.stderr)
+            self.assertIn("OverflowError" if commit in (LEVEL_7, LEVEL_10) else "use a newer release", result.stderr)
             paths = self.configure(commit, 2)
             await self.vbcast("restore", backup, paths[0].parent)
             (restored,) = await self.start(paths[0])

@@ -21,7 +21,7 @@ from twisted.trial import unittest
 
 from tests.cluster.load import put
 from tests.cluster.running import ROOT, ClusterCase
-from tests.tiers import extended, thorough
+from tests.tiers import THOROUGH, extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
@@ -167,6 +167,8 @@ class UpgradeFromLevel7Tests(ClusterCase):
 
     closed = False
     commit = WITHOUT_CHAIN
+    #: Whether a node is also downgraded, and two are restarted at the end. CI does that only for the latest release.
+    is_full = THOROUGH
 
     def check_cluster(self) -> None:
         """Run the checks that do not need an uncompacted log."""
@@ -174,7 +176,7 @@ class UpgradeFromLevel7Tests(ClusterCase):
         self._check_stores_equal()
         self._check_for_defects()
 
-    def test_key_history_survives_a_rolling_upgrade_with_a_downgrade(self) -> None:
+    def test_key_history_survives_a_rolling_upgrade(self) -> None:
         """The earlier version must be able to read this version's snapshots until the feature level rises."""
         code = Path(self.mktemp()).absolute()
         unpack_earlier(code, self.commit)
@@ -183,15 +185,18 @@ class UpgradeFromLevel7Tests(ClusterCase):
         for node in earlier.values():  # the earlier version does not know the key snapshot_every
             node.config.write_text(node.config.read_text() + "\nstate_every: 40KiB\n")
         self.run_cluster()
-        for node in (new[3], earlier[3], new[3], new[2], new[1]):
+        before, after = [new[3], new[2], new[1]], []
+        if self.is_full:
+            before, after = [new[3], earlier[3], *before], [new[2], new[3]]
+        for node in before:
             self.exchange(node)
         self.wait_until("the feature level has risen", lambda: (new[3].status() or {}).get("level") == LEVEL)
-        self.exchange(new[2])
-        self.exchange(new[3])
+        for node in after:
+            self.exchange(node)
         self.cluster.wait_settled()
         histories = [self.history(node) for node in new.values()]
         self.assertEqual(histories[1:], histories[:1] * 2)
-        self.assertGreaterEqual(len(histories[0]), 7 * 100)
+        self.assertGreaterEqual(len(histories[0]), len(before + after) * 100)
         self.assertEqual(inspect(new[3].data_dir)["format"], FORMAT)
 
     def history(self, node: LocalNode) -> list[object]:
@@ -217,6 +222,13 @@ class UpgradeFromLevel12Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.4.0."""
 
     commit = "0e9a45a"
+
+
+class UpgradeFromLevel13Tests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.5.0."""
+
+    commit = "7ed7ac2"
+    is_full = True
 
 
 @extended

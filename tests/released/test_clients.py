@@ -9,8 +9,8 @@ from pathlib import Path
 
 from tests import ROOT
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
-from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, tree_of
-from tests.tiers import extended
+from tests.released.trees import RELEASES, VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5, tree_of
+from tests.tiers import extended, thorough
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.wire.messages import LEVEL
@@ -44,24 +44,32 @@ class ReleasedClientTests(ClusterCase):
 
     def test_program_for_version_0_1_runs_with_the_library_of_each_version(self):
         endpoints = [endpoint(node) for node in self.cluster.nodes.values()]
-        for number, tree in enumerate((*map(tree_of, (VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4)), ROOT)):
+        for number, tree in enumerate((*map(tree_of, RELEASES), ROOT)):
             library = self.python(tree, PROGRAM, f"{number}/", self.cluster.admin, *endpoints)
             self.assertEqual(Path(library.strip()).parents[1], tree)
 
     def test_command_of_version_0_1_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_1)
 
+    @thorough
     def test_command_of_version_0_2_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_2)
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 
+    @thorough
     def test_command_of_version_0_3_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_3)
         self.check_hook()
 
+    @thorough
     def test_command_of_version_0_4_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_4)
         self.check_hook()
+
+    def test_command_of_version_0_5_uses_and_operates_the_cluster(self):
+        self.check_command(VERSION_0_5)
+        self.check_hook()
+        self.assertEqual(self.result("check-corruption")["result"], "ok")
 
     def check_hook(self):
         for step in ("freeze", "thaw"):

@@ -12,7 +12,7 @@ from tests.adapters import test_command_adapter, test_example_adapter
 from tests.client import test_example_client
 from tests.cluster import test_votes
 from tests.docs import test_development
-from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, tree_of
+from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5, tree_of
 from tests.tiers import extended, thorough
 
 
@@ -43,10 +43,17 @@ class Version04(Version01):
     commit = VERSION_0_4
 
 
+class Version05(Version01):
+    """The examples that are not tested with this class are the same as in version 0.4."""
+
+    commit = VERSION_0_5
+
+
 class Client01Tests(Version01, test_example_client.ExampleTests):
     """``client.py`` and ``client_twisted.py``."""
 
 
+@thorough
 class Client02Tests(Version02, test_example_client.ExampleTests):
     """``client.py`` and ``client_twisted.py``."""
 
@@ -59,26 +66,35 @@ class OwnLibrary01Tests(Client01Tests):
         return tree_of(self.commit)
 
 
+@thorough
 class OwnLibrary02Tests(OwnLibrary01Tests):
     commit = VERSION_0_2
 
 
+@thorough
 class OwnLibrary03Tests(OwnLibrary01Tests):
     commit = VERSION_0_3
 
 
+@thorough
 class OwnLibrary04Tests(OwnLibrary01Tests):
     commit = VERSION_0_4
+
+
+class OwnLibrary05Tests(OwnLibrary01Tests):
+    commit = VERSION_0_5
 
 
 class Counter01Tests(Version01, test_votes.CounterExampleTests):
     """``counter.py``."""
 
 
+@thorough
 class Counter02Tests(Version02, test_votes.CounterExampleTests):
     """``counter.py``."""
 
 
+@thorough
 class Counter03Tests(Version03, test_votes.CounterExampleTests):
     """``counter.py``."""
 
@@ -101,7 +117,12 @@ class Adapter01Tests(Version01, test_example_adapter.ExampleTests):
     """``adapter.py``."""
 
 
+@thorough
 class Adapter02Tests(Version02, test_example_adapter.ExampleTests):
+    """``adapter.py``."""
+
+
+class Adapter05Tests(Version05, test_example_adapter.ExampleTests):
     """``adapter.py``."""
 
 
@@ -109,7 +130,12 @@ class Balloon01Tests(Version01, test_command_adapter.ExampleTests):
     """``watch_balloon.py``."""
 
 
+@thorough
 class Balloon02Tests(Version02, test_command_adapter.ExampleTests):
+    """``watch_balloon.py``."""
+
+
+class Balloon05Tests(Version05, test_command_adapter.ExampleTests):
     """``watch_balloon.py``."""
 
 

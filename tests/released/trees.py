@@ -11,6 +11,8 @@ VERSION_0_1 = "af7ca40"
 VERSION_0_2 = "c62ac7f"
 VERSION_0_3 = "fa85c8e"
 VERSION_0_4 = "0e9a45a"
+VERSION_0_5 = "7ed7ac2"
+RELEASES = (VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5)
 
 
 @functools.cache
