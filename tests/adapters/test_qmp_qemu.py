@@ -127,6 +127,7 @@ class MigrationTests(WatchedQemuCase):
         await source.execute("migrate_cancel")
         await out.until_called("end")
 
+    @thorough
     async def test_cancelled_migration_is_reported_on_both_sides(self) -> None:
         source, destination, out, into = await self.pair()
         await source.execute("migrate-set-parameters", _SLOWLY)
@@ -143,6 +144,7 @@ class MigrationTests(WatchedQemuCase):
         self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: failed", "lost"])
         self.assertEqual(into.of("lost"), [(f"{destination.address}: QEMU closed the connection",)])
 
+    @thorough
     async def test_killed_destination_fails_migration(self) -> None:
         source, destination, out, _ = await self.pair()
         await source.execute("migrate-set-parameters", _SLOWLY)
@@ -210,6 +212,7 @@ class MigrationTests(WatchedQemuCase):
         await into.until_called("end", 2)
         self.assertEqual(reports(into)[-1], "end freeze: done")
 
+    @thorough
     async def test_post_copy_ends_at_destination_before_source(self) -> None:
         source, destination, out, into = await self.pair(guest=self.guest(), fill_mib=16)
         await self.begin_post_copy(source, destination)
@@ -312,6 +315,7 @@ class PauseTests(WatchedQemuCase):
         sink = await self.watch(machine.address)
         self.assertEqual(reports(sink), ["connected", "begin freeze"])
 
+    @thorough
     async def test_guest_sleep_is_a_suspend(self) -> None:
         machine = await self.machine("machine", guest=self.guest())
         sink = await self.watch(machine.address)

@@ -1027,6 +1027,7 @@ class OurNodesTests(unittest.TestCase):
             error = await self.assertFailure(failing, CommandError)
         self.assertIn("the plain copy failed: no space", error.message)
 
+    @thorough
     async def test_client_port_load_commits_in_every_mode_and_rejects_oversized_values(self) -> None:
         self.patch(runner, "WARM_UP_S", 1.5)
         nodes = await self.nodes(tolerates_stalls=True)

@@ -169,6 +169,7 @@ def flipped(path: Path, random: Random, count: int) -> Iterator[int]:
 
 @extended
 class CorruptionTests(BackupsCase):
+    @thorough
     def test_verify_detects_flipped_bits_unless_they_are_in_unused_space(self) -> None:
         cluster = self.cluster(1)
         cluster.start()

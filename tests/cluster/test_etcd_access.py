@@ -23,7 +23,7 @@ from tests.cluster.embedded import until
 from tests.cluster.running import LONG_TIMEOUT_S
 from tests.net.samples import free_port
 from tests.security.etcd_ca import EtcdCa, addresses
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from tests.tools import tool
 from txvbcast.api.etcd import rpcs
 from txvbcast.security.credentials import CredentialFiles
@@ -62,6 +62,8 @@ MODES = {
     "certificates_and_plaintext": Mode(("https", "http"), f"{CA} --client-cert-auth", False, CERTIFIED),
     "certificates_without_names_and_plaintext_with_auth": Mode(("https", "http"), CA, True, set()),
 }
+#: The modes that only combine the settings of others.
+THOROUGH_MODES = ("plaintext", "plaintext_with_auth", "tls_with_auth", "certificates", "certificates_and_plaintext")
 
 
 @attrs.frozen
@@ -282,3 +284,5 @@ class AccessTests(JoinCase):
 
 for _name, _mode in MODES.items():
     setattr(AccessTests, f"test_same_clients_are_served_for_{_name}", lambda self, mode=_mode: self.check(mode))
+for _name in THOROUGH_MODES:
+    thorough(getattr(AccessTests, f"test_same_clients_are_served_for_{_name}"))

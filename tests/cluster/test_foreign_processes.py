@@ -219,6 +219,7 @@ class DuplicateProcessTests(UndisturbedCase):
             self.assertNotIn("Traceback", outputs[-1])
         return outputs
 
+    @thorough
     def test_second_process_exits_if_the_data_directory_is_in_use(self) -> None:
         self.start_watched()
         node = self.cluster[2]

@@ -22,7 +22,7 @@ from tests import ROOT
 from tests.api.etcd.dbfile.servers import TIMEOUT_S
 from tests.cluster.kubeadm_host import TOKEN, KubeadmHost
 from tests.docs.pages import DOCS, blocks
-from tests.tiers import extended
+from tests.tiers import thorough
 from tests.tools import path_with
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
@@ -80,7 +80,7 @@ def all_objects(kube: KubeConnection) -> dict[str, Any]:
     }
 
 
-@extended
+@thorough
 class KubernetesMigrationTests(SynchronousTestCase):
     """The API server runs on host 2, whose node joins, and uses only its local member, as kubeadm arranges it."""
 

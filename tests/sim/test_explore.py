@@ -43,7 +43,7 @@ FAR = {
     "stand-in": 100_000, "evacuation": 100_000, "platform": 100_000,
 }  # fmt: skip
 #: Number of states that the extended tier searches in each scope that it does not exhaust.
-NEAR = 1_000
+NEAR = 200
 #: Number of scopes to search in parallel, each in its own process.
 PROCESSES = 2
 
@@ -129,7 +129,7 @@ class FidelityTests(TestCase):
 
     @inlineCallbacks
     def _compare_seeds(self) -> Generator[Deferred[Any], Any, None]:
-        runs = yield gatherResults([explored("two", 20_000 if THOROUGH else 3_000, seed) for seed in ("1", "2")])
+        runs = yield gatherResults([explored("two", 20_000 if THOROUGH else 1_000, seed) for seed in ("1", "2")])
         one, two = (re.sub(r"[\d,]+ states per second, [\d.]+ s", "", text) for text in runs)
         self.assertEqual(one, two)
 
@@ -178,9 +178,9 @@ class ScopeTests(TestCase):
     def test_scopes_reach_both_rules_for_the_return_of_votes(self) -> None:
         reached: set[CoverageProbe] = set()
         self.patch(ReplicaContext, "reach", lambda context, probe: reached.add(probe))
-        search("votes", 5 * NEAR)
+        search("votes", 5_000)
         self.assertIn(CoverageProbe.VOTE_RETURNED_AT_ONCE, reached)
-        search("votes-four", 5 * NEAR)
+        search("votes-four", 5_000)
         self.assertIn(CoverageProbe.VOTE_RETURNED_AFTER_ROLL_CALL, reached)
 
     @inlineCallbacks

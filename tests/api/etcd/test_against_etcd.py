@@ -13,7 +13,7 @@ from tests.api.etcd.compare import LENGTH, PROTOCOLS, compare, side_by_side
 from tests.api.etcd.requests import Ago, AwaitExpiry, Call, LeaseOf, OpenWatch, Request
 from tests.api.etcd.servers import etcd, txvbcast
 from tests.sim.test_swarm import say
-from tests.tiers import FIRST_SEED, THOROUGH, extended, sensitive
+from tests.tiers import FIRST_SEED, THOROUGH, extended, sensitive, thorough
 
 #: The number of requests sent per protocol.
 REQUESTS: Final = 50_000 if THOROUGH else 1_000
@@ -126,9 +126,11 @@ class AgainstEtcdTests(unittest.SynchronousTestCase):
         """A plain put reports the missing lease first, but a transaction reports the missing key."""
         self.assert_same(MISSING_KEY_AND_LEASE)
 
+    @thorough
     def test_large_range_and_fragmented_watch_match(self) -> None:
         self.assert_same(LARGE)
 
+    @thorough
     def test_ranges_over_many_keys_match(self) -> None:
         self.assert_same(MANY)
 
