@@ -45,6 +45,8 @@ def run_earlier(code: Path, *words: object) -> subprocess.CompletedProcess[str]:
 class ReleasedCommandTests(RoundTripCase):
     """The released commands take and verify complete backups of this version, but cannot restore them."""
 
+    timeout = 600  # each release runs four commands
+
     async def check(self, with_snapshot: bool) -> None:
         nodes = await self.run_workload(2, with_snapshot)
         for commit in (LEVEL_7, LEVEL_10, LEVEL_11, LEVEL_12, LEVEL_13):
