@@ -67,6 +67,11 @@ BATCHES: dict[str, list[Persist | PastAbsence]] = {
     "second truncation": [write(truncate_from=22)],
     "promise and append without a segment": [write(promised_epoch=pair(5, 1)), write(22)],
     "new epoch and its commit watermark": [write(23, log_epoch=pair(5, 1)), write(committed=21, log_epoch=pair(5, 1))],
+    "promise and adoption": [write(promised_epoch=pair(6, 1)), write(log_epoch=pair(6, 1))],
+    "adoption and append": [write(promised_epoch=pair(7, 1), log_epoch=pair(7, 1)), write(24), absence(4)],
+    "adoption, append and promise": [write(log_epoch=pair(8, 1)), write(25), write(promised_epoch=pair(9, 1))],
+    "two adoptions around an append": [write(log_epoch=pair(9, 1)), write(26), write(27, log_epoch=pair(10, 1))],
+    "truncating adoption and append": [write(truncate_from=27, log_epoch=pair(11, 1)), write(27)],
 }
 
 

@@ -82,6 +82,7 @@ class PendingAbsences:
 
     :ivar resumed: the latest RESUMED of each member, until it has led to an entry.
     :ivar departing: the master's own absence, once it is about to leave.
+    :ivar own_flights_seq: the seq of a departing master's last own flight, which should commit before the handover.
     :ivar has_stood_in: whether the log has that absence only from standing in, which leaves the voter flags alone.
     :ivar roll_calls: by member, an absence and the check that the other members have responded since it was announced.
     :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have responded, by member.
@@ -90,6 +91,7 @@ class PendingAbsences:
 
     resumed: dict[int, Resumed] = attrs.field(factory=dict)
     departing: Departure | None = None
+    own_flights_seq: int = 0
     has_stood_in: bool = False
     roll_calls: dict[int, tuple[tuple[int, int], RollCall]] = attrs.field(factory=dict)
     unconfirmed: dict[int, tuple[int, int]] = attrs.field(factory=dict)

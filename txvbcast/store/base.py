@@ -113,9 +113,11 @@ class BaseStore(abc.ABC):
     :param state: the contents of the store when it was opened.
     :param on_failure: called at most once, in the reactor thread, if the store fails. No operation completes after
         that, and the node must stop.
+    :ivar is_handover_pending: returns whether a handover may be waiting for this store's writes.
     """
 
     def __init__(self, turn: EndOfTurnQueue, state: StoredState, on_failure: Callable[[Exception], None]) -> None:
+        self.is_handover_pending: Callable[[], bool] = lambda: False
         self._turn = turn
         self._rules = LogRules(state)
         self._on_failure = on_failure
@@ -164,8 +166,9 @@ class BaseStore(abc.ABC):
     def remember(self, record: PastAbsence) -> None:
         """Add ``record`` to the absence history, which keeps the latest absences and pauses across restarts.
 
-        The record is saved with the next write or when the store closes, so a crash before then loses it. A failure to
-        save records is logged once, and does not fail the store.
+        The record is saved with the next write or when the store closes, so a crash before then loses it. It costs an
+        append a second sync, so during a handover it waits for the next promise, whose transaction it shares. A failure
+        to save records is logged once, and does not fail the store.
         """
         if self._accepting and self._saves_absences:
             self._records.append(record)
@@ -213,10 +216,18 @@ class BaseStore(abc.ABC):
 
     def _submit(self) -> None:
         batch, self._queued = self._queued, []
-        if self._records and any(isinstance(operation, QueuedWrite) for operation in batch):
-            batch += self._take_records()
+        if self._records:
+            self._add_records(batch)
         if batch:
             self._begin(batch)
+
+    def _add_records(self, batch: list[Operation]) -> None:
+        for after, operation in enumerate(batch, 1):
+            if isinstance(operation, QueuedWrite) and operation.persist.promised_epoch is not None:
+                batch[after:after] = self._take_records()
+                return
+        if any(isinstance(operation, QueuedWrite) for operation in batch) and not self.is_handover_pending():
+            batch += self._take_records()
 
     def _take_records(self) -> list[QueuedAbsence]:
         taken = [QueuedAbsence(record) for record in self._records]

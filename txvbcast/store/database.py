@@ -315,13 +315,18 @@ def replace_meta(connection: apsw.Connection, meta: Meta) -> None:
 
 
 def commit(
-    connection: apsw.Connection, values: Mapping[str, int | str], progress: ProgressFile | None, log_end: int
+    connection: apsw.Connection,
+    values: Mapping[str, int | str],
+    progress: ProgressFile | None,
+    log_end: int,
+    in_background: bool = False,
 ) -> None:
     """Set ``values`` in the ``meta`` table, and commit the open transaction.
 
     :param progress: the progress file, or None. If given, the transaction gets a number that is also recorded in that
         file, so that a later loss of the transaction can be detected.
     :param log_end: the log's last seq after this transaction.
+    :param in_background: only begin to write ``progress``. The caller must wait for it before any acknowledgement.
     """
     write_meta(connection, values)
     if progress is None:
@@ -331,7 +336,8 @@ def commit(
     number = max(meta.transaction, progress.recorded.transaction) + 1
     write_meta(connection, {"transaction": number, "log_end": log_end, "last_row": last_row_checksum(connection, meta)})
     connection.execute("COMMIT")
-    progress.record(Progress(number, log_end))
+    record = progress.begin_record if in_background else progress.record
+    record(Progress(number, log_end))
 
 
 def last_row_checksum(connection: apsw.Connection, meta: Meta) -> int:

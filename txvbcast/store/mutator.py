@@ -51,6 +51,7 @@ class WriteBatch(msgspec.Struct):
     :ivar truncate_from: the first seq to remove from the log on disk before ``entries`` are appended.
     :ivar values: the changed values of the ``meta`` table.
     :ivar closes_segment: whether the open segment may hold corrupt entries. A start reads all of an open segment.
+    :ivar overlaps_next: whether the progress file is written during the next batch, with which this one completes.
     """
 
     truncate_from: int | None = None
@@ -58,6 +59,7 @@ class WriteBatch(msgspec.Struct):
     values: dict[str, int | str] = {}
     absences: list[PastAbsence] = []
     closes_segment: bool = False
+    overlaps_next: bool = False
 
 
 class StoreMutator:
@@ -91,6 +93,7 @@ class StoreMutator:
         self._closed = list(segments.named(self._meta.segments))
         self._log_end = database.last_seq(connection, self._meta)
         self._durable = Progress(0, 0)  # replaced as a whole, because another thread reads it
+        self._will_record = False  # whether a transaction has begun that the progress file has yet to record
 
     def open_progress_file(self) -> None:
         """Open the progress file, if the store's format has one and it is not open yet."""
@@ -98,8 +101,11 @@ class StoreMutator:
             self.progress_file = ProgressFile(self._path.parent)
 
     def record_progress(self) -> None:
-        """Record the durable end of the log in the progress file.  Any thread may call this."""
-        if self.progress_file is not None:
+        """Record the durable end of the log in the progress file.  Any thread may call this.
+
+        It does nothing during a transaction that records the progress itself, which would have to wait for the file.
+        """
+        if self.progress_file is not None and not self._will_record:
             self.progress_file.record(self._durable)
 
     def add(self, batch: WriteBatch, write: Persist) -> None:
@@ -123,6 +129,17 @@ class StoreMutator:
                 batch.values[name] = value
                 setattr(self._meta, name, value)
 
+    def can_overlap(self, batch: WriteBatch, write: Persist) -> bool:
+        """Return whether ``batch`` only adopts a new master's log, and ``write`` appends to the open segment.
+
+        The append must follow the adoption's transaction, but only their acknowledgements rely on the progress file.
+        """
+        only_adopts = batch.values.keys() - {"promised_epoch"} == {"log_epoch"} and batch.truncate_from is None
+        if not only_adopts or batch.entries or self.progress_file is None or self.open is None:
+            return False
+        only_adds = write.truncate_from is None and _binding(write) == _NONE_BINDING
+        return only_adds and bool(write.entries) and self.open.can_append(write.entries[0].seq)
+
     def commit(self, batch: WriteBatch) -> int:
         """Make ``batch`` durable, and return the approximate number of database pages written.
 
@@ -137,8 +154,12 @@ class StoreMutator:
         only_adds = batch.entries and batch.truncate_from is None and not batch.values
         if only_adds and self.open is not None and self.open.can_append(batch.entries[0].seq):
             self.open.append(batch.entries, self._committed)
+            if self._will_record:
+                self._await_progress()
             self._durable = Progress(self._durable.transaction, self._log_end)
             return self._transact(batch) if batch.absences else 0
+        if self._will_record:
+            self._await_progress()
         if self._meta.format < database.FORMAT_WITH_SEGMENTS:
             return self._transact(batch, rows=batch.entries)
         if batch.entries or batch.truncate_from is not None or "format" in batch.values or batch.closes_segment:
@@ -175,6 +196,9 @@ class StoreMutator:
         return min([self._meta.begin, *self.pinned])
 
     def _transact(self, batch: WriteBatch, rows: Sequence[Entry] = ()) -> int:
+        is_binding = batch.values or batch.truncate_from is not None
+        progress_file = self.progress_file if is_binding else None
+        self._will_record = progress_file is not None
         connection = self._connection
         connection.execute("BEGIN IMMEDIATE")
         size = database.write_log(connection, Persist(0, batch.truncate_from, tuple(rows)))
@@ -182,12 +206,16 @@ class StoreMutator:
             database.delete_oldest(connection, self._deletable_seq, DROPPED_MIN + DROPPED_FOR_EACH * len(rows))
         if batch.absences and (problem := absence_history.append(connection, batch.absences)):
             self._on_history_error(f"{self._path}: {problem}")
-        is_binding = batch.values or batch.truncate_from is not None
-        progress_file = self.progress_file if is_binding else None
-        database.commit(connection, {**batch.values, "committed": self._committed}, progress_file, self._log_end)
-        if progress_file is not None:
-            self._durable = progress_file.recorded
+        values = {**batch.values, "committed": self._committed}
+        database.commit(connection, values, progress_file, self._log_end, batch.overlaps_next)
+        if self._will_record and not batch.overlaps_next:
+            self._await_progress()
         return _TRANSACTION_PAGES + size // database.PAGE_BYTES + (_RECORDS_PAGES if batch.absences else 0)
+
+    def _await_progress(self) -> None:
+        assert self.progress_file is not None
+        self.progress_file.wait()
+        self._durable, self._will_record = self.progress_file.recorded, False
 
     def finish(self) -> None:
         """Record the end of the log in the database, so that corruption there is not mistaken for a torn write.

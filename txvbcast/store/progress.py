@@ -76,6 +76,8 @@ class ProgressFile:
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / FILE_NAME
         self._lock = threading.Lock()
+        self._background: threading.Thread | None = None
+        self._background_error: Exception | None = None
         latest = _latest_slot(self._path)
         self.recorded, self._slot = latest or (Progress(0, 0), 0)
         self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC | os.O_CLOEXEC, 0o600)
@@ -96,6 +98,26 @@ class ProgressFile:
                 self._write(_encode(progress), slot)
                 self.recorded, self._slot = progress, slot
 
+    def begin_record(self, progress: Progress) -> None:
+        """Record ``progress`` in another thread. The calling thread must call :meth:`wait` next."""
+
+        def run() -> None:
+            try:
+                self.record(progress)
+            except Exception as error:  # noqa: BLE001 - wait() raises it
+                self._background_error = error
+
+        thread = threading.Thread(target=run, name="txvbcast-progress-write", daemon=True)
+        start_thread(thread)
+        self._background = thread
+
+    def wait(self) -> None:
+        """Wait until the progress of :meth:`begin_record`, if any, is durable."""
+        if self._background is not None:
+            self._background.join()
+        if self._background_error is not None:
+            raise self._background_error
+
     def _write(self, data: bytes, slot: int) -> None:
         try:
             write_fully(self._descriptor, memoryview(data), slot * BLOCK_BYTES)
@@ -105,6 +127,8 @@ class ProgressFile:
 
     def close(self) -> None:
         """Close the file."""
+        if self._background is not None:
+            self._background.join()
         os.close(self._descriptor)
 
 
