@@ -138,7 +138,7 @@ class StarvationTests(MonitorCase):
             self.assertEqual((self.reports[-1].cpu, self.was_starved()), (True, False))
             self.throttle(1, period_ms)
             self.assertTrue(self.was_starved(), period_ms)
-            self.run_for(2)
+            self.run_for(0.4)
             self.assertEqual(self.reports[-1].starved_ms, 0)
             self.run_for(11)
 

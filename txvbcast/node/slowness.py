@@ -137,7 +137,7 @@ class _Shortage:
             self._samples.popleft()
         if is_late:
             self._late_at_s = now_s
-        if self._late_at_s - self._began_s < STARVED_AFTER_S:
+        if not is_late or now_s - self._began_s < STARVED_AFTER_S:
             return 0
         median_s = statistics.median_low(each for _, each in self._samples)
         return round(1000 * median_s) if median_s > STARVED_LATE_S else 0
