@@ -196,7 +196,7 @@ class RunningTimeReactor(_RetimedReactor):
 
     def _running_s(self) -> float:
         now_s: float = self._reactor.seconds()
-        if self._next_sample is not None:
-            self._paused_s += max(0.0, now_s - self._sampled_s - GAP_S_MAX)
+        if self._next_sample is not None and now_s - self._sampled_s > GAP_S_MAX:
+            self._paused_s += now_s - self._sampled_s - GAP_S_MAX
         self._sampled_s = now_s
         return now_s - self._paused_s

@@ -147,7 +147,7 @@ class SendingTests(NetCase):
         for number in (errno.ECONNREFUSED, errno.ENETUNREACH, errno.EAGAIN, errno.EMSGSIZE, errno.EPERM):
             with mock.patch.object(port, "socket", mock.Mock(sendto=mock.Mock(side_effect=OSError(number, "no")))):
                 first.send_datagram(2, announcement(1))
-        # Twisted itself ignores ECONNREFUSED.
+        # ECONNREFUSED is ignored.
         self.assertEqual(first._datagrams.unsent.count, 4)
         self.assertTrue(self.log_has("a datagram could not be sent", f"node 2 at {LOOPBACK}"))
         await second.stop()

@@ -188,8 +188,8 @@ class ModeTests(ModesCase):
             self.assertEqual([network.plain() for network in networks], [[2], [1]] if is_plain else [[], []], modes)
             self.assertEqual([network.unready() for network in networks], [[2], [1]] if is_plain else [[], []], modes)
             for network, other in zip(networks, (2, 1), strict=True):
-                port = network._datagrams._sockets[0].port
-                with mock.patch.object(port, "write", wraps=port.write) as written:
+                bound = network._datagrams._sockets[0]
+                with mock.patch.object(bound, "send_to", wraps=bound.send_to) as written:
                     network.send_datagram(other, announcement(1))
                 self.assertEqual(written.call_args.args[0][:2], b"VB" if is_plain else b"VS", modes)
             await self.until(lambda notes=notes: all(note.got for note in notes))  # type: ignore[misc]

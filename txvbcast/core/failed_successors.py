@@ -32,4 +32,6 @@ class FailedSuccessors:
 
     def passed_over(self, now_s: float) -> list[int]:
         """Return the members that must not be chosen as the successor now."""
+        if not self.backoffs:
+            return []
         return [k for k, backoff in self.backoffs.items() if backoff.has_failed or backoff.delays_handback(now_s)]

@@ -129,6 +129,8 @@ class MemberMonitor:
         return self._wanted_failed(member)
 
     def _wanted_self(self, member: Member, term: MasterTerm) -> StandingEntry | None:
+        if self.own.is_normal and term.absences.departing is None:
+            return None
         key = (self.context.incarnation, self.own.core.announced_number)
         if term.absences.departing is not None and not self.has_departed(term):
             return self._leave(member, key, term.absences.departing, term)

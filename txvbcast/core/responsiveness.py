@@ -30,7 +30,9 @@ class Responsiveness:
         """Record which members have responded. A disk works if it has stored the whole log, or more than before."""
         responded_s, stored = self.responded_s, self.stored
         self.responded_s, self.stored = {}, {}
-        for node_id in (each for each, peer in peers.items() if peer.core.is_copying):
+        for node_id, peer in peers.items():
+            if not peer.core.is_copying:
+                continue
             seq = self.stored[node_id] = term.stored.get(node_id, -1)
             is_linked = node_id == term.context.me or node_id in liveness.working
             works = is_linked and (seq >= term.journal.tail or seq > stored.get(node_id, seq))

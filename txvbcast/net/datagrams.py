@@ -11,6 +11,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
+from twisted.internet import udp
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
 from twisted.internet.error import MessageLengthError
 from twisted.internet.protocol import DatagramProtocol
@@ -67,6 +68,14 @@ class _Socket(DatagramProtocol):
 
     def startProtocol(self) -> None:
         self.port = self.transport
+
+    def send_to(self, data: bytes, address: tuple[str, int]) -> None:
+        """Send to a resolved address. The ``write`` of Twisted's port would parse that address three times."""
+        write = self.port.getHandle().sendto if isinstance(self.port, udp.Port) else self.port.write
+        try:
+            write(data, address)
+        except ConnectionRefusedError:
+            return  # this reports an earlier datagram
 
     def datagramReceived(self, datagram: bytes, addr: Any) -> None:
         self._received(datagram, addr[0])
@@ -204,7 +213,7 @@ class Datagrams:
             return
         bound, target = route
         try:
-            bound.port.write(data, (target, self._peers[to].port))
+            bound.send_to(data, (target, self._peers[to].port))
         except (OSError, MessageLengthError) as error:
             self.unsent.note(f"to node {to} at {target}: {error}")
         else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 import attrs
 
@@ -14,6 +15,8 @@ from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.work_meter import WorkMeter
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply
+
+_TICK_FIRED: Final = TimerFired(TICK)
 
 
 @attrs.define(eq=False)
@@ -83,4 +86,4 @@ class Ticker:
     def _start(self, clock: Clock, delay_s: float) -> None:
         self.work.expect(self._step_s, delay_s)
         self.stop()
-        self._timer = clock.callLater(delay_s, self.step, TimerFired(TICK))
+        self._timer = clock.callLater(delay_s, self.step, _TICK_FIRED)

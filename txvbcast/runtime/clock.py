@@ -66,8 +66,8 @@ class PeriodicClock(MonotonicClock):
 
     def callLater(self, delay_s: float, call: Callable[..., object], /, *args: object) -> Timer:
         """Call ``call`` after ``delay_s`` seconds, or slightly earlier."""
-        aligned_s = aligned_delay_s(self._reactor.seconds(), delay_s)
-        return self._reactor.callLater(max(aligned_s, (1 - ALIGNMENT_FRACTION) * delay_s), call, *args)
+        aligned_s, least_s = aligned_delay_s(self._reactor.seconds(), delay_s), (1 - ALIGNMENT_FRACTION) * delay_s
+        return self._reactor.callLater(aligned_s if aligned_s > least_s else least_s, call, *args)
 
 
 class EndOfTurnQueue:
