@@ -48,7 +48,7 @@ _CONSTANT = frozenset({"config", "heartbeat", "theirs_s", "wait_s", "random"})
 _UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s", "follows", "master_stored", "claim_heard_s"})
 #: Dictionaries whose order matters.
 _ORDERED = frozenset({"queued", "grants"})
-_PLAIN: frozenset[type] = frozenset({int, str, bool, bytes, type(None)})
+_PLAIN: frozenset[type] = frozenset({int, str, bool, bytes, type(None), msgspec.UnsetType})
 _CODE = (types.FunctionType, types.MethodType)
 
 
