@@ -15,7 +15,6 @@ from twisted.internet import reactor as default_reactor
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.endpoints import TCP4ClientEndpoint
 from twisted.internet.protocol import Factory
-from twisted.internet.task import deferLater
 from twisted.internet.utils import getProcessOutputAndValue
 from twisted.logger import capturedLogs
 from twisted.trial import unittest
@@ -25,6 +24,7 @@ from tests import ROOT
 from tests.api.native.test_protocol import Client
 from tests.cluster.forked import is_settled_on_lowest
 from tests.cluster.running import set_long_heartbeat_timeout
+from tests.polling import until
 from txvbcast import Aborted, IObserver, IResourceManager, NoQuorum, Refused, Service, Tx, Unsafe
 from txvbcast.config import Config, HookConfig, SecurityConfig
 from txvbcast.config.file import load
@@ -49,8 +49,6 @@ from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 
 reactor: Any = default_reactor
-
-POLL_INTERVAL_S = 0.02
 
 
 @implementer(IResourceManager)
@@ -121,8 +119,7 @@ class EmbeddedCase(unittest.TestCase):
 
     async def until(self, condition: Any) -> None:
         """Wait for a condition; the test's own timeout limits the wait."""
-        while not condition():
-            await deferLater(reactor, POLL_INTERVAL_S)
+        await until(condition)
 
     def settled(self) -> bool:
         """Return whether every node sees all members as normal, and node 1 serves clients as master."""

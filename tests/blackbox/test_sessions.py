@@ -21,6 +21,8 @@ from tests.tiers import THOROUGH, exclusive, extended, sensitive, thorough
 
 #: The timeout for a session: several times its duration on a busy machine.
 SESSION_TIMEOUT_S = 900.0
+#: The faults during which a session requires commits.
+STALLING = {"PauseMachine", "DropConnections", "RefuseTcp", "DropLarge"}
 
 
 def matching_processes(*words: str) -> list[int]:
@@ -99,20 +101,28 @@ class ProcessTests(SessionCase):
 @sensitive
 @extended
 class RandomFaultTests(SessionCase):
-    def attack(self, nodes: int, seed: int, episodes: int) -> dict[str, Any]:
+    def attack(self, nodes: int, seed: int, episodes: int, *options: str) -> dict[str, Any]:
         """Run a session with random faults, check that clients made progress, and return the report."""
-        report = self.session("--nodes", str(nodes), "--seed", str(seed), "--episodes", str(episodes))
+        report = self.session("--nodes", str(nodes), "--seed", str(seed), "--episodes", str(episodes), *options)
         self.assertEqual(len(report["episodes"]), episodes)
         for outcome in ("reads answered", "writes answered"):
             self.assertGreater(report["outcomes"][outcome], 10 * episodes, report["outcomes"])
         self.assertGreater(report["lives"], nodes)
         return report
 
+    def test_three_nodes_survive_faults_of_real_disks_clocks_and_connections(self) -> None:
+        """The simulator only models these faults. It covers partitions and pauses better than a short session can."""
+        real = {"Kill", "KillAtSync", "FailDisk", "FillDisk", "StepClock", "CutMaster", *STALLING}
+        kinds = {kind.__name__ for kind in nemesis.available()} & real
+        self.assert_injected(kinds, self.attack(3, 1, len(kinds), *(f"--only={kind}" for kind in sorted(kinds))))
+
+    @thorough
     def test_three_nodes_survive_every_available_kind_of_fault(self) -> None:
-        report = self.attack(3, 1, 26)
-        self.assertEqual(set(report["kinds"]), {kind.__name__ for kind in nemesis.available()})
-        checked = {"PauseMachine", "DropConnections", "RefuseTcp", "DropLarge"}
-        self.assertEqual(set(report["stalls_s"]), checked & set(report["kinds"]))
+        self.assert_injected({kind.__name__ for kind in nemesis.available()}, self.attack(3, 1, 26))
+
+    def assert_injected(self, kinds: set[str], report: dict[str, Any]) -> None:
+        self.assertEqual(set(report["kinds"]), kinds)
+        self.assertEqual(set(report["stalls_s"]), STALLING & kinds)
 
     @thorough
     def test_five_nodes_survive_random_faults(self) -> None:

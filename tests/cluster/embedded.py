@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +10,12 @@ import attrs
 from click.testing import CliRunner
 from twisted.internet import reactor as default_reactor
 from twisted.internet.defer import gatherResults
-from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.cluster.forked import is_settled_on_lowest
 from tests.cluster.running import set_long_heartbeat_timeout
+from tests.polling import until
 from tests.test_service import Register
 from txvbcast import Service
 from txvbcast.cli.main import root
@@ -26,8 +25,6 @@ from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.kv.manager import KeyValueManager
 
 reactor: Any = default_reactor
-
-POLL_INTERVAL_S = 0.01
 
 
 @attrs.frozen
@@ -48,12 +45,6 @@ class EmbeddedNode:
         """Whether the node has a snapshot on disk."""
         status: Any = self.service.status()
         return bool(status["state_on_disk"]["seq"])
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for a condition.  The test's timeout limits the wait."""
-    while not condition():
-        await deferLater(reactor, POLL_INTERVAL_S)
 
 
 async def settle(nodes: list[EmbeddedNode]) -> None:

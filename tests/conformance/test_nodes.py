@@ -13,7 +13,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.test_upgrade import unpack_earlier
 from tests.released.trees import VERSION_0_1, VERSION_0_2
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.conformance.catalog import Case, all_cases
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.requirements import SECTIONS, load_requirements
@@ -64,7 +64,7 @@ def strict_command(tracebacks: Path) -> tuple[str, ...]:
     return (sys.executable, "-P", str(_STRICT_NODE), str(tracebacks), *twistd)
 
 
-@extended
+@thorough
 class SampleTests(NodeCase):
     def test_first_case_of_each_section_passes(self) -> None:
         first = {case.section: case for case in reversed(all_cases())}
