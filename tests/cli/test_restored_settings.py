@@ -40,7 +40,7 @@ CHANGED = """
 heartbeat: {preset: wan}
 inactivity: {margin: 2.5, max: 2h, at_once: 2}
 quorum: {planned_floor: 1, last_man_standing: true}
-master: {handback: false, handback_delay: 1500ms}
+master: {handback: false, handback_delay: 1500ms, leave_when_starved: false}
 queue: {max_bytes: 3GiB, max_age: 1h}
 snapshot_every: 1234567
 corruption_check_interval: off
