@@ -6,7 +6,6 @@ addresses is a noticeable part of its cost, above all in a VM.
 
 from __future__ import annotations
 
-import ctypes
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -44,6 +43,10 @@ def use_huge_pages() -> None:
 
     This may block while the kernel compacts memory. It skips a page that the kernel refuses, or that has been freed.
     """
+    try:
+        import ctypes
+    except ImportError:  # Python was built without libffi
+        return
     madvise = ctypes.CDLL(None).madvise
     for address in heap_pages():
         madvise(ctypes.c_void_p(address), ctypes.c_size_t(PAGE_BYTES), _MADV_COLLAPSE)
