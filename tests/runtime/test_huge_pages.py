@@ -6,9 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from twisted.internet.task import Clock
 from twisted.trial import unittest
 
-from txvbcast.runtime.huge_pages import PAGE_BYTES, PAGES_MAX, heap_pages
+from txvbcast.runtime.huge_pages import PAGE_BYTES, PAGES_MAX, heap_pages, wait_for_spare_cpu
 
 SETTINGS = "sys/kernel/mm/transparent_hugepage"
 MIB = 1 << 20
@@ -17,6 +18,18 @@ MIB = 1 << 20
 def mapping(start_mib: int, end_mib: int, resident_mib: int, rest: str = "rw-p 00000000 00:00 0 ") -> str:
     size = f"Size: {(end_mib - start_mib) << 10} kB\nKernelPageSize: 4 kB\nRss:   {resident_mib << 10} kB\n"
     return f"{start_mib * MIB:08x}-{end_mib * MIB:08x} {rest}\n{size}"
+
+
+class PacingTests(unittest.SynchronousTestCase):
+    def test_work_waits_until_the_throttling_ends(self) -> None:
+        for throttled_s in (0, 30):
+            clock = Clock()
+
+            def sleep(delay_s, clock=clock, until_s=throttled_s):
+                clock.advance(delay_s + (0.1 if clock.seconds() < until_s else 0))
+
+            wait_for_spare_cpu(clock.seconds, sleep)
+            self.assertTrue(throttled_s < clock.seconds() < throttled_s + 2, clock.seconds())
 
 
 class HeapPagesTests(unittest.SynchronousTestCase):

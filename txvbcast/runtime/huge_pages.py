@@ -7,7 +7,8 @@ addresses is a noticeable part of its cost, above all in a VM.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,6 +19,8 @@ PAGE_BYTES: Final = 2 << 20
 RESIDENT_FRACTION: Final = 0.9
 #: The most pages that are moved. A larger heap consists mostly of data, which gains little and takes long to copy.
 PAGES_MAX: Final = 64
+#: The sleep before each page, the lateness of that sleep that shows a lack of CPU, and the wait after such a sleep.
+PACE_S, LATE_S_MAX, RETRY_S = 0.05, 0.02, 1.0
 
 _MADV_COLLAPSE: Final = 25  # since Linux 6.1
 #: A private mapping without a file in ``/proc/self/smaps``: its start, its end, and its resident KiB.
@@ -48,8 +51,22 @@ def use_huge_pages() -> None:
     except ImportError:  # Python was built without libffi
         return
     madvise = ctypes.CDLL(None).madvise
+    wait_for_spare_cpu()
     for address in heap_pages():
+        wait_for_spare_cpu()
         madvise(ctypes.c_void_p(address), ctypes.c_size_t(PAGE_BYTES), _MADV_COLLAPSE)
+
+
+def wait_for_spare_cpu(
+    now_s: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
+) -> None:
+    """Block until a short sleep ends on time. Moving a page takes milliseconds, which a throttled node cannot spare."""
+    while True:
+        began_s = now_s()
+        sleep(PACE_S)
+        if now_s() - began_s <= PACE_S + LATE_S_MAX:
+            return
+        sleep(RETRY_S)
 
 
 def _is_enabled(root: Path) -> bool:
