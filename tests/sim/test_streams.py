@@ -9,6 +9,7 @@ from twisted.trial import unittest
 from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
 from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.epochs import master_of
 from txvbcast.core.fetch_sources import SPARED_ENTRIES
 from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
 from txvbcast.sim.network import Conditions
@@ -168,3 +169,17 @@ class SlowLinkTests(StreamCase):
 
     def test_snapshot_does_not_hold_up_heartbeats_and_orders(self) -> None:
         self.assert_others_go_first(compacted=True)
+
+
+class ElectionTests(StreamCase):
+    def test_snapshot_receiver_leaves_the_election_to_a_late_but_current_voter(self) -> None:
+        world = self.begin_snapshot()
+        world.network.bytes_per_s[2] = 100_000
+        world.freeze(1)
+        world.run(0.2)
+        world.freeze(2)
+        world.run(0.35)
+        world.thaw(2, clock_stood=True)
+        view = world.nodes[3].driver.view
+        world.run_until(lambda: master_of(view.promised) != 1, 10.0, "an election begins")
+        self.assertEqual(master_of(view.promised), 2)
