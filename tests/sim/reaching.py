@@ -47,6 +47,12 @@ PROFILES = {
     ),
     "snapshots": mutants.PROFILES["frequent snapshots"],
     "losses": LOSSES,
+    # A crashed node misses very many epochs.
+    "epochs": attrs.evolve(mutants.QUIET, seconds=15.0, rate=3.0, disk_s=(0.0002, 0.002), faults=("restless",)),
+    # Absences end while slow disks delay their handovers.
+    "haste": attrs.evolve(
+        mutants.QUIET, seconds=12.0, rate=3.0, disk_s=(0.01, 0.1), faults=("hasty", "overlapping", "cancelled")
+    ),
 }
 #: Probes that random options hit too rarely, each with a profile that hits it about once in a few dozen runs.
 RARE = {
@@ -54,9 +60,15 @@ RARE = {
     CoverageProbe.GRANTER_MOVED_ON: "contests",
     CoverageProbe.SNAPSHOT_NOT_NEEDED: "snapshots",
     CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK: "losses",
+    CoverageProbe.EARLIER_RUNS_LACKING: "epochs",
+    CoverageProbe.HANDOVER_CANCELLED_TOO_LATE: "haste",
 }
 #: Probes that need no seed, because a scripted test in ``test_swarm`` or ``test_streams`` reaches them.
-SCRIPTED = (CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME, CoverageProbe.SNAPSHOT_CHUNK_IGNORED)
+SCRIPTED = (
+    CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME,
+    CoverageProbe.SNAPSHOT_CHUNK_IGNORED,
+    CoverageProbe.CLAIMED_AGAIN_FROM_ANOTHER_START,
+)
 #: Number of runs after which a search saves its progress and checks which probes are still missing.
 BATCH = 12 * (os.cpu_count() or 1)
 

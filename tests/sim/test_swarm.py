@@ -12,18 +12,22 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import msgspec
 from twisted.trial import unittest
 
 from tests.sim import reaching
 from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended, thorough
+from txvbcast.core import epochs
 from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.effects import Send
+from txvbcast.core.inputs import PeerUp, Received
 from txvbcast.errors import NoQuorum
 from txvbcast.sim.campaign import CampaignResult, Result, run
 from txvbcast.sim.coverage import CoverageReport
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import ChangeMember, MemberChange
+from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, MemberChange, Refuse
 
 #: Numbers of seeds and soak runs in the thorough tier.
 SEEDS, SOAKS = 1100, 30
@@ -90,6 +94,24 @@ class SwarmTests(unittest.SynchronousTestCase):
 
     def test_membership_change_without_a_quorum_times_out(self) -> None:
         self.assertIn(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME, self.membership_timeout())
+
+    def test_claim_that_a_restarted_candidate_repeats_is_refused(self) -> None:
+        world = World(1, 3)
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        replica = world.nodes[3].driver.replica
+        epoch = replica.journal.promised
+        claim = Received(2, Claim(epochs.pair(epochs.number_of(epoch) + 1, 2), ClaimWhy.HANDOVER, epoch))
+        now_s = replica.context.now_s
+
+        def is_refused() -> bool:
+            return any(type(each) is Send and type(each.message) is Refuse for each in replica.step(now_s, claim))
+
+        self.assertEqual([is_refused(), is_refused()], [False, False])
+        identity = world.nodes[2].driver.replica.identity
+        restarted = msgspec.structs.replace(identity, start=identity.start + 1, incarnation=identity.incarnation + 1)
+        replica.step(now_s, PeerUp(2, restarted))
+        self.assertTrue(is_refused())
+        self.assertIn(CoverageProbe.CLAIMED_AGAIN_FROM_ANOTHER_START, replica.context.reached)
 
     def test_fixed_seeds_violate_no_invariant(self) -> None:
         results = run(FIXED_SEEDS).results
