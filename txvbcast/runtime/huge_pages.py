@@ -7,6 +7,7 @@ addresses is a noticeable part of its cost, above all in a VM.
 from __future__ import annotations
 
 import re
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -57,9 +58,11 @@ def use_huge_pages() -> None:
         madvise(ctypes.c_void_p(address), ctypes.c_size_t(PAGE_BYTES), _MADV_COLLAPSE)
 
 
-def wait_for_spare_cpu(
-    now_s: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
-) -> None:
+def _sleep(delay_s: float) -> None:
+    threading.Event().wait(delay_s)  # time.sleep fails under libfaketime 0.9.10
+
+
+def wait_for_spare_cpu(now_s: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = _sleep) -> None:
     """Block until a short sleep ends on time. Moving a page takes milliseconds, which a throttled node cannot spare."""
     while True:
         began_s = now_s()
