@@ -27,12 +27,14 @@ class WaitingRead:
 
     :ivar fails_from_s: the node's local time from which the read may time out.
     :ivar counts_from_s: the time after which the next request must be sent to count in ``overtaken``.
+    :ivar epoch: the epoch in which those requests were counted. Unlike a write, a read starts over in each term.
     """
 
     began_s: float
     fails_from_s: float
     counts_from_s: float
     overtaken: int = 0
+    epoch: int = 0
 
 
 class ReadsProgress(Watcher):
@@ -67,7 +69,8 @@ class ReadsProgress(Watcher):
         for read in self._waiting[node].values():
             if began_s > read.counts_from_s:
                 read.counts_from_s = self.world.clock.seconds() + self.world.config.heartbeat.timeout_s / 2
-                read.overtaken += 1
+                epoch = node.driver.view.promised
+                read.overtaken, read.epoch = read.overtaken + 1 if epoch == read.epoch else 1, epoch
                 if read.overtaken >= OVERTAKEN_MAX:
                     raise Violation(
                         f"invariant 45: a read on node {node.node_id} has waited since {read.began_s:.3f} s, while "
