@@ -195,15 +195,31 @@ class MixedVersionTests(LibraryCase):
         return cluster
 
     def test_balancing_clients_move_from_each_version_to_the_other(self) -> None:
-        self.start_for(MOVING)
-        with self.clients(MOVING, self.addresses[:2], self.addresses[2]) as clients:
+        self.check_moves(("etcdctl", "grpcio-round_robin"), lambda clients: None)
+
+    def test_npm_client_moves_once_it_has_reconnected(self) -> None:
+        """Version 0.2.0 does not report a client while it reconnects, so the absent node may briefly serve it again."""
+
+        def wait_for_reconnection(clients: Sequence[ClientProgram]) -> None:
+            self.wait_for_progress(clients, "event")
+            now_s = time.monotonic()
+            self.wait_for_each(clients, "avoids node 2", lambda client: client.values("put", now_s)[-4:] == [1] * 4)
+
+        self.check_moves(("npm-round_robin",), wait_for_reconnection)
+
+    def check_moves(self, kinds: Sequence[str], before_freezing_2: Callable[[Sequence[ClientProgram]], None]) -> None:
+        self.start_for(kinds)
+        with self.clients(kinds, self.addresses[:2], self.addresses[2]) as clients:
             for node_id in (1, 2):
                 now_s = time.monotonic()
                 self.wait_for_each(
                     clients, "uses both nodes", lambda client, now_s=now_s: set(client.values("put", now_s)) == {1, 2}
                 )
-                with self.absent(node_id), self.frozen(node_id):
-                    self.wait_for_progress(clients, "put", "event")
+                with self.absent(node_id):
+                    if node_id == 2:
+                        before_freezing_2(clients)
+                    with self.frozen(node_id):
+                        self.wait_for_progress(clients, "put", "event")
         self.assert_none(clients, "error")
         self.assert_no_event_is_missed(clients)
 
