@@ -15,7 +15,7 @@ from twisted.trial import unittest
 
 from tests.kv.contents import evaluated
 from tests.kv.test_watches import Sink
-from tests.tiers import cpu_bound, thorough
+from tests.tiers import exclusive, thorough
 from txvbcast.interfaces import Run
 from txvbcast.kv import executor, history, key_index, past, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
@@ -231,9 +231,12 @@ class SliceTests(unittest.SynchronousTestCase):
 
 
 @thorough
-@cpu_bound
+@exclusive
 class MillionKeyTests(unittest.SynchronousTestCase):
-    """Compare the CPU time of the longest step with that of a put on the same machine."""
+    """Compare the CPU time of the longest step with that of a put on the same machine.
+
+    The longest steps visit a million objects, so they depend on the memory traffic of other processes more than a put.
+    """
 
     #: The limit on a step: 200 ms at 8 µs per put, which is half of the default heartbeat timeout.
     PUTS_MAX = 25_000
