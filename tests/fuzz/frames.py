@@ -26,7 +26,7 @@ from tests.fuzz.bodies import Blind
 from txvbcast.config import Address, Config, ListenConfig, MemberConfig, ProtocolConfig
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.net.link import Link
+from txvbcast.net.link import PADDING_BYTES_MAX, Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import HEADER_BYTES, PEERS, Family, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX, VERSION
@@ -302,7 +302,7 @@ class _LinkHarness:
             assert not receiver.up and not receiver.got
         else:
             self._check_received(messages, whole.failure, receiver, link)
-        self._check_sent(transport, dialled, link)
+        self._check_sent(messages, transport, dialled, link)
         link.connectionLost()
         assert not receiver.up
         assert not any(self.links.links().values())
@@ -321,12 +321,14 @@ class _LinkHarness:
         ]
         assert receiver.up == ([link.peer] if ending is None and failure is None else [])
 
-    def _check_sent(self, transport: Transport, dialled: bool, link: Link) -> None:
+    def _check_sent(self, received: list[Message], transport: Transport, dialled: bool, link: Link) -> None:
         """Check that the link sent only Hello, StillThere replies, and at most one rejection followed by a close."""
         sent = list(FrameDecoder().feed(transport.value()))
         if not dialled or link.up_since_s is not None:
             assert sent.pop(0) == self.links.admission.hello()
-        sent = [message for message in sent if message != StillThere(answer=True)]
+        for message in received:
+            if isinstance(message, StillThere) and not message.answer and sent and isinstance(sent[0], StillThere):
+                assert sent.pop(0) == StillThere(True, message.padding and message.padding[:PADDING_BYTES_MAX])
         assert len(sent) <= 1
         for message in sent:
             assert isinstance(message, HelloRefused)
