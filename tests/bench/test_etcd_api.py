@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2.frames import frame
-from txvbcast.bench import baselines, etcd_client, watchers
+from txvbcast.bench import baselines, etcd_client, tools, watchers
 from txvbcast.bench.clusters import LocalNodes
 from txvbcast.bench.etcd_api import BOUNDS, ETCD, EtcdApiResults, targets_of
 from txvbcast.bench.etcd_client import EtcdClient, connected
@@ -182,9 +183,9 @@ class CommandTests(CliCase):
         temporary.mkdir(parents=True)
         sizes = ("--keys", "20", "--watchers", "10", "--puts", "3", "--held", "20", "--connections", "2")
         sizes += ("--listed", "1200")
-        child = self.start(
-            "bench", "etcd-api", "--rounds", "1", "--seconds", "0.2", *sizes, "--json", TMPDIR=str(temporary)
-        )
+        environment = {name: os.environ[name] for name in ("PATH", tools.TOOLS_VARIABLE) if name in os.environ}
+        environment["TMPDIR"] = str(temporary)
+        child = self.start("bench", "etcd-api", "--rounds", "1", "--seconds", "0.2", *sizes, "--json", **environment)
         self.assertIn(await child.done, (ExitCode.DONE, ExitCode.REFUSED), child.err)
         document = json.loads(child.out)
         systems = [OURS, *baselines.found((ETCD,))]
