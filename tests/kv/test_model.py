@@ -128,12 +128,13 @@ class UndoneFixTests(ModelCase):
         self.assert_detected("stalled watch")
 
     def test_progress_after_a_silent_snapshot_installation_runs_ahead_of_events(self) -> None:
-        is_current = Watches.is_current
+        dispatched_revision = Watches.dispatched_revision
 
-        def trust_snapshots(watches: Watches) -> bool:
+        def trust_snapshots(watches: Watches) -> int:
             is_restored = watches._kv.store.last_applied == watches._kv.applied_seq
-            return is_restored and not watches._is_dispatching or is_current.fget(watches)
+            is_idle = not watches._is_dispatching and not watches._is_postponed
+            return watches._kv.store.revision if is_restored and is_idle else dispatched_revision.fget(watches)
 
         self.install_snapshots_silently()
-        self.patch(Watches, "is_current", property(trust_snapshots))
+        self.patch(Watches, "dispatched_revision", property(trust_snapshots))
         self.assert_detected("early progress")
