@@ -105,9 +105,9 @@ class OneRunTests(CommandCase):
         options = Options.draw(6)
         self.assertEqual(value_of(output, "nodes"), str(options.nodes))
         self.assertEqual(value_of(output, "faults").split(", "), list(options.faults))
-        for field in (*attrs.fields(Options), *attrs.fields(type(options.conditions))):
-            if field.name != "conditions":
-                value_of(output, field.name)
+        for name, value in attrs.asdict(options).items():
+            for printed in value if isinstance(value, dict) else (name,):
+                value_of(output, printed)
         result = campaign.run_seed(6)
         self.assertIn(f"{result.virtual_s:.3f} s in {result.steps} steps", value_of(output, "virtual time"))
         self.assertIn(f"committed {result.outcomes['committed']}", value_of(output, "transactions"))
