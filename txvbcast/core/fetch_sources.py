@@ -23,6 +23,7 @@ class FetchSources:
     :ivar unusable: members that have sent a snapshot that this node cannot use, since the last complete transfer.
     :ivar latest: the member that has served this catch-up so far, and therefore retains the following entries, or 0.
     :ivar retries: how many more requests to that member may time out before another member's snapshot is accepted.
+    :ivar serving_master: the latest member that has served this catch-up while it was master, or 0.
     """
 
     context: ReplicaContext
@@ -31,6 +32,7 @@ class FetchSources:
     unusable: set[int] = attrs.field(factory=set)
     latest: int = 0
     retries: int = 0
+    serving_master: int = 0
 
     def choose(self, master: int, missing: int) -> int:
         """Return the member from which to fetch ``missing`` entries: for many, a follower that is current.
@@ -66,11 +68,16 @@ class FetchSources:
             if self.unusable.issuperset(self.context.others):
                 raise StoreError(f"{event.unusable}; no other member has a usable snapshot")
 
+    def on_response(self, source: int, master: int) -> None:
+        """Record that member ``source`` has sent entries or a snapshot chunk."""
+        if source == master:
+            self.serving_master = source
+
     def on_served(self, source: int) -> None:
         """Record that member ``source`` has delivered entries or a whole snapshot."""
-        self.latest, self.retries = source, source_retries(self.context)
+        self.latest, self.retries = source, source_retries(self.context, source == self.serving_master)
 
     def release(self, source: int) -> None:
         """Stop relying on member ``source`` for the entries that the others have dropped."""
         if source == self.latest:
-            self.latest = self.retries = 0
+            self.latest = self.retries = self.serving_master = 0

@@ -16,6 +16,7 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, SnapshotChunk, Standing
 
 #: The faults that a transfer must survive: a handover, and a pause of its receiver for 10 s or its source for 2 s.
+#: A pause of a source that has served as master is an exception, because the next master must commit in time.
 INTERRUPTED = "interrupted"
 
 
@@ -75,8 +76,11 @@ class OneSnapshot(Watcher):
         self._calm_s = self.world.clock.seconds() + self.world.config.heartbeat.timeout_s
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        if node.node_id in self._received and node.driver.replica.journal.tail >= len(self.world.applied):
-            del self._received[node.node_id]
+        if node.node_id in self._received:
+            replica = node.driver.replica
+            master = replica.follower.sources.serving_master
+            if replica.journal.tail >= len(self.world.applied) or (master and self.world.nodes[master].frozen):
+                del self._received[node.node_id]
         for effect in effects:
             if type(effect) is ReceiveSnapshotChunk and node.node_id not in self.world.witnesses:
                 self._check(node.node_id, effect.chunk)
