@@ -148,14 +148,15 @@ class Reverts(LastingFaults):
     def _replay(self, node_id: int) -> Reverts | None:
         """Return a run that stands at a node's VM snapshot, or None if there is no image of its memory.
 
-        That includes a run whose course a caller's watcher has changed.
+        That includes a run whose course or resource managers a caller's watcher has changed.
         """
         digest = self._snapshots[node_id].digest
         if digest is None:
             return None
         twin = self._make_twin()
         next(dropwhile(lambda each: each != node_id, twin._take_snapshots()), None)
-        return twin if twin._world.network.digest() == digest else None
+        has_all_managers = len(twin._world.nodes[node_id].managers) == len(self._world.nodes[node_id].managers)
+        return twin if has_all_managers and twin._world.network.digest() == digest else None
 
     def _revert(self, has_generation: bool) -> None:
         world, random = self._world, self._random

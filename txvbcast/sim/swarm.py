@@ -91,10 +91,12 @@ class Swarm:
     :param seed: determines the workload, the faults and all delays.
     :param options: the options to use instead of those drawn from the seed.
     :param watchers: observers of the run, in addition to the invariant checks.
+    :ivar is_excused: whether the run has ended early, at a violation that a limit of the product excuses.
     """
 
     def __init__(self, seed: int, options: Options | None = None, watchers: Sequence[Watcher] = ()) -> None:
         self.seed = seed
+        self.is_excused = False
         options = options or Options.draw(seed)
         scarce = tuple(k for k in options.scarcity.scarce_nodes if k <= options.nodes)  # a caller may reduce the nodes
         if scarce != options.scarcity.scarce_nodes:
@@ -192,6 +194,7 @@ class Swarm:
             if exemption is None:
                 raise
             self.world.exemptions[exemption.value] += 1
+            self.is_excused = True
         return self.world
 
     def _finish(self) -> World:
