@@ -5,6 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from txvbcast.config import ProtocolConfig, QueueConfig
+from txvbcast.core.catchup import SOURCE_PAUSE_S
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.world import World
 
@@ -13,11 +14,13 @@ FAILOVER_S = 2.0
 
 
 class FailoverTests(unittest.SynchronousTestCase):
-    def begin(self, receiver: int, witnesses: tuple[int, ...] = (), bytes_per_s: int = 12_500_000) -> World:
+    def begin(
+        self, receiver: int, witnesses: tuple[int, ...] = (), bytes_per_s: int = 12_500_000, sync_s: float = 0.002
+    ) -> World:
         """Return once ``receiver`` has a part of the snapshot of the master, node 1."""
         config = ProtocolConfig(1, (), state_bytes=250_000, queue=QueueConfig(max_bytes=0))
         conditions = Conditions(delay_min_s=0.001, delay_max_s=0.001)
-        world = self.world = World(1, 3, conditions, (0.002, 0.002), config, witnesses=frozenset(witnesses))
+        world = self.world = World(1, 3, conditions, (sync_s, sync_s), config, witnesses=frozenset(witnesses))
         world.run_until(world.quiet, 10.0, "the cluster has a master")
         world.crash(receiver)
         for number in range(50):
@@ -56,6 +59,19 @@ class FailoverTests(unittest.SynchronousTestCase):
         tick_s = world.nodes[3].driver.replica.liveness.tick_s  # the precision of each of the two timeouts
         self.assertLess(self.time_to_commit_s(2), silent_s + 2 * tick_s)
         self.assertLess(silent_s, FAILOVER_S)
+
+    def test_source_that_rejects_requests_during_a_slow_handover_is_awaited(self) -> None:
+        world = self.begin(3, bytes_per_s=500_000, sync_s=0.3)
+        world.run(0.05)
+        world.nodes[1].driver.move_master(2)
+        world.run_until(lambda: self.source_of(3) == 2 or world.settled(), 30.0, "the transfer has ended")
+        self.assertEqual((world.master(), self.source_of(3)), (2, 0))
+
+    def test_source_of_a_long_transfer_is_also_awaited_for_the_following_entries(self) -> None:
+        world = self.begin(3, bytes_per_s=200_000)
+        sources = world.nodes[3].driver.replica.follower.sources
+        world.run_until(lambda: sources.latest == 1, 30.0, "the snapshot is complete")
+        self.assertGreater(sources.retries * world.config.heartbeat.timeout_s, SOURCE_PAUSE_S)
 
     def test_long_transfer_survives_a_short_pause_of_the_master(self) -> None:
         world = self.begin(3, bytes_per_s=100_000)

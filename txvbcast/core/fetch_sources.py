@@ -24,6 +24,7 @@ class FetchSources:
     :ivar latest: the member that has served this catch-up so far, and therefore retains the following entries, or 0.
     :ivar retries: how many more requests to that member may time out before another member's snapshot is accepted.
     :ivar serving_master: the latest member that has served this catch-up while it was master, or 0.
+    :ivar snapshot_retries: the retries that this catch-up's snapshot had at its last chunk, or 0.
     """
 
     context: ReplicaContext
@@ -33,6 +34,7 @@ class FetchSources:
     latest: int = 0
     retries: int = 0
     serving_master: int = 0
+    snapshot_retries: int = 0
 
     def choose(self, master: int, missing: int) -> int:
         """Return the member from which to fetch ``missing`` entries: for many, a follower that is current.
@@ -75,9 +77,10 @@ class FetchSources:
 
     def on_served(self, source: int) -> None:
         """Record that member ``source`` has delivered entries or a whole snapshot."""
-        self.latest, self.retries = source, source_retries(self.context, source == self.serving_master)
+        self.latest = source
+        self.retries = max(1, self.snapshot_retries) if source == self.serving_master else source_retries(self.context)
 
     def release(self, source: int) -> None:
         """Stop relying on member ``source`` for the entries that the others have dropped."""
         if source == self.latest:
-            self.latest = self.retries = self.serving_master = 0
+            self.latest = self.retries = self.serving_master = self.snapshot_retries = 0

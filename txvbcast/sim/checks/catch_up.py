@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from txvbcast.core import epochs
+from txvbcast.core.catchup import SOURCE_PAUSE_S
 from txvbcast.core.compaction import SERVED_TIMES
 from txvbcast.core.effects import Effect, Persist, ReceiveSnapshotChunk
 from txvbcast.core.inputs import Input
@@ -16,7 +17,6 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, SnapshotChunk, Standing
 
 #: The faults that a transfer must survive: a handover, and a pause of its receiver for 10 s or its source for 2 s.
-#: A pause of a source that has served as master is an exception, because the next master must commit in time.
 INTERRUPTED = "interrupted"
 
 
@@ -67,6 +67,7 @@ class OneSnapshot(Watcher):
         self._machines = machines
         self._allowances = allowances
         self._received: dict[int, SnapshotChunk] = {}
+        self._times_s: dict[int, tuple[float, float]] = {}  # of the first and the latest chunk
         self._calm_s = 0.0
 
     def on_fault(self, what: str) -> None:
@@ -76,14 +77,18 @@ class OneSnapshot(Watcher):
         self._calm_s = self.world.clock.seconds() + self.world.config.heartbeat.timeout_s
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        if node.node_id in self._received:
-            replica = node.driver.replica
-            master = replica.follower.sources.serving_master
-            if replica.journal.tail >= len(self.world.applied) or (master and self.world.nodes[master].frozen):
-                del self._received[node.node_id]
+        if node.node_id in self._received and self._may_start_over(node):
+            del self._received[node.node_id]
         for effect in effects:
             if type(effect) is ReceiveSnapshotChunk and node.node_id not in self.world.witnesses:
                 self._check(node.node_id, effect.chunk)
+
+    def _may_start_over(self, node: SimNode) -> bool:
+        """Return whether a node has caught up, or its source has paused after a short transfer as master."""
+        replica, source = node.driver.replica, int(self._received[node.node_id].name.partition(":")[0])
+        began_s, latest_s = self._times_s[node.node_id]
+        is_short = latest_s - began_s < SOURCE_PAUSE_S and source == replica.follower.sources.serving_master
+        return replica.journal.tail >= len(self.world.applied) or (is_short and self.world.nodes[source].frozen)
 
     def _can_transfer(self, ignores_scarcity: bool) -> bool:
         """Return whether the faults leave a member no reason to give up its source."""
@@ -94,7 +99,9 @@ class OneSnapshot(Watcher):
 
     def _check(self, node_id: int, chunk: SnapshotChunk) -> None:
         world, before = self.world, self._received.pop(node_id, None)
-        if chunk.offset and world.clock.seconds() >= self._calm_s:
+        now_s = world.clock.seconds()
+        self._times_s[node_id] = self._times_s[node_id][0] if before and before.name == chunk.name else now_s, now_s
+        if chunk.offset and now_s >= self._calm_s:
             self._received[node_id] = chunk
         if before is None or before.name == chunk.name:
             return
