@@ -75,11 +75,15 @@ class SimClock:
 
 
 class DiskClock:
-    """The clock of a node's store, on which no operation completes while the disk is stalled."""
+    """The clock of a node's store, on which no operation completes while the disk is stalled.
+
+    :ivar busy_until_s: the local time at which the last of the operations in progress is due.
+    """
 
     def __init__(self, clock: NodeClock, is_stalled: Callable[[], bool]) -> None:
         self._clock = clock
         self._is_stalled = is_stalled
+        self.busy_until_s = 0.0
         self._waiting: list[Call] = []
 
     def seconds(self) -> float:
@@ -89,6 +93,7 @@ class DiskClock:
     def callLater(self, delay_s: float, function: Callable[..., Any], *args: Any) -> Call:
         """Call ``function`` after ``delay_s`` seconds or, if the disk is stalled then, when it resumes."""
         call = Call(self.seconds() + delay_s, function, args)
+        self.busy_until_s = max(self.busy_until_s, self.seconds() + delay_s)
         self._clock.callLater(delay_s, self._due, call)
         return call
 

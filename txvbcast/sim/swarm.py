@@ -241,6 +241,8 @@ class Swarm:
         within_s = SETTLE_TIMEOUTS * self.world.config.heartbeat.timeout_s
         for part in range(1, OPERATOR_CHECKS):
             self.world.clock.post(within_s * part / OPERATOR_CHECKS / 4, self._injector.operate)
+        # A batch of syncs that began on a slow disk keeps its duration after the fault has ended.
+        within_s += max([0.0, *(node.disk_clock.busy_until_s - node.clock.seconds() for node in self.world.alive)])
         try:
             self.world.run_until(self._has_recovered, within_s, what, POLL_INTERVAL_S)
         except Violation:
