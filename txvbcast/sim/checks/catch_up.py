@@ -84,8 +84,12 @@ class OneSnapshot(Watcher):
                 self._check(node.node_id, effect.chunk)
 
     def _may_start_over(self, node: SimNode) -> bool:
-        """Return whether a node has caught up, or its source has paused after a short transfer as master."""
-        replica, source = node.driver.replica, int(self._received[node.node_id].name.partition(":")[0])
+        """Return whether a node has caught up, or a failover takes precedence over its transfer."""
+        replica, chunk = node.driver.replica, self._received[node.node_id]
+        is_candidate = replica.mastership.core.candidacy is not None or epochs.master_of(chunk.epoch) == node.node_id
+        if is_candidate and len(self.world.present.keys() - self.world.witnesses) <= 2:
+            return True  # no other member could replace the master
+        source = int(chunk.name.partition(":")[0])
         began_s, latest_s = self._times_s[node.node_id]
         is_short = latest_s - began_s < SOURCE_PAUSE_S and source == replica.follower.sources.serving_master
         return replica.journal.tail >= len(self.world.applied) or (is_short and self.world.nodes[source].frozen)
