@@ -79,7 +79,7 @@ class Allowances:
         return faults.latency_s + self._scarcity.latency_s(node_id)
 
     def slowness_s(self, nodes: Iterable[int], between_stops: bool = False) -> float:
-        """Return the longest time that one of these machines has added to a round trip with one sync.
+        """Return the longest time that one of these machines has added to a round trip with one sync and one apply.
 
         :param between_stops: whether to ignore the stops between which a cluster has the time to recover.
         """
@@ -87,7 +87,8 @@ class Allowances:
         def slowness_s(faults: MachineFaults) -> float:
             if between_stops:
                 faults = faults.between_stops(RECOVERY_TIMEOUTS * self._timeout_s)
-            return faults.slowness_s + faults.disk_hangs * HUNG_DISK_TIMEOUTS * self._timeout_s
+            hung_s = faults.disk_hangs * HUNG_DISK_TIMEOUTS * self._timeout_s
+            return faults.slowness_s + hung_s + self._world.longest_apply_s
 
         return max((max(map(slowness_s, self._faults[k])) + self._scarcity.latency_s(k) for k in nodes), default=0.0)
 

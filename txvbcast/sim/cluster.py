@@ -95,6 +95,7 @@ class Cluster:
         self.leases_config = LeasesConfig()
         self.exemptions: Counter[str] = Counter()
         self.mean_sync_s = sum(disk_s) / 2
+        self.longest_apply_s = 0.0  # of one transaction
         self.given_up: set[int] = set()
         self.lost_disks: list[tuple[int, Disk]] = []
         self.reverted_disks: set[str] = set()

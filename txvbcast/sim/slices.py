@@ -104,6 +104,7 @@ class SlowApplies(Watcher):
 
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
+        world.longest_apply_s = self._longest_s
         world.make_recorder = lambda: SlicedRecorder(self._pauses().__next__)
 
     def on_life(self, node: SimNode) -> None:
