@@ -196,7 +196,9 @@ class Terms(Check):
                 f"quorum (stored in that epoch by {sorted(node_id for node_id, _ in holders)}; voters: "
                 f"{sorted(view.members.voters)})"
             )
-        if entry.members and entry.members.founding:
+        # A bootstrap entry also commits the entries before it, which are applied first.
+        following = [each for each in node.disk.entries if each.epoch == epoch] if epoch < self._newest else []
+        if any(each.members and each.members.founding and each.seq >= entry.seq for each in (entry, *following)):
             # A bootstrap means that no member has seen a later epoch, so any disk that had was declared lost.
             self._lost.update(later for later in self.facts.terms if later > epoch)
         elif epoch < self._newest:
