@@ -19,6 +19,7 @@ from txvbcast.interfaces import ILevelManager, IRevisionedResourceManager
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, End, Frame, pack_rows
+from txvbcast.node.managers.dedup import DEDUP_LIMITS, DedupLimits
 from txvbcast.node.managers.manager_calls import INTERNAL_CALLS_MAX
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.sim.cluster import Cluster
@@ -82,9 +83,9 @@ def added() -> list[Any]:
 class Node:
     """A key-value store and further managers, with the frames of their snapshot."""
 
-    def __init__(self, *further: Any) -> None:
+    def __init__(self, *further: Any, limits: DedupLimits = DEDUP_LIMITS) -> None:
         self.further = further
-        self.managers = ResourceManagers([KeyValueManager(), *further])
+        self.managers = ResourceManagers([KeyValueManager(), *further], dedup_limits=limits)
         self.frames: list[Frame] = []
         self.seq = self.saved = 0
 

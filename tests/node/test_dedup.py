@@ -12,11 +12,12 @@ from tests.properties import given, settings
 from tests.tiers import THOROUGH
 from txvbcast.errors import Committed
 from txvbcast.node.managers import dedup
-from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.dedup import DedupLimits, DedupTable
 from txvbcast.wire.labels import Request, requests
 from txvbcast.wire.messages import Label
 
 RESULTS_MAX, SESSIONS_MAX, NUMBER_MAX = 7, 2, 12
+LIMITS = DedupLimits(RESULTS_MAX, SESSIONS_MAX)
 
 #: A client message: its session, first request number, count, and how far its acknowledgements lag.
 ClientMessage = tuple[str, int, int, int]
@@ -102,16 +103,12 @@ MESSAGES = st.tuples(
 class DedupTableTests(unittest.SynchronousTestCase):
     """Keeping requests in ranges must affect only the cost, and not the behaviour."""
 
-    def setUp(self) -> None:
-        self.patch(dedup, "RESULTS_MAX", RESULTS_MAX)
-        self.patch(dedup, "SESSIONS_MAX", SESSIONS_MAX)
-
     @settings(max_examples=500 if THOROUGH else 100)
     @given(entries=st.lists(st.lists(MESSAGES, min_size=1, max_size=4), max_size=12))
     def test_duplicates_and_results_match_the_model_after_every_entry(
         self, entries: list[list[ClientMessage | None]]
     ) -> None:
-        table, model = DedupTable(), Model()
+        table, model = DedupTable(limits=LIMITS), Model()
         for seq, messages in enumerate(entries, 1):
             labels, expected = labels_for(messages), [request for request, _ in one_by_one(messages)]
             self.assertEqual(list(requests(labels)), expected)
@@ -130,7 +127,7 @@ class DedupTableTests(unittest.SynchronousTestCase):
                     )
 
     def test_request_acknowledged_in_advance_is_applied_once_and_dropped(self) -> None:
-        table = DedupTable()
+        table = DedupTable(limits=LIMITS)
         messages = [Label(3, "kv", "a", first=1, done=9)]
         self.assertEqual(table.take(messages), frozenset())
         table.keep(1, [b"one", b"two", b"three"], [b"1", b"2", b"3"])
@@ -138,7 +135,6 @@ class DedupTableTests(unittest.SynchronousTestCase):
         self.assertEqual(table.take(messages), frozenset({0, 1, 2}))
 
     def test_consecutive_requests_are_kept_as_one_range(self) -> None:
-        self.patch(dedup, "RESULTS_MAX", 65_536)
         table = DedupTable()
         for seq in range(1, 6):
             table.take([Label(1000, "kv", "a", seq * 1000)])
@@ -148,7 +144,7 @@ class DedupTableTests(unittest.SynchronousTestCase):
     def test_payloads_are_digested_only_while_unacknowledged(self) -> None:
         self.patch(dedup, "PAYLOADS_BYTES_MAX", 4 * (1 + dedup._OBJECT_BYTES))
         digested: list[bytes] = []
-        table = DedupTable(lambda payload: digested.append(payload) or 0)
+        table = DedupTable(lambda payload: digested.append(payload) or 0, LIMITS)
         for acknowledges in (True, False):
             for number in range(1, 10):
                 table.take(
@@ -161,8 +157,6 @@ class DedupTableTests(unittest.SynchronousTestCase):
 
 class SnapshotTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
-        self.patch(dedup, "RESULTS_MAX", RESULTS_MAX)
-        self.patch(dedup, "SESSIONS_MAX", SESSIONS_MAX)
         self.patch(dedup, "ROW_RESULTS", 3)
 
     @settings(max_examples=100)
@@ -173,7 +167,7 @@ class SnapshotTests(unittest.SynchronousTestCase):
     def test_restored_table_is_as_of_the_snapshot_and_continues_identically(
         self, entries: list[list[ClientMessage | None]], more: list[list[ClientMessage | None]]
     ) -> None:
-        table, model, restored = DedupTable(), Model(), DedupTable()
+        table, model, restored = DedupTable(limits=LIMITS), Model(), DedupTable(limits=LIMITS)
         seq = 0
 
         def take(into: DedupTable, messages: list[ClientMessage | None], seq: int) -> frozenset[int]:

@@ -7,8 +7,7 @@ from twisted.trial import unittest
 from tests.node.test_added_managers import Node
 from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node.managers import dedup
-from txvbcast.node.managers.dedup import FORWARD_SESSIONS_MAX
+from txvbcast.node.managers.dedup import FORWARD_SESSIONS_MAX, DedupLimits
 from txvbcast.node.managers.resource_managers import ApplyResult
 from txvbcast.node.managers.witness import Witness
 from txvbcast.wire.kv import put_payload
@@ -39,15 +38,12 @@ class ForwardDedupTests(unittest.SynchronousTestCase):
             self.assertEqual(node.state()[0].checksum, checksum)
 
     def test_request_ids_and_forward_sessions_neither_collide_nor_evict_each_other(self) -> None:
-        self.patch(dedup, "SESSIONS_MAX", 1)
-        self.patch(dedup, "RESULTS_MAX", 1)
-        node, labels = Node(), (Label(1, "kv", "0001", 1), numbered(1))
+        node, labels = Node(limits=DedupLimits(results=1, sessions=1)), (Label(1, "kv", "0001", 1), numbered(1))
         self.assertEqual(apply(node, *labels).repeats, {})
         self.assertEqual([each.seq for each in apply(node, *labels).repeats.values()], [1, 1])
 
     def test_transaction_whose_result_was_evicted_is_not_applied_again(self) -> None:
-        self.patch(dedup, "RESULTS_MAX", 2)
-        node = Node()
+        node = Node(limits=DedupLimits(results=2))
         apply(node, numbered(1), numbered(2, count=3))
         repeats = apply(node, numbered(1), numbered(2, count=2)).repeats
         self.assertEqual(list(map(type, repeats.values())), [OutcomeUnknown, OutcomeUnknown, Committed])

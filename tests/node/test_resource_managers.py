@@ -19,8 +19,7 @@ from tests.properties import given
 from txvbcast.core.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
-from txvbcast.node.managers import dedup
-from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.dedup import DedupLimits, DedupTable
 from txvbcast.node.managers.manager_votes import REASON_CHARS_MAX
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.wire.labels import Request, label_of_one
@@ -447,7 +446,7 @@ class NumberedRequestTests(ResourceManagersCase):
         self.assert_forgotten(self.ask(3, 2, done=2))
 
     def test_oldest_unacknowledged_results_are_evicted_and_not_applied_again(self) -> None:
-        self.patch(dedup, "RESULTS_MAX", 3)
+        self.resource_managers = ResourceManagers([self.ledger], dedup_limits=DedupLimits(results=3))
         self.ask(1, 1, 2)
         self.ask(2, 3, 4, 5)
         self.assertEqual(
@@ -457,7 +456,7 @@ class NumberedRequestTests(ResourceManagersCase):
         self.assert_forgotten(self.ask(3, 1))
 
     def test_least_recently_used_session_is_evicted(self) -> None:
-        self.patch(dedup, "SESSIONS_MAX", 2)
+        self.resource_managers = ResourceManagers([self.ledger], dedup_limits=DedupLimits(sessions=2))
         for seq, name in enumerate(("x", "y", "x", "z"), 1):
             self.apply(make_flight(item(b"a", f"{name}#{seq}"), number=seq, mode=Mode.BROADCAST), seq)
         found = [self.resource_managers.outcome(name) is None for name in ("x#1", "y#2", "x#3", "z#4")]
@@ -565,7 +564,7 @@ class DuplicateTests(ResourceManagersCase):
         self.assertEqual(self.apply(make_flight(item(b"a", "r1"), number=2), 5), [Committed(5, 0, b"did a")])
 
     def test_least_recently_used_request_id_is_evicted(self) -> None:
-        self.patch(dedup, "RESULTS_MAX", 3)
+        self.resource_managers = ResourceManagers([self.ledger], dedup_limits=DedupLimits(results=3))
         for number, name in enumerate(("r1", "r2", "r3", "r1"), 1):
             self.apply(make_flight(item(b"a", name), number=number), number)
         self.assertEqual([self.resource_managers.outcome(f"r{k}") is None for k in (1, 2, 3)], [False] * 3)
@@ -577,7 +576,7 @@ class DuplicateTests(ResourceManagersCase):
 
     def test_duplicate_is_not_evicted_in_the_middle_of_an_entry(self) -> None:
         """Otherwise it would be both aborted and applied."""
-        self.patch(dedup, "RESULTS_MAX", 2)
+        self.resource_managers = ResourceManagers([self.ledger], dedup_limits=DedupLimits(results=2))
         repeat = make_flight(item(b"x", "r3"), item(b"a", "r1"), number=9)
         self.prepare(repeat)
         for number in (1, 2):
@@ -615,9 +614,8 @@ class SettlementPropertyTests(unittest.TestCase):
     def test_each_yes_ends_in_one_commit_or_abort_and_no_refusal_is_aborted(
         self, flights: list[tuple[list[VotedItem], str, bool]], random: Any
     ) -> None:
-        self.patch(dedup, "RESULTS_MAX", 2)
         ledger = Ledger()
-        resource_managers = ResourceManagers([ledger])
+        resource_managers = ResourceManagers([ledger], dedup_limits=DedupLimits(results=2))
         late: list[tuple[Deferred[bool], bool]] = []
         waiting: list[tuple[Flight, list[VotedItem], str]] = []
         answers: dict[bytes, bool] = {}

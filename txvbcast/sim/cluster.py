@@ -18,6 +18,7 @@ from txvbcast.core import epochs
 from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.events import Event
 from txvbcast.interfaces import IResourceManager, Tx
+from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.sim.callbacks import Callbacks
 from txvbcast.sim.clock import SimClock
 from txvbcast.sim.network import Conditions, SimNetwork
@@ -47,6 +48,8 @@ class Cluster:
     :ivar disk_factor: the current slowdown factor of each node's disk.
     :ivar stalled_disks: the nodes whose disk completes no operation.
     :ivar leases_config: the lease settings of the nodes that start from now on.
+    :ivar dedup_limits: the limits of the deduplication tables. Set them before any node starts, as in a watcher's
+        ``on_world``.
     :ivar exemptions: how often each limit of the product has excused the cluster; see :mod:`txvbcast.sim.verdict`.
     :ivar given_up: the members whose disk an operator has declared lost.
     :ivar lost_disks: the nodes' former disks, as they were when they were replaced.
@@ -93,6 +96,7 @@ class Cluster:
         self.disk_factor = dict.fromkeys(self.disks, 1.0)
         self.stalled_disks: set[int] = set()
         self.leases_config = LeasesConfig()
+        self.dedup_limits = DEDUP_LIMITS
         self.exemptions: Counter[str] = Counter()
         self.mean_sync_s = sum(disk_s) / 2
         self.longest_apply_s = 0.0  # of one transaction

@@ -11,6 +11,7 @@ from msgspec import UNSET
 
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.node.formats.snapshot_format import FORWARDS_PART, Loaded
+from txvbcast.node.managers.dedup import DEDUP_LIMITS, DedupLimits
 from txvbcast.node.managers.manager_calls import CALLS_PART
 from txvbcast.node.managers.manager_snapshots import SnapshotPart
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers, runs_of
@@ -28,8 +29,10 @@ class Witness(ResourceManagers):
         them through this node.
     """
 
-    def __init__(self, known: Iterable[IIncrementalResourceManager] = ()) -> None:
-        super().__init__(known)
+    def __init__(
+        self, known: Iterable[IIncrementalResourceManager] = (), dedup_limits: DedupLimits = DEDUP_LIMITS
+    ) -> None:
+        super().__init__(known, dedup_limits=dedup_limits)
 
     @property
     def names(self) -> tuple[str, ...]:

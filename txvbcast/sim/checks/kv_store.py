@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cached_property
 
 import attrs
 from msgspec import UNSET
@@ -53,7 +54,11 @@ class KvCheck(Watcher):
         self.commands: dict[bytes, CommandRecord] = defaultdict(CommandRecord)
         self._changed_seq = 0
         self._compared: dict[SimNode, int] = {}
-        self._dedup_tables = DedupTable(), ForwardDedupTable()
+
+    @cached_property
+    def _dedup_tables(self) -> tuple[DedupTable, ...]:
+        limits = self.world.dedup_limits  # a later watcher may set them in on_world
+        return DedupTable(limits=limits), ForwardDedupTable(limits=limits)
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         if not node.kv_managers:
