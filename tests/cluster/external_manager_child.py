@@ -2,8 +2,8 @@
 
 Usage: ``external_manager_child.py twisted|asyncio|blocking FILE ENDPOINT...``
 
-FILE is the SQLite database. The manager votes against payloads that start with "no". The process exits when stdin is
-closed.
+FILE is the SQLite database. The manager votes against payloads that start with "no", and against those that start with
+"alone" while it has another transaction prepared. The process exits when stdin is closed.
 """
 
 from __future__ import annotations
@@ -47,6 +47,10 @@ class Journal:
     def prepare(self, tx: Tx) -> bool | Refused:
         if tx.payload.startswith(b"no"):
             return Refused("the journal rejects this payload")
+        if tx.payload.startswith(b"alone") and self.prepared:
+            sys.stderr.write("refused a rival\n")
+            return Refused("another transaction is prepared")
+        sys.stderr.write("prepared a transaction\n")
         assert (tx.flight, tx.index) not in self.prepared, tx
         self.prepared.add((tx.flight, tx.index))
         return True

@@ -59,6 +59,7 @@ class Submission:
     answered_s: float = 0.0
     kind: str = WAITING
     facts: Mapping[str, Any] = attrs.field(factory=dict)
+    timeout_s: float = TIMEOUT_S
 
     @property
     def place(self) -> tuple[int, int]:
@@ -71,7 +72,7 @@ class Submission:
             "rm": self.rm,
             "payload_b64": base64.b64encode(self.payload).decode(),
             "mode": self.mode,
-            "timeout_ms": round(TIMEOUT_S * 1000),
+            "timeout_ms": round(self.timeout_s * 1000),
             "request_id": self.request_id,
         }
         return json.dumps(document).encode()

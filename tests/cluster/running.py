@@ -282,7 +282,7 @@ class ClusterCase(unittest.TestCase):
         submission.sent_s = time.monotonic()
         try:
             answer = self.cluster[submission.node_id].api.send(
-                "POST", "/v1/tx", body=json.loads(submission.body()), wait_s=10.0
+                "POST", "/v1/tx", body=json.loads(submission.body()), wait_s=max(10.0, submission.timeout_s)
             )
             submission.kind, submission.facts = COMMITTED, answer.to_json()
         except CommandError as failed:

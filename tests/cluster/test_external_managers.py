@@ -55,6 +55,9 @@ class ManagerProcess:
             process.kill()
             process.communicate()
 
+    def has_logged(self, text: str) -> bool:
+        return text in self.file.with_suffix(".log").read_text()
+
     def applied(self) -> Applied:
         """Return the seq, index and payload of each transaction in the journal."""
         with closing(sqlite3.connect(self.file)) as database:
@@ -192,6 +195,25 @@ class VotingTests(ServingCase):
             late = self.manager("asyncio", 2)
             self.assertEqual(waiting.result()[0], COMMITTED)
         self.wait_for_all(*others, late)
+
+    def test_restarted_manager_refuses_the_rival_of_a_transaction_that_it_had_prepared(self) -> None:
+        self.start_serving("wait")
+        restarted = self.manager("asyncio", 1)
+        first, rival = entry(1, "yes", "2pc"), entry(1, "alone", "2pc")
+        first.timeout_s = rival.timeout_s = 50
+        with ThreadPoolExecutor(2) as pool:
+            pool.submit(self.submit, first)
+            self.wait_until("it has prepared", lambda: restarted.has_logged("prepared a transaction"))
+            for _ in range(2):  # its vote reaches the node before its poll for the second of these
+                self.assertEqual(self.submit(entry(1)).kind, COMMITTED)
+                self.wait_for_all(restarted)
+            restarted.kill()
+            restarted.start()
+            pool.submit(self.submit, rival)
+            self.wait_until("it has refused", lambda: restarted.has_logged("refused a rival"))
+            others = self.manager("blocking", 2), self.manager("twisted", 3)
+        self.assertEqual((first.kind, rival.kind), (COMMITTED, "aborted"))
+        self.wait_for_all(restarted, *others)
 
 
 @extended

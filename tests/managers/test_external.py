@@ -146,6 +146,7 @@ class ExternalClient:
         """Complete the manager's pending votes."""
         answers, self.answers = self.answers, []
         self.votes += [self.serving.vote(tx, answer) for tx, answer in answers]
+        self.answers += [(tx, self.serving.ask(tx)) for tx in self.serving.take_ready()]
 
     def vote(self) -> None:
         """Deliver the votes in transit, which may have been meant for another node."""

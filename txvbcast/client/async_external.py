@@ -70,6 +70,7 @@ class AsyncExternalManager:
         except Exception as error:  # noqa: BLE001 - any error counts as a vote against
             given = self._runner.on_failed(error)
         self._cast([self._runner.vote(tx, given)])
+        self._vote(self._runner.take_ready())
 
     def _cast(self, votes: Iterable[wire.ProgramVote | None]) -> None:
         to_send = [vote for vote in votes if vote is not None]

@@ -62,6 +62,8 @@ class ExternalManagerRunner:
         self._newest_received = 0
         self._prepared: dict[_Key, Tx] = {}
         self._pending: dict[_Key, _Pending] = {}
+        self._pending_payloads: dict[_Key, bytes] = {}
+        self._requested: dict[_Key, Tx] = {}  # not passed to the manager yet
         self._snapshot_seq = 0
         self._chunks: list[bytes] = []
 
@@ -92,9 +94,22 @@ class ExternalManagerRunner:
             if each.seq <= work.applied:  # a node of version 0.2.0 repeats an entry until it has applied all of it
                 self._apply(_tx(self.rm, each))
         self._applied, self._newest_received = max(work.applied, self._applied), work.newest
-        asked = {(each.flight, each.index): _tx(self.rm, each) for each in work.asked}  # may contain duplicates
-        self._pending |= dict.fromkeys(self._pending.keys() & asked, _Pending.WANTED)
-        return [tx for key, tx in asked.items() if key not in self._pending]
+        for each in work.asked:  # may contain duplicates
+            if self._pending.get((each.flight, each.index)) is not _Pending.WANTED:
+                self._requested[each.flight, each.index] = _tx(self.rm, each)
+        return self.take_ready()
+
+    def take_ready(self) -> list[Tx]:
+        """Return the requested transactions that can be prepared now. Call this after each asynchronous :meth:`vote`.
+
+        A transaction waits for an abandoned ``prepare`` of the same ID or payload. That call's result may predate other
+        transactions, and its reservation would refuse the new attempt.
+        """
+        if not self._requested:
+            return []
+        busy = {self._pending_payloads[key] for key, state in self._pending.items() if state is _Pending.ABANDONED}
+        ready = [key for key, tx in self._requested.items() if key not in self._pending and tx.payload not in busy]
+        return [self._requested.pop(key) for key in ready]
 
     def release(self) -> None:
         """Abort all prepared transactions.
@@ -102,10 +117,11 @@ class ExternalManagerRunner:
         Called when the client gets a new registration from a node or stops serving. In both cases, the node will no
         longer send it aborts for these transactions.
         """
-        for key in (*self._pending, *self._prepared):
+        for key in (*self._requested, *self._pending, *self._prepared):
             self._abandon(key)
 
     def _abandon(self, key: _Key) -> None:
+        self._requested.pop(key, None)
         if self._pending.get(key) is _Pending.WANTED:
             self._pending[key] = _Pending.ABANDONED
         tx = self._prepared.pop(key, None)
@@ -114,6 +130,7 @@ class ExternalManagerRunner:
 
     def _apply(self, tx: Tx) -> None:
         key = _key(tx)
+        self._requested.pop(key, None)
         if key in self._pending:
             self._pending[key] = _Pending.APPLIED
         self._prepared.pop(key, None)
@@ -147,6 +164,7 @@ class ExternalManagerRunner:
         Pass the result to :meth:`vote`, after awaiting it if necessary.
         """
         self._pending[_key(tx)] = _Pending.WANTED
+        self._pending_payloads[_key(tx)] = tx.payload
         if self._prepared.pop(_key(tx), None) is not None:
             return True  # already prepared; the earlier vote was lost
         try:
@@ -163,6 +181,7 @@ class ExternalManagerRunner:
         """Record the result of ``prepare``. Return the vote to send, or None if the node no longer needs it."""
         key = _key(tx)
         pending = self._pending.pop(key, _Pending.WANTED)
+        self._pending_payloads.pop(key, None)
         if pending is _Pending.ABANDONED and answer is True:
             self._manager.abort(tx)
         if pending is not _Pending.WANTED:

@@ -26,8 +26,9 @@ from txvbcast.interfaces import (
     Tx,
 )
 from txvbcast.managers.external.backlog import ExternalBacklog
+from txvbcast.managers.external.registration import Registration
 from txvbcast.managers.external.snapshot import ExternalSnapshot
-from txvbcast.managers.external.votes import ExternalVotes, Registration
+from txvbcast.managers.external.votes import ExternalVotes
 from txvbcast.managers.external.work import snapshot_for, starts_download, work_for
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
@@ -78,11 +79,13 @@ class ExternalManager:
 
         :param applied: the seq of the last log entry that this node has applied.
         """
+        if registration.needs_renewal:
+            self.votes.renew(registration)
         if query.applied >= self.state.seq or self._backlog.reaches(query.applied):
             if query.life == registration.life and not registration.acknowledged <= query.heard <= registration.sent:
                 self.votes.renew(registration)  # the client or this node was reverted to a VM snapshot
             return work_for(registration, query, applied, self._backlog, self.state)
-        if starts_download(query, self.state):
+        if starts_download(query, self.state) or query.heard:
             self.votes.renew(registration)  # the client would miss the outcomes of transactions that it has prepared
         return snapshot_for(registration, query, self.state)
 
@@ -175,6 +178,7 @@ class ExternalManager:
         """Replace the backlog with ``rows``."""
         self._backlog.restore_rows(rows)
         self.applied_seq = seq
+        self.votes.on_restored(seq)
         self._notify()
 
 

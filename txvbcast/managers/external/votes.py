@@ -1,7 +1,13 @@
 """Collect the votes of a node's external resource managers, and tell them which transactions to release.
 
-Clients may disconnect and reconnect. Each instruction is therefore numbered and kept until the client acknowledges it.
-A reconnecting client resumes its **registration**, under which it may have prepared transactions.
+The node's yes vote is binding, but the reservations behind it are in the clients, which come and go. These rules keep
+the node from voting yes on two transactions that exclude each other:
+
+- The node votes yes when all connected voters have done so. The vote of a client that has left does not count.
+- A vote request is sent after the transactions that were committed before it.
+- A client that begins to vote first receives a **replay**: a vote request for each undecided transaction that has the
+  node's yes. It is asked about nothing else until it has prepared each of them, or that one is decided.
+- A client that has missed a yes of the node must prepare again, because its earlier votes did not allow for that one.
 
 A client votes at its home node. Elsewhere it is a **guest**, which follows the log but by default is not asked
 to vote, because it may be paused together with its home.
@@ -9,105 +15,19 @@ to vote, because it may be paused together with its home.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.interfaces import PrepareAnswer, Refused, Tx
-from txvbcast.runtime.randomness import fresh_token
+from txvbcast.managers.external.registration import PendingVote, Registration, TxKey
 from txvbcast.wire.external_messages import ExternalTx
 
 #: Maximum number of transactions that await the clients' votes or the cluster's decision.
 VOTES_MAX: Final = 10_000
 #: Maximum number of registrations that are kept for disconnected clients.
 DISCONNECTED_MAX: Final = 64
-
-_Key = tuple[str, int]
-
-
-@attrs.define(eq=False)
-class PendingVote:
-    """A transaction on which clients are voting.
-
-    :ivar asked: the clients that may have prepared it.
-    :ivar due: the clients whose votes are missing.
-    :ivar has_yes: whether a client has voted yes.
-    :ivar is_answered: whether a client has voted yes and no vote is missing.
-    :ivar is_over: whether the transaction was applied or aborted.
-    """
-
-    tx: ExternalTx
-    answer: Deferred[PrepareAnswer] = attrs.field(factory=Deferred)
-    asked: set[Registration] = attrs.field(factory=set)
-    due: set[Registration] = attrs.field(factory=set)
-    has_yes: bool = False
-    is_answered: bool = False
-    is_over: bool = False
-
-
-@attrs.define(eq=False)
-class Instruction:
-    """An instruction to a client: vote on a transaction, or release an aborted one."""
-
-    number: int
-    vote: PendingVote
-    is_aborted: bool
-
-
-def _new_id() -> str:
-    return fresh_token(9)
-
-
-@attrs.define(eq=False)
-class Registration:
-    """A client's registration as an external resource manager. It is kept when the client disconnects.
-
-    :ivar life: the registration ID. A client that is given a new ID must release everything that it has prepared.
-    :ivar holder: the connection to the client, or None while it is disconnected.
-    :ivar is_guest: whether the client's home is another node.
-    :ivar newest: the number of the latest instruction.
-    :ivar sent: the highest number that was sent to the client.
-    :ivar acknowledged: the number that the client has last acknowledged under this ID.
-    :ivar round: the value of ``ExternalSnapshot.round`` when the client was last asked for a snapshot.
-    """
-
-    life: str = attrs.field(factory=_new_id)
-    holder: object = None
-    is_guest: bool = False
-    newest: int = 0
-    sent: int = 0
-    acknowledged: int = 0
-    round: object = None
-    _instructions: deque[Instruction] = attrs.field(factory=deque)
-
-    def instruct(self, vote: PendingVote, is_aborted: bool) -> None:
-        """Queue an instruction for the client."""
-        self.newest += 1
-        self._instructions.append(Instruction(self.newest, vote, is_aborted))
-
-    def reset(self) -> None:
-        """Assign a new ID and discard all queued instructions."""
-        self.life, self.round, self.acknowledged = _new_id(), None, 0
-        self._instructions.clear()
-
-    def acknowledge(self, number: int) -> None:
-        """Discard the instructions up to ``number``, which the client has acknowledged."""
-        self.acknowledged = number
-        while self._instructions and self._instructions[0].number <= number:
-            self._instructions.popleft()
-
-    @property
-    def instructions(self) -> list[Instruction]:
-        """The instructions that the client has not acknowledged.
-
-        Vote requests are omitted if their transaction is already decided.
-        """
-        return [
-            instruction for instruction in self._instructions if instruction.is_aborted or not instruction.vote.is_over
-        ]
 
 
 class ExternalVotes:
@@ -124,7 +44,9 @@ class ExternalVotes:
         self._guests_vote = guests_vote
         self._expects_clients = False
         self._notify = notify
-        self._open: dict[_Key, PendingVote] = {}
+        self._open: dict[TxKey, PendingVote] = {}
+        self._last_seq = 0  # no committed transaction has a later seq
+        self._yes_count = 0
         self._registrations: dict[str, Registration] = {}
 
     # --- registrations ---
@@ -147,7 +69,7 @@ class ExternalVotes:
             registration.is_guest = is_guest
         if registration.holder is not holder:
             registration.holder, registration.round = holder, None
-            self._request_open_votes(registration)
+            self._begin_voting(registration)
         return registration
 
     def renew(self, registration: Registration) -> None:
@@ -157,19 +79,15 @@ class ExternalVotes:
         self._registrations[registration.life] = registration
         for vote in self._open.values():
             vote.asked.discard(registration)
-        self._request_open_votes(registration)
+            vote.prepared.discard(registration)
+        self._begin_voting(registration)
 
     def leave(self, registration: Registration, holder: object) -> None:
         """Record that the connection ``holder`` has closed, unless the client has already reconnected."""
         if registration.holder is not holder:
             return
         registration.holder = None
-        for vote in [vote for vote in self._open.values() if registration in vote.due]:
-            if self._waits or self._expects_clients:
-                vote.due.discard(registration)
-                self._check_complete(vote)
-            else:
-                self._refuse(vote, f"a client that serves {self._name!r} disconnected before it voted")
+        self._end_voting(registration)
         disconnected = [each for each in self._registrations.values() if each.holder is None]
         for forgotten in disconnected[:-DISCONNECTED_MAX]:
             del self._registrations[forgotten.life]
@@ -196,31 +114,59 @@ class ExternalVotes:
             return Refused(
                 f"{VOTES_MAX} transactions are waiting for the clients that serve {self._name!r} at this node"
             )
-        vote = PendingVote(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id))
-        self._open[tx.flight, tx.index] = vote
+        if (tx.flight, tx.index) in self._open:
+            return Refused(
+                f"the clients that serve {self._name!r} are still voting on an earlier flight with the ID {tx.flight}, "
+                "which a reverted node has reused; submit the transaction again"
+            )
+        vote = PendingVote(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id), due=set(voters))
+        self._open[vote.key] = vote
         for registration in voters:
-            self._request_vote(vote, registration)
+            if not registration.lacking:
+                self._request_vote(vote, registration)
         self._notify()
         return vote.answer
 
-    def cast(self, life: str, key: _Key, refusal: str | None) -> None:
+    def cast(self, life: str, key: TxKey, refusal: str | None) -> None:
         """Record a client's vote. ``life`` is its registration ID, and ``refusal`` is None for a yes vote."""
         vote, registration = self._open.get(key), self._registrations.get(life)
-        if vote is None or registration not in vote.due:
+        if registration is None:
+            return
+        if replay := registration.replays.pop(key, None):
+            if refusal is None:  # a refusal comes too late to change the node's vote
+                replay.vote.prepared.add(registration)
+                self._end_replay(replay.vote, registration)
+            self._notify()
+        elif vote is None or registration not in vote.due:
             return  # the vote was decided without this client
-        vote.due.discard(registration)
-        if refusal is None:
-            vote.has_yes = True
-            self._check_complete(vote)
-        else:
-            vote.asked.discard(registration)
+        elif refusal is not None:
+            if not vote.is_repeated:
+                vote.asked.discard(registration)
             self._refuse(vote, refusal)
+        elif registration in vote.asked:
+            vote.due.remove(registration)
+            vote.prepared.add(registration)
+            self._check_complete(vote)
 
     def on_committed(self, tx: Tx) -> None:
         """Close the vote on a committed transaction. Clients learn the outcome when they apply it."""
-        vote = self._open.pop((tx.flight, tx.index), None)
+        self._last_seq = tx.seq
+        vote = self._open.get((tx.flight, tx.index))
         if vote is not None:
-            vote.is_over = True
+            self._close(vote)
+            if not vote.is_answered:
+                vote.answer.callback(Refused("the transaction was committed without this node's vote"))
+
+    def on_restored(self, seq: int) -> None:
+        """Record that the node has loaded a snapshot of the log up to ``seq``.
+
+        The node aborts the prepared transactions that the snapshot covers, even committed ones. A client could accept
+        a rival between that abort and the commit, so the votes in progress start over.
+        """
+        self._last_seq = seq
+        for vote in self._open.values():
+            for registration in vote.asked:
+                registration.needs_renewal = True
 
     def abort(self, tx: Tx) -> None:
         """Abort a transaction for which this node's clients have voted yes."""
@@ -239,19 +185,64 @@ class ExternalVotes:
             )
         return f"no client that serves {self._name!r} is connected to this node"
 
-    def _request_open_votes(self, registration: Registration) -> None:
+    def _begin_voting(self, registration: Registration) -> None:
+        """Send a new, resumed or renewed client the replays that it needs, or else the open vote requests."""
+        if not self._is_voter(registration):
+            return
+        unanswered = [vote for vote in self._open.values() if not vote.is_answered]
+        has_missed_yes = registration.left_after not in (None, self._yes_count)
+        registration.left_after = None
+        if has_missed_yes and any(registration in vote.asked for vote in unanswered):
+            self.renew(registration)
+            return
+        for vote in unanswered:
+            if registration not in vote.prepared:
+                vote.due.add(registration)
+        lacking = [vote for vote in self._open.values() if vote.is_answered and registration not in vote.prepared]
+        registration.lacking, registration.replays = set(lacking), {}
+        for vote in lacking:
+            self._request_vote(vote, registration)
+        self._request_due_votes(registration)
+
+    def _end_voting(self, registration: Registration) -> None:
+        if registration.left_after is None:
+            registration.left_after = self._yes_count
+        registration.lacking, registration.replays = set(), {}
+        missing = [vote for vote in self._open.values() if registration in vote.due]
         for vote in self._open.values():
-            if not vote.is_answered and self._is_voter(registration):
-                self._request_vote(vote, registration)
+            if not vote.is_answered:
+                vote.due.discard(registration)
+                vote.prepared.discard(registration)
+        for vote in missing:
+            if vote.is_over:  # as a consequence of an earlier answer in this loop
+                continue
+            if self._waits or self._expects_clients:
+                self._check_complete(vote)
+            else:
+                self._refuse(vote, f"a client that serves {self._name!r} disconnected before it voted")
+
+    def _end_replay(self, vote: PendingVote, registration: Registration) -> None:
+        if vote in registration.lacking:
+            registration.lacking.remove(vote)
+            self._request_due_votes(registration)
+
+    def _request_due_votes(self, registration: Registration) -> None:
+        if not registration.lacking:
+            for vote in self._open.values():
+                if registration in vote.due:
+                    self._request_vote(vote, registration)
 
     def _request_vote(self, vote: PendingVote, registration: Registration) -> None:
+        vote.is_repeated |= registration in vote.asked
         vote.asked.add(registration)
-        vote.due.add(registration)
-        registration.instruct(vote, is_aborted=False)
+        instruction = registration.instruct(vote, is_aborted=False, after=self._last_seq)
+        if vote.is_answered:
+            registration.replays[vote.key] = instruction
 
     def _check_complete(self, vote: PendingVote) -> None:
-        if vote.has_yes and not vote.due:
+        if vote.prepared and not vote.due:
             vote.is_answered = True
+            self._yes_count += 1
             vote.answer.callback(True)
 
     def _refuse(self, vote: PendingVote, reason: str) -> None:
@@ -259,8 +250,13 @@ class ExternalVotes:
         vote.answer.callback(Refused(reason))
 
     def _abort(self, vote: PendingVote) -> None:
-        del self._open[vote.tx.flight, vote.tx.index]
-        vote.is_over = True
         for registration in vote.asked:
             registration.instruct(vote, is_aborted=True)
+        self._close(vote)
         self._notify()
+
+    def _close(self, vote: PendingVote) -> None:
+        del self._open[vote.key]
+        vote.is_over = True
+        for registration in vote.asked:
+            self._end_replay(vote, registration)

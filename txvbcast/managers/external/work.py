@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from txvbcast.managers.external.backlog import ExternalBacklog
+from txvbcast.managers.external.registration import Registration
 from txvbcast.managers.external.snapshot import ExternalSnapshot
-from txvbcast.managers.external.votes import Registration
 from txvbcast.wire.client_messages import AskWork, TxName, Work
 
 #: Approximate maximum size of the transactions or snapshot chunks in one response.
@@ -46,22 +46,23 @@ def work_for(
 
     :param applied: the seq of the last log entry that this node has applied.
     """
-    if registration.life == query.life:
-        registration.acknowledge(query.heard)
-    instructions = registration.instructions
+    registration.acknowledge(query.heard if registration.life == query.life else 0)
+    if registration.is_preparing_decided:
+        return None  # the decision would overtake an asynchronous prepare, whose reservation would then outlast it
     transactions, covered = backlog.since(query.applied, applied, WORK_BYTES)
+    instructions, newest = registration.sendable(covered)
     wants_snapshot = snapshot.is_wanted(snapshot.keep_bytes) and registration.round != snapshot.round
     is_behind = registration.life != query.life or query.applied < snapshot.seq
     if not (is_behind or instructions or transactions or wants_snapshot):
         return None
     if wants_snapshot:
         registration.round = snapshot.round
-    registration.sent = registration.newest
+    registration.sent = max(registration.sent, newest)
     return Work(
         query=query.query,
         life=registration.life,
         applied=covered,
-        newest=registration.newest,
+        newest=newest,
         given_up=tuple(
             TxName(instruction.vote.tx.flight, instruction.vote.tx.index)
             for instruction in instructions

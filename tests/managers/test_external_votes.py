@@ -1,0 +1,466 @@
+"""A node never votes yes on two transactions that exclude each other, whatever happens to its external instances."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.internet.defer import maybeDeferred
+from twisted.trial import unittest
+
+from txvbcast.client.external_manager import ExternalManagerRunner
+from txvbcast.interfaces import Refused, Tx
+from txvbcast.managers.external import work as external_work
+from txvbcast.managers.external.manager import ExternalManager
+from txvbcast.wire.client_messages import CastVotes, Work
+from txvbcast.wire.external_messages import Chunk, ExternalTx, Offer, encode_state_message
+from txvbcast.wire.messages import Mode
+
+#: The number of random runs, and of steps in each.
+SEEDS, STEPS = 300, 400
+TAKEN = Refused("the seat is taken")
+
+
+class Seats:
+    """Sells each seat once. ``prepare`` returns a function that completes the vote.
+
+    :ivar is_lazy: whether a seat is checked and reserved when the vote completes, instead of when it begins.
+    :ivar closed: the seats that this instance refuses to sell.
+    """
+
+    name = "seats"
+    applied_seq = 0
+
+    def __init__(self) -> None:
+        self.is_lazy = False
+        self.closed: set[bytes] = set()
+        self.sold: set[bytes] = set()
+        self.reserved: dict[str, bytes] = {}
+        self.calls: list[str] = []
+
+    def prepare(self, tx: Tx) -> Callable[[], object]:
+        self.calls.append(f"prepare {tx.payload.decode()}")
+        if self.is_lazy:
+            return partial(self.reserve, tx)
+        answer = self.reserve(tx)
+        return lambda: answer
+
+    def reserve(self, tx: Tx) -> bool | Refused:
+        if tx.payload in {*self.sold, *self.closed, *self.reserved.values()}:
+            return TAKEN
+        self.reserved[tx.flight] = tx.payload
+        return True
+
+    def commit(self, tx: Tx) -> bytes:
+        self.calls.append(f"commit {tx.payload.decode()}")
+        self.reserved.pop(tx.flight, None)
+        self.sold.add(tx.payload)
+        return b""
+
+    def abort(self, tx: Tx) -> None:
+        self.calls.append(f"abort {tx.payload.decode()}")
+        del self.reserved[tx.flight]
+
+    def snapshot(self) -> bytes:
+        raise NotImplementedError("see Node.compact")
+
+    def restore(self, state: bytes, seq: int) -> None:
+        self.sold = {seat.encode() for seat in json.loads(state)}
+
+
+@attrs.define(eq=False)
+class Sale:
+    """A transaction, and the node's vote on it, which is None until it is cast."""
+
+    tx: Tx
+    vote: object = None
+    is_released: bool = False
+
+
+class Node:
+    """Calls the node's side of the manager as the vote collector and the applier do."""
+
+    def __init__(self, waits: bool = True) -> None:
+        self.manager = ExternalManager("seats", waits=waits)
+        self.applied = self.flights = 0
+        self.sold: list[str] = []
+
+    def sale(self, seat: str) -> Sale:
+        self.flights += 1
+        return Sale(Tx("seats", seat.encode(), Mode.TWO_PHASE, f"1.1.{self.flights}", 0))
+
+    def ask(self, seat: str) -> Sale:
+        sale = self.sale(seat)
+        maybeDeferred(self.manager.prepare, sale.tx).addCallback(self.on_vote, sale)
+        return sale
+
+    def on_vote(self, vote: object, sale: Sale) -> None:
+        sale.vote = vote
+        if sale.is_released:
+            self.release(sale)
+
+    def release(self, sale: Sale) -> None:
+        sale.is_released = True
+        if sale.vote is True:
+            self.manager.abort(sale.tx)
+
+    def commit(self, sale: Sale) -> None:
+        self.applied += 1
+        self.sold.append(sale.tx.payload.decode())
+        self.manager.commit(Tx("seats", sale.tx.payload, sale.tx.mode, sale.tx.flight, 0, self.applied))
+
+    def fill(self, count: int = 3) -> None:
+        """Commit transactions without a vote."""
+        for _ in range(count):
+            self.commit(self.sale("other"))
+
+    def install(self, sale: Sale) -> None:
+        """Learn of a commit through another node's snapshot."""
+        self.fill()
+        self.applied += 1
+        self.sold.append(sale.tx.payload.decode())
+        row = ExternalTx(sale.tx.flight, 0, sale.tx.mode, sale.tx.payload, None, self.applied)
+        self.manager.restore_rows(dict(self.manager.all_rows()) | {f"{row.seq:016x}.{0:08x}": row}, self.applied)
+        self.release(sale)
+
+    def compact(self) -> None:
+        """Replace the backlog by an instance's snapshot of two chunks."""
+        self.fill(1)
+        state, seq = json.dumps(self.sold).encode(), self.applied
+        for message in Offer("me", 0), Chunk("me", 0, seq, state[:1], False), Chunk("me", 1, seq, state[1:], True):
+            self.applied += 1
+            self.manager.state.commit(Tx("", encode_state_message(message), Mode.BROADCAST, "", 0, self.applied))
+        self.fill(1)
+
+
+class Instance:
+    """The real client logic, with each of its steps under the test's control."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.registration: Any = None
+        self.is_guest = False
+        self.restart()
+
+    def restart(self) -> None:
+        self.disconnect()
+        self.seats = Seats()
+        self.runner = ExternalManagerRunner(self.seats)
+        self.preparing: list[tuple[Tx, Any]] = []
+        self.ballots: list[CastVotes] = []
+
+    def disconnect(self) -> None:
+        if self.registration is not None:
+            self.node.manager.leave(self.registration, self)
+        self.registration = None
+
+    def visit_other_node(self) -> None:
+        self.disconnect()
+        self.runner.take(Work(1, "another node's", 0))
+
+    def fetch(self) -> Work | None:
+        query = msgspec.structs.replace(self.runner.question, guest=self.is_guest)
+        self.registration = self.node.manager.register(query.life, self, self.is_guest)
+        return self.node.manager.work(self.registration, query, self.node.applied)
+
+    def poll(self) -> bool:
+        if work := self.fetch():
+            self.begin(self.runner.take(work))
+        return work is not None
+
+    def begin(self, asked: list[Tx]) -> None:
+        for tx in asked:
+            self.preparing.append((tx, self.runner.ask(tx)))
+            if self.preparing[-1][1] is True:
+                self.finish(-1)
+
+    def finish(self, position: int = 0) -> None:
+        """Complete one call of ``prepare``."""
+        tx, answer = self.preparing.pop(position)
+        if vote := self.runner.vote(tx, answer is True or answer()):
+            self.ballots.append(self.runner.ballot([vote]))
+        self.begin(self.runner.take_ready())
+
+    def send(self) -> None:
+        while self.ballots:
+            ballot = self.ballots.pop(0)
+            self.node.manager.cast(ballot.life, ballot.votes)
+
+    def run(self) -> bool:
+        """Work until nothing is left to do. Return whether there was anything."""
+        rounds = 0
+        while self.poll() or self.preparing or self.ballots:
+            rounds += 1
+            assert rounds < 1000, "the node keeps sending work"
+            while self.preparing:
+                self.finish()
+            self.send()
+        return rounds > 0
+
+
+class VotesCase(unittest.SynchronousTestCase):
+    def setUp(self) -> None:
+        self.patch(external_work, "WORK_BYTES", 1)  # one entry or chunk per response
+        self.node = Node()
+        self.instance = Instance(self.node)
+
+    def promised(self, seat: str) -> Sale:
+        """Return a sale for which the node has voted yes."""
+        sale = self.node.ask(seat)
+        self.instance.run()
+        self.assertIs(sale.vote, True)
+        return sale
+
+    def assert_vote(self, sale: Sale, expected: object) -> None:
+        self.instance.run()
+        self.assertEqual(sale.vote, expected)
+
+
+class CatchUpTests(VotesCase):
+    def test_vote_request_follows_every_page_of_the_backlog(self) -> None:
+        self.node.fill()
+        self.node.commit(self.node.sale("a"))
+        self.assert_vote(self.node.ask("a"), TAKEN)
+
+    def test_vote_request_follows_the_snapshot_and_the_entries_after_it(self) -> None:
+        self.node.compact()
+        self.node.commit(self.node.sale("a"))
+        self.assert_vote(self.node.ask("a"), TAKEN)
+
+    def test_instance_that_always_lags_still_votes(self) -> None:
+        self.node.fill(3)
+        self.node.ask("a")
+        for _ in range(3):
+            self.instance.poll()
+            self.node.fill(2)
+        self.assertIn("prepare a", self.instance.seats.calls)
+
+    def test_vote_request_waits_for_a_partly_applied_entry(self) -> None:
+        first, rival = self.promised("a"), self.node.ask("a")
+        self.instance.restart()
+        self.node.commit(first)
+        self.node.applied -= 1
+        self.assert_vote(rival, None)
+        self.node.applied += 1
+        self.assert_vote(rival, TAKEN)
+
+    def test_sale_in_an_installed_snapshot_excludes_a_rival_that_is_being_prepared(self) -> None:
+        self.instance.seats.is_lazy = True
+        first, rival = self.promised("a"), self.node.ask("a")
+        self.instance.poll()
+        self.node.install(first)
+        self.assert_vote(rival, TAKEN)
+
+
+class ReplayTests(VotesCase):
+    def test_restarted_instance_prepares_the_undecided_transactions_first_and_in_order(self) -> None:
+        for seat in "abc":
+            self.promised(seat)
+        self.instance.restart()
+        self.assert_vote(self.node.ask("b"), TAKEN)
+        self.assertEqual(self.instance.seats.calls, [f"prepare {seat}" for seat in "abcb"])
+
+    def test_instance_that_needed_a_snapshot_prepares_again(self) -> None:
+        self.promised("a")
+        self.node.compact()
+        self.assert_vote(self.node.ask("a"), TAKEN)
+
+    def test_guest_prepares_only_when_it_becomes_a_voter(self) -> None:
+        self.promised("a")
+        self.instance.restart()
+        self.instance.is_guest = True
+        rival = self.node.ask("a")
+        self.assert_vote(rival, None)
+        self.assertEqual(self.instance.seats.calls, [])
+        self.instance.is_guest = False
+        self.assert_vote(rival, TAKEN)
+
+    def test_reconnected_instance_keeps_what_it_has_prepared(self) -> None:
+        self.promised("a")
+        second = self.node.ask("b")
+        self.instance.poll()
+        self.instance.disconnect()
+        self.assert_vote(second, True)
+        self.assertEqual(self.instance.seats.calls, ["prepare a", "prepare b"])
+
+    def test_instance_that_refuses_a_replay_votes_only_after_the_decision(self) -> None:
+        for seat, decide, expected in ("a", self.node.commit, TAKEN), ("b", self.node.release, True):
+            first = self.promised(seat)
+            self.instance.restart()
+            self.instance.seats.closed.add(seat.encode())
+            self.instance.run()
+            self.instance.seats.closed.clear()
+            rival = self.node.ask(seat)
+            self.assert_vote(rival, None)
+            decide(first)
+            self.assert_vote(rival, expected)
+
+    def test_neither_a_rival_nor_the_decision_overtakes_a_slow_replay(self) -> None:
+        for seat, decide, expected in ("a", self.node.commit, TAKEN), ("b", self.node.release, True):
+            first = self.promised(seat)
+            self.instance.restart()
+            self.instance.poll()
+            rival = self.node.ask(seat)
+            self.assertIsNone(self.instance.fetch())
+            decide(first)
+            self.assertIsNone(self.instance.fetch())
+            self.assert_vote(rival, expected)
+
+    def test_response_to_a_replay_wakes_the_poll(self) -> None:
+        first, woken = self.promised("a"), []
+        self.instance.restart()
+        self.instance.poll()
+        self.node.commit(first)
+        self.node.manager.subscribe(lambda: woken.append(True))
+        self.instance.finish()
+        self.instance.send()
+        self.assertTrue(woken)
+
+
+class OutdatedYesTests(VotesCase):
+    def sell_through_another_instance(self, other: Instance) -> None:
+        """Let ``other`` vote for a second sale of the seat, and leave without voting on the first."""
+        self.instance.disconnect()
+        other.seats.is_lazy = True
+        rival = self.node.ask("a")
+        other.poll()
+        other.finish(-1)
+        other.send()
+        other.disconnect()
+        self.assertIs(rival.vote, True)
+        self.node.commit(rival)
+
+    def test_yes_of_an_instance_that_has_left_does_not_count(self) -> None:
+        other = Instance(self.node)
+        other.run()
+        first = self.node.ask("a")
+        self.instance.run()
+        self.sell_through_another_instance(other)
+        self.assertIsNone(first.vote)
+        self.assert_vote(first, TAKEN)
+
+    def test_prepare_that_began_before_a_missed_sale_is_repeated(self) -> None:
+        first = self.node.ask("a")
+        self.instance.poll()
+        self.sell_through_another_instance(Instance(self.node))
+        self.assert_vote(first, TAKEN)
+        self.assertEqual(self.instance.seats.reserved, {})
+
+
+class SecondAttemptTests(VotesCase):
+    def test_released_vote_is_answered_and_aborted_before_the_second_attempt(self) -> None:
+        first = self.node.ask("a")
+        self.node.release(first)
+        self.instance.poll()
+        self.instance.finish()
+        self.instance.send()
+        self.assertIs(first.vote, True)
+        self.assert_vote(self.node.ask("a"), True)
+
+    def test_only_the_second_attempt_waits_for_an_abandoned_prepare(self) -> None:
+        first = self.promised("a")
+        self.instance.restart()
+        self.instance.poll()
+        self.instance.visit_other_node()
+        self.node.release(first)
+        second, _ = self.node.ask("a"), self.node.ask("b")
+        self.assert_vote(second, True)
+        self.assertEqual(self.instance.seats.calls, ["prepare a", "prepare b", "abort a", "prepare a"])
+
+    def test_vote_is_answered_if_the_transaction_commits_without_it(self) -> None:
+        sale = self.node.ask("a")
+        self.node.commit(sale)
+        self.assertIsInstance(sale.vote, Refused)
+
+    def test_reused_flight_id_does_not_inherit_the_pending_vote(self) -> None:
+        first = self.node.ask("a")
+        self.instance.poll()
+        self.node.release(first)
+        self.node.flights -= 1
+        second = self.node.ask("b")
+        self.assert_vote(first, True)
+        self.assertIsInstance(second.vote, Refused)
+
+
+class World:
+    """A node with up to three instances, and rivals for a few seats at a time."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.node = Node(waits=self.random.random() < 0.8)
+        self.instances = [Instance(self.node) for _ in range(self.random.randint(1, 3))]
+        self.sales: list[Sale] = []
+        self.undecided: list[Sale] = []
+        self.committed: list[Sale] = []
+
+    def ask(self) -> None:
+        if len(self.undecided) < 4:
+            self.sales.append(self.node.ask(str(len(self.committed) + self.random.randrange(-1, 2))))
+            self.undecided.append(self.sales[-1])
+
+    def decide(self) -> None:
+        for sale in self.random.sample(self.undecided, min(1, len(self.undecided))):
+            if sale.vote is None and self.random.random() < 0.9:
+                return
+            self.undecided.remove(sale)
+            if sale.vote is True and self.random.random() < 0.7:
+                self.committed.append(sale)
+                (self.node.commit if self.random.random() < 0.8 else self.node.install)(sale)
+            else:
+                self.node.release(sale)
+
+    def work(self, instance: Instance) -> None:
+        instance.seats.is_lazy = self.random.random() < 0.5
+        instance.seats.closed = {sale.tx.payload for sale in self.undecided if self.random.random() < 0.05}
+        if instance.preparing and self.random.random() < 0.4:
+            instance.finish(self.random.randrange(len(instance.preparing)))
+        elif instance.registration is not None or self.random.random() < 0.1:
+            self.random.choice((instance.poll, instance.poll, instance.send))()
+
+    def disturb(self, instance: Instance) -> None:
+        faults = instance.restart, instance.visit_other_node, instance.fetch, instance.ballots.clear, instance.send
+        self.random.choice(faults)()
+        instance.is_guest = self.random.random() < 0.1
+        instance.disconnect()
+
+    def check(self) -> None:
+        seats = [sale.tx.payload for sale in (*self.committed, *self.undecided) if sale.vote is True]
+        assert len(seats) == len(set(seats)), f"a seat was promised twice: {seats}"
+
+    def run(self) -> None:
+        actions = {self.ask: 4.0, self.decide: 4.0, self.node.fill: 0.3, self.node.compact: 0.3}
+        for instance in self.instances:
+            actions |= {partial(self.work, instance): 30.0, partial(self.disturb, instance): 1.5}
+        for action in self.random.choices(list(actions), list(actions.values()), k=STEPS):
+            action()
+            self.check()
+        for sale in self.undecided:
+            self.node.release(sale)
+        for instance in self.instances:
+            instance.is_guest = False
+        while any(instance.run() for instance in self.instances):
+            pass
+        assert all(sale.vote is not None for sale in self.sales), "a vote was never answered"
+        for instance in self.instances:
+            assert instance.seats.sold == {seat.encode() for seat in self.node.sold}
+            assert not instance.seats.reserved
+
+
+class ModelTests(VotesCase):
+    def test_no_seat_is_promised_twice_and_every_vote_ends(self) -> None:
+        committed = 0
+        for seed in range(SEEDS):
+            self.patch(external_work, "WORK_BYTES", 1 if seed % 2 else 2000)
+            world = World(seed)
+            try:
+                world.run()
+            except BaseException as error:
+                error.add_note(f"seed {seed}")
+                raise
+            committed += len(world.committed)
+        self.assertGreater(committed, SEEDS)

@@ -1,0 +1,139 @@
+"""A node's record of one client of an external resource manager, with the instructions that are queued for it.
+
+Clients may disconnect and reconnect. Each instruction is therefore numbered and kept until the client acknowledges it.
+A reconnecting client resumes its **registration**, under which it may have prepared transactions.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+import attrs
+from twisted.internet.defer import Deferred
+
+from txvbcast.interfaces import PrepareAnswer
+from txvbcast.runtime.randomness import fresh_token
+from txvbcast.wire.external_messages import ExternalTx
+
+#: A transaction's flight, and its index in that flight.
+TxKey = tuple[str, int]
+
+
+@attrs.define(eq=False)
+class PendingVote:
+    """A transaction on which clients are voting.
+
+    :ivar asked: the clients that may have prepared it.
+    :ivar due: the clients whose votes are missing.
+    :ivar prepared: the clients whose yes votes count.
+    :ivar is_repeated: whether a client was asked twice, so that it may vote yes after a refusal.
+    :ivar is_answered: whether the node has voted yes.
+    :ivar is_over: whether the transaction was applied or aborted.
+    """
+
+    tx: ExternalTx
+    answer: Deferred[PrepareAnswer] = attrs.field(factory=Deferred)
+    asked: set[Registration] = attrs.field(factory=set)
+    due: set[Registration] = attrs.field(factory=set)
+    prepared: set[Registration] = attrs.field(factory=set)
+    is_repeated: bool = False
+    is_answered: bool = False
+    is_over: bool = False
+
+    @property
+    def key(self) -> TxKey:
+        """The ID of the transaction."""
+        return self.tx.flight, self.tx.index
+
+
+@attrs.define(eq=False)
+class Instruction:
+    """An instruction to a client: vote on a transaction, or release an aborted one.
+
+    :ivar after: the seq up to which the client must be sent the log first.
+    """
+
+    number: int
+    vote: PendingVote
+    is_aborted: bool
+    after: int
+
+
+def _new_id() -> str:
+    return fresh_token(9)
+
+
+@attrs.define(eq=False)
+class Registration:
+    """A client's registration as an external resource manager. It is kept when the client disconnects.
+
+    :ivar life: the registration ID. A client that is given a new ID must release everything that it has prepared.
+    :ivar holder: the connection to the client, or None while it is disconnected.
+    :ivar is_guest: whether the client's home is another node.
+    :ivar newest: the number of the latest instruction.
+    :ivar sent: the highest number that was sent to the client.
+    :ivar acknowledged: the number that the client has last acknowledged under this ID.
+    :ivar round: the value of ``ExternalSnapshot.round`` when the client was last asked for a snapshot.
+    :ivar lacking: the undecided transactions for which the node has voted yes, but this client has not.
+    :ivar replays: the unanswered requests to prepare such transactions.
+    :ivar left_after: the node's count of yes votes when the client stopped voting, or None while it votes.
+    :ivar needs_renewal: whether the client must be given a new ID before it is sent anything else.
+    """
+
+    life: str = attrs.field(factory=_new_id)
+    holder: object = None
+    is_guest: bool = False
+    newest: int = 0
+    sent: int = 0
+    acknowledged: int = 0
+    round: object = None
+    lacking: set[PendingVote] = attrs.field(factory=set)
+    replays: dict[TxKey, Instruction] = attrs.field(factory=dict)
+    left_after: int | None = None
+    needs_renewal: bool = False
+    _instructions: deque[Instruction] = attrs.field(factory=deque)
+
+    def instruct(self, vote: PendingVote, is_aborted: bool, after: int = 0) -> Instruction:
+        """Queue an instruction for the client."""
+        self.newest += 1
+        self._instructions.append(Instruction(self.newest, vote, is_aborted, after))
+        return self._instructions[-1]
+
+    def reset(self) -> None:
+        """Assign a new ID and discard all queued instructions."""
+        self.life, self.round, self.acknowledged = _new_id(), None, 0
+        self.needs_renewal = False
+        self._instructions.clear()
+
+    def acknowledge(self, number: int) -> None:
+        """Discard the instructions up to ``number``, which the client has acknowledged."""
+        self.acknowledged = number
+        while self._instructions and self._instructions[0].number <= number:
+            self._instructions.popleft()
+        # A replay that the client has not received is not sent once its transaction is decided.
+        self.replays = {
+            key: each for key, each in self.replays.items() if each.number <= number or not each.vote.is_over
+        }
+
+    @property
+    def instructions(self) -> list[Instruction]:
+        """The instructions that the client has not acknowledged.
+
+        Vote requests are omitted if their transaction is already decided.
+        """
+        return [
+            instruction for instruction in self._instructions if instruction.is_aborted or not instruction.vote.is_over
+        ]
+
+    def sendable(self, covered: int) -> tuple[list[Instruction], int]:
+        """Return the instructions that may accompany the log up to seq ``covered``, and the number that they reach."""
+        instructions = self.instructions
+        for offset, instruction in enumerate(instructions):
+            if instruction.after > covered:
+                return instructions[:offset], instruction.number - 1
+        return instructions, self.newest
+
+    @property
+    def is_preparing_decided(self) -> bool:
+        """Whether the client has received, but not answered, the replay of a transaction that is decided by now."""
+        return any(replay.vote.is_over and replay.number <= self.acknowledged for replay in self.replays.values())
