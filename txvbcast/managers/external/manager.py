@@ -52,6 +52,8 @@ class ExternalManager:
     """
 
     row_type = ExternalTx
+    #: A smaller limit on the transactions in one response, for simulations.
+    work_bytes: int | None = None
 
     def __init__(self, name: str, keep_bytes: int = KEEP_BYTES, waits: bool = False, guests_vote: bool = False) -> None:
         self.name = name
@@ -84,7 +86,7 @@ class ExternalManager:
         if query.applied >= self.state.seq or self._backlog.reaches(query.applied):
             if query.life == registration.life and not registration.acknowledged <= query.heard <= registration.sent:
                 self.votes.renew(registration)  # the client or this node was reverted to a VM snapshot
-            return work_for(registration, query, applied, self._backlog, self.state)
+            return work_for(registration, query, applied, self._backlog, self.state, self.work_bytes)
         if starts_download(query, self.state) or query.heard:
             self.votes.renew(registration)  # the client would miss the outcomes of transactions that it has prepared
         return snapshot_for(registration, query, self.state)

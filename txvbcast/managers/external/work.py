@@ -40,16 +40,22 @@ def _begin(query: AskWork, snapshot: ExternalSnapshot) -> int:
 
 
 def work_for(
-    registration: Registration, query: AskWork, applied: int, backlog: ExternalBacklog, snapshot: ExternalSnapshot
+    registration: Registration,
+    query: AskWork,
+    applied: int,
+    backlog: ExternalBacklog,
+    snapshot: ExternalSnapshot,
+    bytes_max: int | None = None,
 ) -> Work | None:
     """Return the vote requests, aborts and committed transactions for a client's poll, or None if there are none yet.
 
     :param applied: the seq of the last log entry that this node has applied.
+    :param bytes_max: replaces ``WORK_BYTES``.
     """
     registration.acknowledge(query.heard if registration.life == query.life else 0)
     if registration.is_preparing_decided:
         return None  # the decision would overtake an asynchronous prepare, whose reservation would then outlast it
-    transactions, covered = backlog.since(query.applied, applied, WORK_BYTES)
+    transactions, covered = backlog.since(query.applied, applied, bytes_max or WORK_BYTES)
     instructions, newest = registration.sendable(covered)
     wants_snapshot = snapshot.is_wanted(snapshot.keep_bytes) and registration.round != snapshot.round
     is_behind = registration.life != query.life or query.applied < snapshot.seq
