@@ -10,13 +10,15 @@ from random import Random
 from typing import Any, Protocol
 
 import attrs
+import msgspec
 
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, PortInfo
+from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.sim.network import CLUSTER_ID
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.client_messages import ClientMessage, NodeLine
+from txvbcast.wire.client_messages import AskWork, CastVotes, ClientMessage, NodeLine, Work
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 
 #: Offset added to client IDs, so that they differ from node IDs in the hash of all traffic that identifies a run.
@@ -115,7 +117,9 @@ class ClientLinks(Watcher):
             nodes=nodes,
             heartbeat_timeout_ms=round(config.heartbeat.timeout_s * 1000),
         )
-        connections = self.connections[node.node_id] = ClientConnections(node.driver, (), port_info)
+        external = [manager for manager in node.managers if isinstance(manager, ExternalManager)]
+        later = node.assembled.environment.turn.at_end
+        connections = self.connections[node.node_id] = ClientConnections(node.driver, (), port_info, later, external)
         if config.witness:
             connections.leave(f"node {node.node_id} is a witness")
 
@@ -261,5 +265,8 @@ class ClientLinks(Watcher):
         data = encode_frame(message)
         client, node_id = CLIENT_IDS + connection.caller.number, connection.node.node_id
         sender, to = (client, node_id) if to_node else (node_id, client)
-        self.world.network.note(sender, to, True, data)
+        hashed = data
+        if isinstance(message, AskWork | CastVotes | Work):  # no seed determines a registration ID
+            hashed = encode_frame(msgspec.structs.replace(message, life=""))
+        self.world.network.note(sender, to, True, hashed)
         return data

@@ -207,9 +207,9 @@ class FaultInjector:
             self.world.crash(node_id, self.random.choice([0.0, 1.0, self.random.random()]))
         self.revive(node_id)
 
-    def revive(self, node_id: int) -> None:
-        """Restart a node after a random delay, if it is down at that time."""
-        self.later(self.random.choice([0.05, 0.5, 3.0]), self._restart, node_id)
+    def revive(self, node_id: int, delay_s: float | None = None) -> None:
+        """Restart a node after a delay, by default a random one, if it is down at that time."""
+        self.later(delay_s or self.random.choice([0.05, 0.5, 3.0]), self._restart, node_id)
 
     def _restart(self, node_id: int) -> None:
         if not self.world.nodes[node_id].running:

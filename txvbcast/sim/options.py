@@ -22,6 +22,7 @@ from txvbcast.config import (
     ResponseTimeoutConfig,
 )
 from txvbcast.core.catchup import WINDOW_ENTRIES
+from txvbcast.sim.bookings.options import BookingOptions
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.scarcity import Scarcity
@@ -75,6 +76,8 @@ THIN_QUEUE_BYTES = 500_000
 #: The ``leases.hold_max`` whose end a verdict can await, and the fraction of runs with lasting faults that have it.
 SHORT_HOLD_S = 1.5
 SHORT_HOLD_SHARE = 0.7
+#: The fraction of all runs in which rivals compete for seats.
+BOOKINGS_SHARE = 0.2
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -113,6 +116,7 @@ class Options:
     :ivar replayed: whether the lasting faults are replayed without announcements, to compare the gaps between commits.
     :ivar hold_max_s: the longest time for which absences suspend a lease.
     :ivar starved: the situation of :mod:`~txvbcast.sim.starved_masters` that takes the place of ``faults``, if any.
+    :ivar bookings: the options of :mod:`~txvbcast.sim.bookings`, if its workload and faults are added to ``faults``.
     """
 
     nodes: int
@@ -156,10 +160,14 @@ class Options:
     replayed: bool = False
     hold_max_s: float = LeasesConfig().hold_max_s
     starved: str = ""
+    bookings: BookingOptions | None = None
 
     @classmethod
-    def draw(cls, seed: int, soak: bool = False) -> Options:
-        """Draw the options for a seed. A ``soak`` run is much longer, with rarer faults and a lower load."""
+    def draw(cls, seed: int, soak: bool = False, may_book: bool = True) -> Options:
+        """Draw the options for a seed. A ``soak`` run is much longer, with rarer faults and a lower load.
+
+        :param may_book: whether this may be a booking run, which has its own resource managers.
+        """
         random = Random(f"options {seed} {soak}")
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
@@ -202,6 +210,8 @@ class Options:
             kv_clients=Random(f"key-value clients {seed} {soak}").random() < KV_CLIENTS_SHARE,
             aimed=Random(f"aimed faults {seed} {soak}").random() < AIMED_SHARE,
         )
+        if may_book and not soak and (bookings := Random(f"booking mode {seed}")).random() < BOOKINGS_SHARE:
+            return options._draw_bookings(bookings)
         if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE:
             return options.with_lossy_disks()
         if not soak and Random(f"confirmed absences {seed}").random() < CONFIRMED_SHARE:
@@ -220,6 +230,30 @@ class Options:
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
             return attrs.evolve(options, faults=(*options.faults, *links.sample(LINK_FAULTS, links.randint(1, 3))))
         return options
+
+    def _draw_bookings(self, random: Random) -> Options:
+        nodes = random.choice([2, 2, 3, 3, 3, 3, 4, 5])
+        options = attrs.evolve(
+            self,
+            nodes=nodes,
+            seconds=15.0,
+            preset="lan",
+            witness=nodes > 2 and random.random() < 0.25,
+            faults=self.faults if random.random() < 0.3 else (),
+            fault_every_s=2.0,
+        )
+        if random.random() < 0.7:  # most votes should end before the next fault
+            conditions = Conditions(delay_max_s=random.choice([0.001, 0.005]))
+            options = attrs.evolve(options, conditions=conditions, disk_s=(0.0002, 0.002), window=WINDOW_ENTRIES)
+        return options.with_bookings(BookingOptions.draw(random))
+
+    def with_bookings(self, bookings: BookingOptions) -> Options:
+        """Return a copy of these options with rivals for seats, and with little other load.
+
+        The other clients use no request IDs, because their checks assume that no session is forgotten.
+        """
+        quiet = attrs.evolve(self, rate=1.0, retries=0.0, programs=0, kv_clients=False, compactions=False, aimed=False)
+        return attrs.evolve(quiet, bookings=bookings, vote_s=min(self.vote_s, 0.02), upgraded=False)
 
     def _draw_lasting(self, random: Random) -> Options:
         has_defaults = random.random() < DEFAULTS_SHARE

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import permutations
 from random import Random
 
@@ -13,6 +13,7 @@ from txvbcast.core.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Tx
 from txvbcast.sim.aimed_faults import AimedFaults
+from txvbcast.sim.bookings.run import BookingRun
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.leaks import leaks
 from txvbcast.sim.checks.progress import WritesCommit
@@ -121,7 +122,9 @@ class Swarm:
         self._kv_clients = KvClients(options, Random(f"key-value requests {seed}"))
         kv_clients = self._kv_clients.watchers if options.kv_clients and loses_nothing else ()
         reads = (ReadsProgress(),) if loses_nothing else ()
-        clients = (self._clients, *remote, *compactions, *kv_clients, *reads)
+        self.bookings = BookingRun(seed, options.bookings, CLIENT_CONDITIONS) if options.bookings else None
+        bookings = self.bookings.watchers if self.bookings else ()
+        clients = (self._clients, *remote, *compactions, *kv_clients, *bookings, *reads)
         self.world = self._make_world((self._windows, *clients, *progress, *holders, *watchers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
@@ -161,6 +164,10 @@ class Swarm:
             PlatformOperations(self._injector).run(self.options.seconds)
         elif self.options.starved and not self.options.faults:
             StarvedMasters(self.world, self._injector.random, self.options.starved).run()
+        elif self.bookings:
+            if self.options.faults:
+                self.world.clock.post(1.5, self._inject)
+            self.bookings.run(self._injector, self.options.seconds)
         else:
             self._run_passing_faults()
         return self._finish()
@@ -212,6 +219,9 @@ class Swarm:
             return world
         self._settle("a settled cluster and a response for every client")
         self._check_idle()
+        if self.bookings:
+            self.bookings.buy_unopposed()
+            self._check_idle()
         self._check_progress()
         world.check()
         return world
@@ -251,14 +261,19 @@ class Swarm:
             raise Violation(f"invariant 15: {error}") from error
 
     def _check_idle(self) -> None:
-        """Wait until the key-value clients have been served, and the nodes hold nothing for any request."""
+        """Wait until all clients have been served, and the nodes hold nothing for any request."""
         world = self.world
         until_s = world.clock.seconds() + SETTLE_TIMEOUTS * world.config.heartbeat.timeout_s
-        while problems := [*self._kv_clients.unfinished(), *(f"invariant 46: {leak}" for leak in leaks(world))]:
+        while problem := next(self._unfinished(), ""):
             if world.clock.seconds() >= until_s:
-                raise Violation(f"{problems[0]}, long after the faults ended; {world.describe()}")
+                raise Violation(f"{problem}, long after the faults ended; {world.describe()}")
             world.run(POLL_INTERVAL_S)
         self._settle("a settled cluster after the last key-value request")
+
+    def _unfinished(self) -> Iterator[str]:
+        yield from self._kv_clients.unfinished()
+        yield from self.bookings.unfinished() if self.bookings else ()
+        yield from (f"invariant 46: {leak}" for leak in leaks(self.world))
 
     def _check_progress(self) -> None:
         """Check that every node can serve a read and commit a transaction in every mode."""

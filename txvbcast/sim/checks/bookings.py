@@ -1,0 +1,133 @@
+"""Invariants 50 to 53: a veto is final, an abort is final, and a request is applied once.
+
+These checks know the callers' responses, the managers' calls and the request IDs in the log. They ask no node who its
+voters are, what is in doubt or what it remembers.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+
+from txvbcast.errors import Aborted, Committed, OutcomeUnknown
+from txvbcast.interfaces import Tx
+from txvbcast.sim.bookings.history import Booking, BookingAttempt, BookingRequest, SeenVote, taken_by
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+from txvbcast.wire.labels import Request, labels_of
+from txvbcast.wire.messages import Entry
+
+
+class SessionAges(Watcher):
+    """A record of the seqs at which so many other sessions had been used that a session could be forgotten."""
+
+    def __init__(self) -> None:
+        self._seq = 0
+        self._recent: dict[str, None] = {}  # least recently used first
+        self._outlived: dict[str, list[int]] = defaultdict(list)
+
+    def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
+        if entry.seq <= self._seq or entry.flight is None or dead:
+            return
+        self._seq = entry.seq
+        for label in labels_of(entry.flight):
+            if label.session is not None:
+                self._recent.pop(label.session, None)
+                self._recent[label.session] = None
+        while len(self._recent) > self.world.dedup_limits.sessions:
+            oldest = next(iter(self._recent))
+            del self._recent[oldest]
+            self._outlived[oldest].append(entry.seq)
+
+    def may_be_forgotten(self, request_id: str | None, applied_seq: int, before_seq: int) -> bool:
+        """Return whether the nodes were free to forget a request between two entries."""
+        seqs = self._outlived[Request.parse(request_id).session] if request_id else []
+        return any(applied_seq <= seq < before_seq for seq in seqs)
+
+
+class BookingCheck(Watcher):
+    """Compares the responses of a booking run with its managers' calls.
+
+    :ivar requests: all requests, by buyer.
+    :ivar owners: the buyer of each sold seat.
+    :ivar on_vote: called with a node's ID when its copy of a manager is asked for a seat.
+    """
+
+    def __init__(self, ages: SessionAges) -> None:
+        self.requests: dict[int, BookingRequest] = {}
+        self.owners: dict[int, int] = {}
+        self.on_vote: Callable[[int], None] = lambda node_id: None
+        self._ages = ages
+
+    def prepared(self, node_id: int, booking: Booking, tx: Tx) -> None:
+        """Record that a node's copy of a manager is asked to vote."""
+        attempt = self.requests[booking.buyer].attempts[booking.attempt]
+        attempt.votes.append(SeenVote(node_id, tx.flight, self.world.clock.seconds()))
+        if booking.seat:
+            self.on_vote(node_id)
+
+    def committed(self, booking: Booking, tx: Tx) -> None:
+        """Check a transaction that any copy of a manager applies."""
+        request = self.requests[booking.buyer]
+        attempt, position = request.attempts[booking.attempt], (tx.seq, tx.flight, tx.index)
+        if attempt.applied == position:
+            return
+        if attempt.applied:
+            self._fail(f"invariant 53: an automatic resend was applied again at seq {tx.seq}", request)
+        elif request.seqs and not self._ages.may_be_forgotten(tx.request_id, request.seqs[-1], tx.seq):
+            others = f"fewer than {self.world.dedup_limits.sessions} other sessions were used"
+            self._fail(f"invariant 53: a retry was applied again at seq {tx.seq}, although {others}", request)
+        attempt.applied = position
+        if booking.seat and booking.seat in self.owners:
+            first = self.requests[self.owners[booking.seat]]
+            self._fail(f"invariant 50: seat {booking.seat} was sold twice", first, request)
+        elif booking.seat:
+            self.owners[booking.seat] = booking.buyer
+        self.check(request)
+
+    def check(self, request: BookingRequest) -> None:
+        """Check the failures that a request's caller has received so far."""
+        for attempt in request.attempts:
+            for problem in self._false_failures(request, attempt):
+                self._fail(problem, request)
+
+    def _false_failures(self, request: BookingRequest, attempt: BookingAttempt) -> Iterator[str]:
+        answer, offset = attempt.answer, attempt.booking.attempt
+        if attempt.applied and not isinstance(answer, Committed | OutcomeUnknown | None):
+            yield f"invariant 4: attempt {offset} was applied, although it failed"
+        if not isinstance(answer, Aborted):
+            return
+        if request.seqs and self._ages.may_be_forgotten(request.request_id, request.seqs[0], attempt.log_length + 1):
+            return  # to the nodes, it was a new request
+        if taken_by(request.buyer) in answer.reason:
+            yield f"invariant 52: attempt {offset} was aborted because its own request has the seat"
+        if any(_commits_after_reaching_a_voter(each, attempt.began_s) for each in request.attempts[:offset]):
+            yield f"invariant 51: attempt {offset} was aborted, but an earlier one had reached a voter, and committed"
+
+    def on_end(self) -> None:
+        """Check each reported commit. An external manager may apply it long after the response."""
+        for request in self.requests.values():
+            for attempt in request.attempts:
+                if isinstance(attempt.answer, Committed) and attempt.answer.seq not in request.seqs:
+                    raise Violation(f"invariant 3: a request was not applied at the reported seq\n{request}")
+
+    def _fail(self, problem: str, *requests: BookingRequest) -> None:
+        self.world.violated(Violation("\n".join([problem, *map(str, requests)])))
+
+
+def _commits_after_reaching_a_voter(attempt: BookingAttempt, before_s: float) -> bool:
+    """Return whether an attempt has committed, and a manager had been asked to vote on it by the time ``before_s``.
+
+    If it was proposed again, its coordinator's own vote on the former flight does not count, since that node may have
+    been no voter any more. Nor do the flights of other coordinators, to which a client has sent copies.
+    """
+    if attempt.applied is None:
+        return False
+    flight = attempt.applied[1]
+    origin, incarnation, _ = flight.split(".")
+    return any(
+        vote.flight == flight or (vote.flight.startswith(f"{origin}.{incarnation}.") and vote.node_id != int(origin))
+        for vote in attempt.votes
+        if vote.at_s < before_s
+    )
