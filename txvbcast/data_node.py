@@ -96,6 +96,7 @@ class DataNode(Protocol):
         timeout_s: float = 5.0,
         request_id: str | None = None,
         user: str = "",
+        since: int | None = None,
         *,
         origin: int = 0,
     ) -> Deferred[Committed]:

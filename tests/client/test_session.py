@@ -176,7 +176,7 @@ class ConnectionTests(SessionCase):
     def test_welcome_puts_the_node_in_use(self) -> None:
         self.begin(program="p", cluster_id="c")
         produced = self.welcome(1, 1)
-        hello = wire.ClientHello(1, 1, "s", "p", "c", require_quorum=True)
+        hello = wire.ClientHello(1, 1, "s", "p", "c", require_quorum=True, wants_applied=True)
         self.assertEqual(self.sent(wire.ClientHello), [(1, hello)])
         self.assertEqual(self.of(Using, produced), [Using(1)])
         self.assertEqual((self.session.node_id, self.session.cluster_id), (1, "c"))

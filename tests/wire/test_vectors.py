@@ -28,7 +28,9 @@ SENDER = 3
 _LINE_BYTES = 32
 #: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
 LATER_FIELDS = {
+    "ClientHello.wants_applied",
     "EndChanges.owner",
+    "Failed.applied",
     "Failed.code",
     "FlightId.nonce",
     "ForwardFailed.code",
@@ -38,8 +40,12 @@ LATER_FIELDS = {
     "HeartbeatReply.slow",
     "Inactive.continues",
     "Inactive.owner",
+    "Label.since",
     "LogSummary.tentative",
+    "Pong.applied",
     "ProbeReply.newer",
+    "Submit.since",
+    "Welcome.applied",
 }
 
 

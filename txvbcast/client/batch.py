@@ -37,6 +37,8 @@ class Batch:
     :ivar unreported: the number of transactions whose outcome has not been reported.
     :ivar failures: the latest failure of each HELD transaction, by offset.
     :ivar attempts: the transmissions of this batch for which responses are still outstanding.
+    :ivar since: a seq that was committed before the first attempt, or None until that attempt.
+    :ivar restarted: a later such seq for each transaction whose earlier attempts had no effect, by offset.
     """
 
     ticket: int
@@ -52,6 +54,13 @@ class Batch:
     unreported: int
     failures: dict[int, CallFailure] = attrs.field(factory=dict)
     attempts: list[Attempt] = attrs.field(factory=list)
+    since: int | None = None
+    restarted: dict[int, int] = attrs.field(factory=dict)
+
+    def since_of(self, start: int, end: int) -> int:
+        """Return a seq up to which no attempt has committed any transaction from ``start`` up to ``end``."""
+        since = self.since or 0
+        return min(self.restarted.get(offset, since) for offset in range(start, end)) if self.restarted else since
 
     def in_state(self, state: int, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Yield the start and end of each range of transactions in ``state`` between ``start`` and ``end``."""

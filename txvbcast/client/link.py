@@ -44,6 +44,8 @@ class NodeLink:
     :ivar is_guest: whether the client serves an external resource manager whose home is another node.
     :ivar outstanding: the number of transactions that the node has not answered.
     :ivar newest: the highest message type number that the node understands.
+    :ivar applied: the highest committed seq that the node has reported.
+    :ivar takes_since: whether the node understands the ``since`` of a Submit.
     :ivar attempts: the Submit messages that are not fully answered, by message ID.
     :ivar queries: the outstanding queries, by message ID.
     """
@@ -64,6 +66,8 @@ class NodeLink:
     outstanding_max: int = 0
     payload_bytes_max: int = 0
     newest: int = 0
+    applied: int = 0
+    takes_since: bool = False
     attempts: dict[int, Attempt] = attrs.field(factory=dict)
     queries: dict[int, Query] = attrs.field(factory=dict)
 

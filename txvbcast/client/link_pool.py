@@ -100,6 +100,7 @@ class LinkPool:
             link.silence_timeout_s = welcome.heartbeat_timeout_ms / 1000
         link.payload_bytes_max = welcome.payload_bytes_max
         link.newest = welcome.newest
+        link.applied, link.takes_since = welcome.applied or 0, welcome.applied is not msgspec.UNSET
         link.target.answered(welcome.node_id)
 
     def _mismatch(self, welcome: Welcome) -> str:

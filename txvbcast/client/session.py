@@ -83,7 +83,14 @@ class Session:
         self.name = name
         self._out: list[Effect] = []
         hello = wire.ClientHello(
-            VERSION, VERSION, name, self._program, cluster_id, token=self._token, require_quorum=True
+            VERSION,
+            VERSION,
+            name,
+            self._program,
+            cluster_id,
+            token=self._token,
+            require_quorum=True,
+            wants_applied=True,
         )
         self._links = LinkPool(targets, hello, self._silence_timeout_s, self._out)
         self._transactions = Transactions(name, *self._limits, self._out)
@@ -282,7 +289,10 @@ class Session:
                 if message.kind is wire.FailureKind.NO_QUORUM:
                     self._links.on_no_quorum(now_s, link)
                     return self._update_links(now_s)
-            case wire.Values() | wire.Items() | wire.Outcome() | wire.Status():
+            case wire.Values() | wire.Items():
+                link.applied = max(link.applied, message.applied)  # a client that keeps reading sends no Ping
+                self._queries.on_answer(link, message)
+            case wire.Outcome() | wire.Status():
                 self._queries.on_answer(link, message)
             case wire.Changes() | wire.Spans() | wire.LeaseLeft() | wire.Work() | wire.VotesCast():
                 self._queries.on_answer(link, message)
@@ -300,6 +310,7 @@ class Session:
                     self._links.on_no_quorum(now_s, link)
                     return self._update_links(now_s)
             case wire.Pong(nodes=nodes):
+                link.applied = max(link.applied, message.applied or 0)
                 if nodes:
                     self._links.targets.learn(nodes)
                     return self._update_links(now_s)

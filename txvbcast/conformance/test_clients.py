@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from txvbcast.conformance.case import ConformanceCase, checks
 from txvbcast.conformance.certificates import Authority
 from txvbcast.conformance.client import REQUEST_TIMEOUT_MS, Client
+from txvbcast.conformance.cluster import Cluster
 from txvbcast.conformance.raw import raw_body, raw_frame
 from txvbcast.conformance.setting import CLUSTER_NAME
 from txvbcast.conformance.steps import switch_off
@@ -55,6 +56,47 @@ def _commit(client: Client, payload: bytes, **changes: object) -> c.Committed:
 def _failure_kinds(client: Client, submit: c.Submit) -> set[FailureKind | None]:
     """Return the kinds of failure among the responses to ``submit``, with None for a commit."""
     return {each.kind if isinstance(each, c.Failed) else None for each in _responses(client, submit)}
+
+
+def _apply_requests(cluster: Cluster, *labels: Label) -> int:
+    """Commit an entry with an empty payload for each labelled transaction, and return its seq."""
+    payloads = [b""] * sum(label.count for label in labels)
+    return cluster.master.replicate(cluster.master.flight(*payloads, labels=labels)).seq
+
+
+class EvictionTests(ConformanceCase):
+    @checks("CLIENT-17")
+    def test_session_with_many_requests_gives_up_only_its_own(self) -> None:
+        cluster = self.start_follower()
+        client, payload = cluster.client(), put_payload("key", b"value")
+        original = _commit(client, payload, request_ids=("name",))
+
+        seqs = [_apply_requests(cluster, Label(8192, "kv", "large", first)) for first in range(1, 65_537, 8192)]
+
+        self.assertEqual(_commit(client, payload, request_ids=("name",)).seq, original.seq)
+        self.assertEqual(_commit(client, b"", request_ids=("large#2",)).seq, seqs[0])
+        dropped = client.submit(b"", request_ids=("large#1",))
+        self.assertEqual(_failure_kinds(client, dropped), {FailureKind.OUTCOME_UNKNOWN})
+
+    @checks("CLIENT-17", "CLIENT-18", "CLIENT-19")
+    def test_resend_is_refused_once_its_session_is_forgotten(self) -> None:
+        cluster = self.start_follower()
+        client, payload = cluster.client(wants_applied=True), put_payload("key", b"value")
+        since = client.welcome.applied
+        original = _commit(client, payload, first=1, since=since)
+        kept = _apply_requests(cluster, Label(1, "kv", "kept"))
+        for names in (range(first, 9999, 5) for first in range(5)):
+            last = _apply_requests(cluster, *(Label(1, "kv", str(name)) for name in names))
+        self.assertEqual(_commit(client, b"", request_ids=("kept",), since=since).seq, kept)
+        _commit(client, put_payload("other", b"value"), first=2, since=last)
+
+        resend = client.submit(payload, first=1, since=since)
+
+        failed = client.expect(c.Failed, batch=resend.batch, kind=FailureKind.OUTCOME_UNKNOWN, code="session-forgotten")
+        self.assertGreater(failed.applied or 0, last)
+        client.send(c.Ping(5))
+        self.assertGreater(client.expect(c.Pong, number=5).applied or 0, last)
+        self.assertEqual(client.get("key", linearizable=True), Value(b"value", original.seq))
 
 
 class TransactionTests(ConformanceCase):

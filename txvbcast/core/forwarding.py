@@ -92,8 +92,14 @@ class Forwarding:
         identity = self.context.links[peer]
         return identity.level >= FORWARD_LEVEL and not identity.witness and self.context.now_s >= again_s
 
-    def forward(self, to: int, flight_id: FlightId, batch: PendingFlight) -> None:
-        """Forward a flight to member ``to``."""
+    def forward(self, to: int, flight_id: FlightId, batch: PendingFlight, since: int | None = None) -> None:
+        """Forward a flight to member ``to``.
+
+        :param since: from ``FINALITY_LEVEL`` on, a committed seq. Labels with a request ID get it unless they have one,
+            so that a resubmission is safe even if the log forgets their session.
+        """
+        if since is not None:
+            batch.labels = tuple([_with_since(label, since) for label in batch.labels])
         self.context.reach(CoverageProbe.FORWARDED_WHILE_AWAY)
         batch.forwarded_s = self.context.now_s
         self.in_progress[flight_id] = (to, batch)
@@ -190,6 +196,11 @@ class Forwarding:
         if flight_id in self.in_progress:
             to, batch = self.in_progress.pop(flight_id)
             self.context.out.append(ReplyUnknown(tuple(tx_slice for _, tx_slice in batch.unanswered), reason, (to,)))
+
+
+def _with_since(label: Label, since: int) -> Label:
+    needs_one = label.session is not None and label.since is msgspec.UNSET
+    return msgspec.structs.replace(label, since=since) if needs_one else label
 
 
 def _failure(tx_slice: SubmissionSlice, message: ForwardFailed) -> Effect:

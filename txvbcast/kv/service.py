@@ -198,20 +198,32 @@ class KeyValueService:
         raise Overloaded("too many concurrent puts keep the same value; try again later")
 
     async def submit(
-        self, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, user: str = ""
+        self,
+        payload: bytes,
+        mode: Mode,
+        timeout_s: float,
+        request_id: str | None,
+        user: str = "",
+        since: int | None = None,
     ) -> tuple[Committed, CommandResult]:
         """Submit an encoded command with options of its own. Return its position in the log and its result.
 
         :raises ValueError: an argument is invalid, or the request ID was used for another kind of transaction.
         """
-        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user)
+        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user, since)
         return committed, checked(_decoded(decode_outcome, committed), committed.seq)
 
     async def write(
-        self, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, user: str = ""
+        self,
+        payload: bytes,
+        mode: Mode,
+        timeout_s: float,
+        request_id: str | None,
+        user: str = "",
+        since: int | None = None,
     ) -> tuple[Committed, KvResult]:
         """Submit an encoded put or delete of one key, as :meth:`submit` does. The result reports a version mismatch."""
-        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user)
+        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user, since)
         return committed, _decoded(decode_result, check_limits(committed))
 
     async def _catch_up(self, result: CommandResult, timeout_s: float) -> None:

@@ -57,6 +57,8 @@ class ClientHello(msgspec.Struct, frozen=True):
     :ivar token: the token that authenticates the client over TLS; empty if it uses a certificate, or is anonymous.
     :ivar require_quorum: whether queries that need a quorum fail with ``no-quorum`` as soon as the node has lost it,
         instead of waiting for it to return.
+    :ivar wants_applied: whether the node should report ``applied`` in :class:`Welcome`, :class:`Pong` and
+        :class:`Failed`. Versions up to 0.6.0 never do.
     """
 
     version_min: Positive
@@ -67,6 +69,7 @@ class ClientHello(msgspec.Struct, frozen=True):
     standby: bool = False
     token: str = ""
     require_quorum: bool = False
+    wants_applied: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):
@@ -85,6 +88,7 @@ class Welcome(msgspec.Struct, frozen=True):
         resort.
     :ivar heartbeat_timeout_ms: the silence after which nodes consider each other failed; 0 if not reported.
     :ivar newest: the highest message type number that the node supports; 0 means 162.
+    :ivar applied: the seq that the node has applied, if the client wants it.
     """
 
     version: Positive
@@ -98,6 +102,7 @@ class Welcome(msgspec.Struct, frozen=True):
     passes_on: bool = False
     heartbeat_timeout_ms: Count = 0
     newest: Count = 0
+    applied: Count | msgspec.UnsetType = msgspec.UNSET
 
 
 class Refused(msgspec.Struct, frozen=True):
@@ -138,10 +143,12 @@ class Pong(msgspec.Struct, frozen=True):
 
     :ivar number: the number from the Ping; 0 for an update of the node list.
     :ivar nodes: all nodes of the cluster if ``number`` is 0; otherwise empty.
+    :ivar applied: the seq that the node has applied, if the client wants it and has sent a Ping.
     """
 
     number: Count
     nodes: tuple[NodeLine, ...] = ()
+    applied: Count | msgspec.UnsetType = msgspec.UNSET
 
 
 # --- transactions ------------------------------------------------------------------------
@@ -159,6 +166,8 @@ class Submit(msgspec.Struct, frozen=True):
     :ivar payloads: one payload per transaction.
     :ivar request_ids: one application-chosen request ID per transaction. If present, ``first`` and ``done`` are
         ignored.
+    :ivar since: a seq that was committed before the first attempt of each transaction, for its label. It is
+        ignored below feature level 15.
     """
 
     batch: Positive
@@ -169,6 +178,7 @@ class Submit(msgspec.Struct, frozen=True):
     done: Count
     payloads: tuple[bytes, ...]
     request_ids: tuple[str, ...] | None = None
+    since: Count | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         if self.request_ids is not None:
@@ -209,8 +219,11 @@ class Failed(msgspec.Struct, frozen=True):
     :ivar kind: the kind of failure.
     :ivar reason: a human-readable explanation.
     :ivar who: the IDs of the nodes that the reason refers to.
-    :ivar code: ``id-reused`` if the request ID belongs to another transaction, ``result-dropped`` if the result of a
-        duplicate is no longer kept, or ``no-space``; absent for other causes, and up to version 0.5.0.
+    :ivar code: ``id-reused`` if the request ID belongs to another transaction, ``result-dropped`` if its session has
+        passed its number, ``already-applied`` if it was applied but the result is no longer kept,
+        ``session-forgotten`` if this attempt had no effect because an earlier one may have been forgotten, or
+        ``no-space``; absent for other causes, and up to version 0.5.0.
+    :ivar applied: the seq that the node has applied, if the client wants it and ``code`` is ``session-forgotten``.
     """
 
     batch: Positive
@@ -219,6 +232,7 @@ class Failed(msgspec.Struct, frozen=True):
     reason: str
     who: tuple[int, ...] = ()
     code: str | msgspec.UnsetType = msgspec.UNSET
+    applied: Count | msgspec.UnsetType = msgspec.UNSET
 
 
 # --- queries -----------------------------------------------------------------------------

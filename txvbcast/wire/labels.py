@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 
 import msgspec
+from msgspec import UNSET
 
 from txvbcast.wire.messages import INT64_MAX, Flight, Label
 
@@ -53,17 +54,17 @@ class Request(msgspec.Struct, frozen=True):
         return cls(text)
 
 
-def label_of_one(rm: str, request_id: str | None, user: str = "") -> Label:
+def label_of_one(rm: str, request_id: str | None, user: str = "", since: int | None = None) -> Label:
     """Return the :class:`Label` that carries one transaction's resource manager, request ID and user."""
     if request_id is None:
         return Label(1, rm)
     request = Request.parse(request_id)
-    return Label(1, rm, request.session, request.number, user=user or msgspec.UNSET)
+    return Label(1, rm, request.session, request.number, user=user or UNSET, since=UNSET if since is None else since)
 
 
 def is_deduplicated(label: Label) -> bool:
     """Return whether the labelled transactions are applied at most once, however often they are submitted."""
-    return label.session is not None or label.forward_session is not msgspec.UNSET
+    return label.session is not None or label.forward_session is not UNSET
 
 
 def cut(labels: Sequence[Label], ranges: Iterable[range]) -> Iterator[tuple[Label, ...]]:
@@ -111,7 +112,7 @@ def _remaining_labels(flight: Flight) -> Iterator[Label]:
 
 
 def _is_valid(label: Label) -> bool:
-    if label.forward_session is not msgspec.UNSET and (label.session is not None or not label.first):
+    if label.forward_session is not UNSET and (label.session is not None or not label.first):
         return False
     if not is_deduplicated(label):
         return True

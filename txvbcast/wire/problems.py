@@ -24,4 +24,6 @@ class FailureCode(StrEnum):
 
     ID_REUSED = "id-reused"
     RESULT_DROPPED = "result-dropped"
+    ALREADY_APPLIED = "already-applied"
+    SESSION_FORGOTTEN = "session-forgotten"
     NO_SPACE = "no-space"

@@ -17,4 +17,11 @@ WRONG = (
         old="found, kind_of(error)",
         new="found, FailureKind.ABORTED",
     ),
+    WrongNode(
+        name="applies_the_resend_of_a_forgotten_session",
+        case="test_resend_is_refused_once_its_session_is_forgotten",
+        module="txvbcast.node.managers.dedup",
+        old="self._forgotten.add(name, seq)",
+        new="pass",
+    ),
 )

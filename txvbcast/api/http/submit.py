@@ -17,12 +17,20 @@ from txvbcast.kv.service import RequestIdReused, check_limits
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.visibility import Visibility
-from txvbcast.wire.messages import Mode
+from txvbcast.wire.messages import INT64_MAX, Mode
+from txvbcast.wire.problems import FailureCode
 
 #: The query parameters of a request that changes the key-value store.
 PARAMETERS: Final = ("mode", "timeout_ms", "request_id")
 
 T = TypeVar("T")
+
+
+def _since(request: Request) -> int | None:
+    """Return the seq in ``Vbcast-Since``. It is a header because earlier versions reject unknown parameters."""
+    value = request.getHeader(b"Vbcast-Since")
+    headers = {} if value is None else {"Vbcast-Since": value.decode(errors="replace")}
+    return parsing.number(headers, "Vbcast-Since", 0, INT64_MAX)
 
 
 @attrs.frozen
@@ -45,12 +53,13 @@ class Submitter:
     ) -> Committed:
         """Submit a transaction and wait for it to commit. ``field`` and the errors are as for :meth:`guard`."""
         with self.guard(payload, request_id, field):
-            return check_limits(await self.node.submit(rm, payload, mode, timeout_s, request_id, self._user(request)))
+            user, since = self._user(request), _since(request)
+            return check_limits(await self.node.submit(rm, payload, mode, timeout_s, request_id, user, since))
 
     async def submit_to_store(
         self,
         request: Request,
-        submit: Callable[[bytes, Mode, float, str | None, str], Awaitable[T]],
+        submit: Callable[[bytes, Mode, float, str | None, str, int | None], Awaitable[T]],
         payload: bytes,
         query: Mapping[str, str],
         field: str,
@@ -59,7 +68,7 @@ class Submitter:
         mode = parsing.mode(query.get("mode", Mode.BROADCAST.value))
         request_id, timeout_s = parsing.request_id(query), parsing.timeout_s(query)
         with self.guard(payload, request_id, field):
-            return await submit(payload, mode, timeout_s, request_id, self._user(request))
+            return await submit(payload, mode, timeout_s, request_id, self._user(request), _since(request))
 
     def _user(self, request: Request) -> str:
         return Visibility(self.access, auth_of(request)).limited_user
@@ -80,6 +89,8 @@ class Submitter:
             problem = problem_from(error)
             if request_id is not None:
                 problem.extensions["request_id"] = request_id
+            if error.code in (FailureCode.SESSION_FORGOTTEN, FailureCode.ALREADY_APPLIED):
+                problem.extensions.update(code=error.code, applied=self.node.applied)
             raise problem from error
         except RequestIdReused as error:
             raise bad_field("request_id", str(error)) from error

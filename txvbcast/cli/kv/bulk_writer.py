@@ -12,6 +12,7 @@ import attrs
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.connection.failover import Failover
+from txvbcast.cli.connection.resends import Resender
 from txvbcast.cli.kv.jsonl import KeyLine
 from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id
@@ -37,6 +38,7 @@ class KeyWriter:
     written: int = 0
     left_alone: int = 0
     _failures: list[CommandError] = attrs.field(factory=list)
+    _resender: Resender = attrs.field(factory=Resender)
     _lock: Lock = attrs.field(factory=Lock)
 
     def write(self, lines: Iterator[KeyLine], count: int) -> None:
@@ -80,7 +82,7 @@ class KeyWriter:
         request_id = new_request_id()  # lets another node deduplicate a retry
         query = {"timeout_ms": to_ms(timeout_s), "if_version": 0 if self.if_absent else None, "request_id": request_id}
         try:
-            nodes.call(lambda api: api.send("PUT", path, query, line.value, timeout_s))
+            self._resender.write(nodes, lambda api, seq: api.send("PUT", path, query, line.value, timeout_s, since=seq))
         except CommandError as failed:
             if "found_version" not in failed.document:
                 where = f"{line.place}, key {printable(line.key)}"
