@@ -7,8 +7,9 @@ from itertools import product
 from twisted.trial import unittest
 
 from txvbcast.errors import OutcomeUnknown
-from txvbcast.sim.checks.reverts import IntactDisks
+from txvbcast.sim.checks.reverts import IntactDisks, RevertEvidence
 from txvbcast.sim.reverts import Generations
+from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
@@ -129,6 +130,34 @@ class DetectionTests(RevertCase):
         self.revert(1)
         self.assertEqual(self.write(1, b"k=after").kind, "OutcomeUnknown")
         self.assert_readmitted(1)
+
+
+class FalseAbortTests(RevertCase):
+    def setUp(self):
+        """Revert a coordinator to the middle of a vote, and let its clock jump past the deadline."""
+
+        def propose(world):
+            world.submit(3, b"k=once", Mode.TWO_PHASE)
+            world.run(0.00005)
+
+        world, self.evidence = self.start(before_snapshot=propose), RevertEvidence()
+        world.watchers.add(self.evidence)
+        self.evidence.on_world(world)
+        world.run(3.0)
+        world.revert(3, self.replay().nodes[3], 0.01)
+        world.run(2.5)
+        world.thaw(3)
+
+    def test_only_the_aborted_flight_is_excused(self):
+        self.assert_readmitted(3)
+        self.assertEqual(self.world.nodes[3].recorder.aborted, [b"k=once"])
+        self.assertEqual(len(self.world.falsely_aborted), 1)
+        self.assertFalse(self.evidence.has_acted_unaware)
+
+    def test_excuse_for_another_flight_does_not_apply(self):
+        self.world.falsely_aborted = {"3.1.99"}
+        with self.assertRaisesRegex(Violation, "already aborted"):
+            self.world.run(5.0)
 
 
 class IdentityTests(RevertCase):

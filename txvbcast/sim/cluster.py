@@ -54,6 +54,7 @@ class Cluster:
     :ivar given_up: the members whose disk an operator has declared lost.
     :ivar lost_disks: the nodes' former disks, as they were when they were replaced.
     :ivar reverted_disks: the IDs of the disks that were replaced by an earlier copy of themselves.
+    :ivar falsely_aborted: the committed flights that a reverted node has aborted before it knew of its revert.
     :ivar removed: the nodes that exited after learning of their removal.
     :ivar lossy: whether disks may silently lose committed entries, so that logs can diverge.
     :ivar quarantined: the nodes that stopped because their log diverged, each with its error message.
@@ -103,6 +104,7 @@ class Cluster:
         self.given_up: set[int] = set()
         self.lost_disks: list[tuple[int, Disk]] = []
         self.reverted_disks: set[str] = set()
+        self.falsely_aborted: set[str] = set()
         self.removed: set[int] = set()
         self.lossy = False
         self.quarantined: list[tuple[int, str]] = []

@@ -27,6 +27,7 @@ class Recorder:
     :ivar released: the transactions aborted in this incarnation, which must not be committed any more.
     :ivar refuse: returns the reason to vote against a transaction, or an empty string to accept it.
     :ivar wrong: called with a description of each illegal call.
+    :ivar is_abort_excused: returns whether a transaction may be committed although it was aborted.
     :ivar later: schedules a delayed vote. None makes the recorder vote immediately.
     :ivar held: the votes that are withheld while ``holding`` is true.
     """
@@ -43,6 +44,7 @@ class Recorder:
         self.released: set[tuple[str, int, bytes]] = set()
         self.refuse: Callable[[Tx], str] = lambda tx: ""
         self.wrong: Callable[[str], None] = _raise
+        self.is_abort_excused: Callable[[Tx], bool] = lambda tx: False
         self.later: Callable[[Callable[[], None]], None] | None = None
         self.holding = False
         self.held: list[tuple[Deferred[bool | Refused], Tx]] = []
@@ -79,7 +81,7 @@ class Recorder:
 
     def commit(self, tx: Tx) -> bytes:
         """Record the transaction as applied, and update its register."""
-        if (tx.flight, tx.index, tx.payload) in self.released:
+        if (tx.flight, tx.index, tx.payload) in self.released and not self.is_abort_excused(tx):
             self.wrong(f"commit {tx}, which it has already aborted")
         if self.prepared.pop((tx.flight, tx.index), tx).payload != tx.payload:
             self.wrong(f"commit {tx} in place of another one that it has prepared")

@@ -35,6 +35,7 @@ from txvbcast.sim.reverts import Reverts
 from txvbcast.sim.scarcity import Resources
 from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.starved_masters import StarvedMasters
+from txvbcast.sim.verdict import Exemption
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -202,6 +203,7 @@ class Swarm:
                 raise
             self.world.exemptions[exemption.value] += 1
             self.is_excused = True
+        self.world.exemptions.update(Exemption.FALSE_ABORT.value for _ in self.world.falsely_aborted)
         return self.world
 
     def _finish(self) -> World:

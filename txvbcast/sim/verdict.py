@@ -53,6 +53,7 @@ class Exemption(enum.Enum):
     NOT_READMITTED = "no majority without the reverted nodes"
     ALL_COPIES_REVERTED = "every copy of a write reverted"
     ACTED_UNAWARE = "a reverted node acted before evidence reached it"
+    FALSE_ABORT = "a reverted node aborted a committed flight"
     LATER_MEMBERS_UNLINKED = "a bootstrap before a later member had a link"
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from txvbcast.core.effects import Effect, Persist, Send
 from txvbcast.core.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received
+from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
@@ -87,7 +88,8 @@ class RevertEvidence(Watcher):
                 self._ordered.setdefault(node, effect.entries[0])
             elif type(effect) is Send and type(effect.message) is messages.Withdraw and effect.message.seq == 0:
                 committed = (entry.flight.id for entry in self.world.applied if entry.flight)
-                self.has_acted_unaware |= effect.message.flight in committed  # its vote has timed out in the image
+                if effect.message.flight in committed:  # its vote has timed out in the image
+                    self.world.falsely_aborted.add(flight_name(effect.message.flight))
             elif type(effect) is Send and isinstance(effect.message, _ACTIONS):
                 is_linked = self.world.network.sample_link(node.node_id, effect.to) is not None
                 has_evidence = (self.world.nodes[effect.to], replica.context.disk_id) in self._lost
