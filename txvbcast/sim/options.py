@@ -117,6 +117,8 @@ class Options:
     :ivar hold_max_s: the longest time for which absences suspend a lease.
     :ivar starved: the situation of :mod:`~txvbcast.sim.starved_masters` that takes the place of ``faults``, if any.
     :ivar bookings: the options of :mod:`~txvbcast.sim.bookings`, if its workload and faults are added to ``faults``.
+    :ivar checkpoint_ms: the interval between the checkpoints of a lease, if it is shortened.
+    :ivar pin_s: for how long the log stays pinned for a silent member, if that is shortened.
     """
 
     nodes: int
@@ -161,6 +163,8 @@ class Options:
     hold_max_s: float = LeasesConfig().hold_max_s
     starved: str = ""
     bookings: BookingOptions | None = None
+    checkpoint_ms: int | None = None
+    pin_s: float | None = None
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False, may_book: bool = True) -> Options:
@@ -209,6 +213,8 @@ class Options:
             compactions=Random(f"compactions {seed} {soak}").random() < COMPACTIONS_SHARE,
             kv_clients=Random(f"key-value clients {seed} {soak}").random() < KV_CLIENTS_SHARE,
             aimed=Random(f"aimed faults {seed} {soak}").random() < AIMED_SHARE,
+            checkpoint_ms=None if soak else Random(f"lease checkpoints {seed}").choice([None, None, 300, 700]),
+            pin_s=None if soak else Random(f"log pins {seed}").choice([None, None, 0.2, 1.0]),
         )
         if may_book and not soak and (bookings := Random(f"booking mode {seed}")).random() < BOOKINGS_SHARE:
             return options._draw_bookings(bookings)
@@ -331,6 +337,7 @@ class Options:
             flight_bytes=limits.flight_bytes,
             pending=limits.pending,
             window=WINDOW_ENTRIES,
+            pin_s=None,
             programs=0,
             comings=False,
         )

@@ -33,6 +33,7 @@ from txvbcast.sim.platform_operations import PlatformOperations
 from txvbcast.sim.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.reverts import Reverts
 from txvbcast.sim.scarcity import Resources
+from txvbcast.sim.short_timers import ShortTimers
 from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.starved_masters import StarvedMasters
 from txvbcast.sim.verdict import Exemption
@@ -108,6 +109,7 @@ class Swarm:
         self._random = Random(f"applications {seed}")
         self._clients = Clients(options, Random(f"clients {seed}"))
         self._windows = _Windows(options.window)
+        self._timers = ShortTimers(options.checkpoint_ms, options.pin_s)
         self.resources = Resources(options.scarcity) if options.scarcity.scarce_nodes or options.replayed else None
         watchers = (*watchers, self.resources) if self.resources else watchers
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
@@ -126,7 +128,7 @@ class Swarm:
         self.bookings = BookingRun(seed, options.bookings, CLIENT_CONDITIONS) if options.bookings else None
         bookings = self.bookings.watchers if self.bookings else ()
         clients = (self._clients, *remote, *compactions, *kv_clients, *bookings, *reads)
-        self.world = self._make_world((self._windows, *clients, *progress, *holders, *watchers))
+        self.world = self._make_world((self._windows, self._timers, *clients, *progress, *holders, *watchers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
             self.world, Random(f"faults {seed}"), options.pauses_lose_packets, options.traits
@@ -215,6 +217,7 @@ class Swarm:
         self.compactions.stop()
         self._injector.stop_faults()
         self._windows.stop_faults()
+        self._timers.stop_faults()
         world.network.conditions = attrs.evolve(self.options.conditions, link_break=0.0)
         if self.options.lossy:  # Only an operator can choose between diverged histories if none has a quorum.
             world.run(LOSSY_END_TIMEOUTS * world.config.heartbeat.timeout_s)
