@@ -103,7 +103,14 @@ class DataNode(Protocol):
         """Submit a transaction.  The Deferred fires once it is committed."""
 
     def submit_validated(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink
+        self,
+        payloads: tuple[bytes, ...],
+        labels: tuple[Label, ...],
+        mode: Mode,
+        timeout_s: float,
+        sink: OutcomeSink,
+        *,
+        has_generated_ids: bool = False,
     ) -> int:
         """Submit transactions, and report the outcome of each to ``sink``. Return a ticket for :meth:`forget`."""
 

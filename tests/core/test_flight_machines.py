@@ -7,9 +7,10 @@ from typing import Any
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
-from tests.core.samples import context, effects, examples, flight, journal, only, to_self
+from tests.core.samples import context, effects, entry, examples, flight, journal, only, standing, to_self
 from tests.properties import given
 from txvbcast.config import LimitsConfig
+from txvbcast.core.attempts import KnownAttempts
 from txvbcast.core.context import TURN
 from txvbcast.core.coordinator import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Coordinator
 from txvbcast.core.disk_identity import DiskRegistry
@@ -31,7 +32,7 @@ from txvbcast.core.participant import Participant
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.labels import Request, requests
-from txvbcast.wire.messages import Decide, Flight, Label, Mode, Propose, Refusal, Vote, Withdraw
+from txvbcast.wire.messages import Decide, Flight, Label, Mode, Propose, Refusal, Standing, Vote, Withdraw
 
 BROADCAST, TWO_PHASE, THREE_PHASE = Mode.BROADCAST, Mode.TWO_PHASE, Mode.THREE_PHASE
 VOTED = (TWO_PHASE, THREE_PHASE)
@@ -516,7 +517,8 @@ class WithdrawTests(unittest.SynchronousTestCase):
         """Found by simulation: a lagging participant released a flight that it had to apply a moment later."""
         shared = context(2)
         log = journal(shared)
-        connection = Participant(shared, log, Mastership.make(shared, log, DiskRegistry(shared, log)))
+        attempts = KnownAttempts(shared, log, Coordinator(shared, log))
+        connection = Participant(shared, log, Mastership.make(shared, log, DiskRegistry(shared, log)), attempts)
         proposed = flight(1, mode=Mode.TWO_PHASE)
         connection.on_propose(proposed, voting=True)
         connection.on_prepared(proposed.id, ())
@@ -558,7 +560,10 @@ class CoordinatorQueueTests(unittest.SynchronousTestCase):
         self.assertEqual(second.labels, (Label(2, "kv", "a", first=9, done=6),))
 
         connection.on_vote(3, Vote(first.id, (Refusal(1, "no"),)))
-        connection.on_own_standing(1)
+        connection.journal.append((entry(1, standing(2, Standing.NORMAL)),))
+        connection.journal.commit(1)
+        list(connection.journal.take_applicable())
+        connection.requeue_fenced()
         effects(shared)
         connection.dispatch()
         reproposed = self.proposals(connection)

@@ -116,7 +116,8 @@ class ConfirmationTests(AbsentMasterCase):
     def test_confirmation_waits_for_transactions_that_were_queued_when_the_change_began(self) -> None:
         world = self.start()
         world.nodes[3].recorder.holding = True
-        world.clock.post(0.1, world.nodes[3].recorder.answer)
+        for at_s in 0.1, 0.2:  # the absence fences the flight, so there are two votes
+            world.clock.post(at_s, world.nodes[3].recorder.answer)
         outcome = world.submit(2, b"queued", Mode.TWO_PHASE)
         self.announce(2)
         self.assertTrue(self.receipt(2).confirmed)

@@ -33,6 +33,7 @@ LATER_FIELDS = {
     "Failed.applied",
     "Failed.code",
     "FlightId.nonce",
+    "Forward.fenced",
     "ForwardFailed.code",
     "Heartbeat.backlogged",
     "HeartbeatReply.backlogged",
@@ -46,6 +47,7 @@ LATER_FIELDS = {
     "ProbeReply.newer",
     "Submit.since",
     "Welcome.applied",
+    "Vote.attempts",
 }
 
 

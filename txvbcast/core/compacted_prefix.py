@@ -41,7 +41,8 @@ class CompactedPrefix(msgspec.Struct, frozen=True):
 
     :ivar payload_bytes: the total payload size of the entries.
     :ivar runs: the latest epochs in the log, each with its first seq.
-    :ivar members: the rows of the membership table. ``removed``, ``records`` and ``given_up`` are its other fields.
+    :ivar members: the rows of the membership table. ``removed``, ``records``, ``given_up`` and ``cohort_since`` are its
+        other fields.
     :ivar chain: the hash chain; absent if the chain has not started by ``seq``.
     :ivar seen: the completed flights, sorted by origin.
     :ivar marks: the compaction points in the log that this node retains.
@@ -57,6 +58,7 @@ class CompactedPrefix(msgspec.Struct, frozen=True):
     records: tuple[str, ...] = ()
     given_up: tuple[str, ...] | UnsetType = UNSET
     chain: ChainHead | UnsetType = UNSET
+    cohort_since: int | UnsetType = UNSET
 
     @property
     def epoch(self) -> int:

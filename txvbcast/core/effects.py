@@ -14,6 +14,7 @@ from txvbcast.wire.messages import (
     Flight,
     FlightId,
     Forward,
+    Label,
     LeaseMessage,
     MemberLine,
     Message,
@@ -197,16 +198,18 @@ class SubmissionSlice(msgspec.Struct, frozen=True):
     :ivar ticket: the driver's id for the submission.
     :ivar in_doubt: the transactions were forwarded and the response was lost, so a later failure does not prove that
         they were not applied.
+    :ivar has_chosen_ids: a caller may have chosen their request IDs, and so may have submitted them before.
     """
 
     ticket: int
     offset: int
     count: int
     in_doubt: bool = False
+    has_chosen_ids: bool = False
 
     def part(self, begin: int, end: int) -> SubmissionSlice:
         """Return the sub-slice from ``begin`` up to ``end``, both relative to the start of this slice."""
-        return SubmissionSlice(self.ticket, self.offset + begin, end - begin, self.in_doubt)
+        return SubmissionSlice(self.ticket, self.offset + begin, end - begin, self.in_doubt, self.has_chosen_ids)
 
 
 class ReplyCommitted(msgspec.Struct, frozen=True):
@@ -242,6 +245,20 @@ class ReplyAborted(msgspec.Struct, frozen=True):
     who: tuple[int, ...] = ()
     no_quorum: bool = False
     code: str = ""
+
+
+class ReplyUnlessApplied(msgspec.Struct, frozen=True):
+    """Fail one transaction with ``Aborted``, unless an earlier entry has applied its request.
+
+    :ivar is_own_conflict: whether the veto may be due to the reservation of another attempt of the same request.
+    """
+
+    tx_slice: SubmissionSlice
+    label: Label
+    payload: bytes
+    reason: str
+    who: tuple[int, ...]
+    is_own_conflict: bool = False
 
 
 class ReplyUnknown(msgspec.Struct, frozen=True):
@@ -384,6 +401,7 @@ Effect = Union[
     StopForRepair, ReadSnapshot, ReceiveSnapshotChunk,
     RetainSnapshot, Install, Prepare, Release, Apply, LevelReached, LeaseMessageReceived,
     ReplyCommitted, ReplyForwarded, ReplyAborted, ReplyUnknown, ReplyOverloaded, SubmitForwarded, ForgetResults,
+    ReplyUnlessApplied,
     ReadReady, ReadFailed, ChangeOpened, ChangeEstimated, ChangeAnswered, ChangeClosed, MoveAnswered, StopAllowed,
     QueueWithdrawn,
     Notify,

@@ -62,11 +62,13 @@ class Forwarding:
 
     :ivar in_progress: the forwarded flights that still lack results, each with the member that received it.
     :ivar refused_s: when each member last declined to submit because it was away itself.
+    :ivar fenced_seq: the applied seq when a 2PC or 3PC flight of this node was last fenced.
     """
 
     context: ReplicaContext
     in_progress: dict[FlightId, tuple[int, PendingFlight]] = attrs.field(factory=dict)
     refused_s: dict[int, float] = attrs.field(factory=dict)
+    fenced_seq: int = 0
     session: ForwardSession = attrs.field(
         default=attrs.Factory(lambda self: ForwardSession(self.context), takes_self=True)
     )
@@ -104,7 +106,8 @@ class Forwarding:
         batch.forwarded_s = self.context.now_s
         self.in_progress[flight_id] = (to, batch)
         timeout_ms = max(1, int(1000 * self.context.answer_within_s(batch.deadline_s - self.context.now_s)))
-        self.context.send(to, Forward(flight_id, batch.mode, timeout_ms, batch.items, batch.labels))
+        fenced = self.fenced_seq if batch.mode.voted and self.fenced_seq else msgspec.UNSET
+        self.context.send(to, Forward(flight_id, batch.mode, timeout_ms, batch.items, batch.labels, fenced))
 
     # --- results ---------- ----------------------------------------------------------
 

@@ -21,6 +21,7 @@ from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.member_entries import next_members_entry
 from txvbcast.core.membership_table import LeaveStep, Member, are_votes_kept, is_quorum, leave_step, unsafe_now
+from txvbcast.core.participant import Participant
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peer
@@ -52,6 +53,7 @@ class MemberMonitor:
     disks: DiskRegistry
     checks: QuorumChecks
     changes: VmChanges
+    participant: Participant
 
     def on_resumed(self, term: MasterTerm, message: Resumed) -> None:
         """Record a member's report that it is back (RESUMED), unless it has already reported a later return."""
@@ -145,7 +147,10 @@ class MemberMonitor:
         # While the log lists a stand-in as normal, 3PC transactions wait for its disk.
         is_behind = self.journal.stored < min(term.pace.tail_before, self.journal.committed)
         delays_3pc = is_behind and member.standing is Standing.NORMAL and self.journal.table.level >= PROGRESS_LEVEL
-        if traits == member.traits and (not traits or member.absence >= key) and not delays_3pc:
+        # Coordinators also wait for its vote, and it does not vote at all while the log lacks its incarnation.
+        is_outdated = member.standing is Standing.NORMAL or member.incarnation < self.context.incarnation
+        delays_vote = is_outdated and self.journal.table.cohort_since and self.participant.owes_vote
+        if traits == member.traits and (not traits or member.absence >= key) and not (delays_3pc or delays_vote):
             return None
         # A stand-in records its traits too, because they protect the votes and order the turns.
         departure = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)

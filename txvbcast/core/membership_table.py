@@ -18,6 +18,7 @@ from msgspec import UNSET, UnsetType
 
 from txvbcast.config import ProtocolConfig
 from txvbcast.wire.messages import (
+    FINALITY_LEVEL,
     NEW_DISK,
     PROGRESS_LEVEL,
     REVERTS_LEVEL,
@@ -180,6 +181,7 @@ class MembershipTable:
     :ivar records: permanent notes on the log's history, such as its restoration from a backup.
     :ivar strangers: nodes that are no longer configured, but appear in entries from before the log listed the members.
     :ivar given_up: the IDs of the disks that an operator has declared permanently lost.
+    :ivar cohort_since: the seq of the last entry that changed the :attr:`cohort`, or 0 below ``FINALITY_LEVEL``.
     """
 
     members: tuple[Member, ...]
@@ -187,6 +189,7 @@ class MembershipTable:
     records: tuple[str, ...] = ()
     strangers: tuple[Member, ...] = ()
     given_up: tuple[str, ...] = ()
+    cohort_since: int = 0
 
     # Cached, because it is needed for every entry and the table rarely changes.
     @cached_property
@@ -227,6 +230,17 @@ class MembershipTable:
     def normal(self) -> frozenset[int]:
         """Ids of the normal members."""
         return frozenset(self.ids_of(Standing.NORMAL))
+
+    @cached_property
+    def cohort(self) -> tuple[tuple[int, int, bool], ...]:
+        """The processes that must accept a 2PC or 3PC flight, as (node ID, incarnation, whether it is a witness)."""
+        normal = (member for member in self.members if member.standing is Standing.NORMAL)
+        return tuple((member.node_id, member.incarnation, member.role is Role.WITNESS) for member in normal)
+
+    @cached_property
+    def has_normal_replica(self) -> bool:
+        """Whether any member of the cohort has resource managers. Otherwise only a stand-in master's vote counts."""
+        return self.can_lead(self.normal)
 
     @cached_property
     def away(self) -> tuple[int, ...]:
@@ -300,7 +314,7 @@ def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> Mem
     )
     if table.get(entry.node_id) is None:
         return attrs.evolve(table, strangers=_with(table.strangers, after))
-    return attrs.evolve(table, members=_with(table.members, after))
+    return _with_cohort(table, seq, attrs.evolve(table, members=_with(table.members, after)))
 
 
 def with_members(table: MembershipTable, seq: int, entry: MembersEntry) -> MembershipTable:
@@ -323,7 +337,16 @@ def with_members(table: MembershipTable, seq: int, entry: MembersEntry) -> Membe
         members = tuple(attrs.evolve(member, level=entry.level) for member in members)
     records = (*table.records, entry.record) if entry.record else table.records
     given_up = (*table.given_up, *(entry.given_up or ()))
-    return MembershipTable(members, tuple(sorted({*table.removed, *gone})), records, strangers, given_up)
+    removed = tuple(sorted({*table.removed, *gone}))
+    return _with_cohort(table, seq, MembershipTable(members, removed, records, strangers, given_up, table.cohort_since))
+
+
+def _with_cohort(before: MembershipTable, seq: int, after: MembershipTable) -> MembershipTable:
+    """Record in ``after`` that entry ``seq`` has changed the cohort, if it has, or has begun the first one."""
+    is_new = after.cohort != before.cohort or not before.cohort_since
+    return (
+        attrs.evolve(after, cohort_since=seq) if is_new and after.members and after.level >= FINALITY_LEVEL else after
+    )
 
 
 def _with(members: tuple[Member, ...], changed: Member) -> tuple[Member, ...]:

@@ -23,6 +23,7 @@ HELD_EFFECTS: Final = (
     effects.Release,
     effects.TakeSnapshot,
     effects.ReplyCommitted,
+    effects.ReplyUnlessApplied,
     effects.ForgetResults,
     effects.ReadReady,
     effects.StopAllowed,

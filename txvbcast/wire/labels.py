@@ -8,9 +8,9 @@ They are interpreted when transactions are prepared or applied.
 from __future__ import annotations
 
 import re
-from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import accumulate, chain
 
 import msgspec
 from msgspec import UNSET
@@ -65,6 +65,42 @@ def label_of_one(rm: str, request_id: str | None, user: str = "", since: int | N
 def is_deduplicated(label: Label) -> bool:
     """Return whether the labelled transactions are applied at most once, however often they are submitted."""
     return label.session is not None or label.forward_session is not UNSET
+
+
+def may_be_chosen(label: Label) -> bool:
+    """Return whether a caller may have chosen the label's request IDs. Only generated IDs have ``done``."""
+    return label.session is not None and not label.done
+
+
+class RequestIndex:
+    """An index of the request IDs in ``labels``."""
+
+    def __init__(self, labels: Sequence[Label]) -> None:
+        self._longest = max((label.count for label in labels), default=1)
+        self._ranges: dict[str | None, list[tuple[int, int, int]]] = {}
+        for position, label in enumerate(labels):
+            if label.session is not None:
+                self._ranges.setdefault(label.session, []).append((label.first, label.first + label.count, position))
+        for ranges in self._ranges.values():
+            ranges.sort()
+
+    def shared_with(self, others: Iterable[Label]) -> set[int]:
+        """Return the positions of the indexed labels that have a request ID in common with any of ``others``."""
+        found: set[int] = set()
+        for other in others:
+            if ranges := self._ranges.get(other.session):
+                begin = bisect_left(ranges, (other.first - self._longest,))
+                stop = bisect_left(ranges, (other.first + other.count,))
+                found.update(position for _, end, position in ranges[begin:stop] if end > other.first)
+        return found
+
+
+def labels_without(flight: Flight, offsets: Collection[int]) -> Iterable[Label]:
+    """Return the labels of a proposed flight, leaving out the transactions at ``offsets``."""
+    if not offsets:
+        return flight.labels
+    kept = neighbours(offset for offset in range(len(flight.items)) if offset not in offsets)
+    return chain.from_iterable(cut(flight.labels, kept))
 
 
 def cut(labels: Sequence[Label], ranges: Iterable[range]) -> Iterator[tuple[Label, ...]]:

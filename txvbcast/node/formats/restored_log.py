@@ -62,7 +62,7 @@ class RestoredLog:
         self._old.begin_with(prefix, 0.0)
         highest = max((seen.incarnation for seen in prefix.seen), default=0)
         self._incarnation = ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
-        return msgspec.structs.replace(prefix, members=(), removed=(), given_up=UNSET, chain=UNSET)
+        return msgspec.structs.replace(prefix, members=(), removed=(), given_up=UNSET, chain=UNSET, cohort_since=UNSET)
 
     def follow(self, entry: Entry) -> Entry:
         """Convert the next log entry of the backup to an entry for the new cluster."""

@@ -139,7 +139,7 @@ class VoteCollector:
         return "refused by the resource manager"
 
     def _check_complete(self, ballot: Ballot) -> None:
-        if not ballot.open and ballot.kept is None:
+        if not ballot.open and not ballot.kept:  # the core also waits for the last abort of a released flight
             ballot.done(tuple(sorted(ballot.refused, key=lambda refusal: refusal.index)))
 
     def _on_yes(self, ballot: Ballot, index: int, tx: Tx) -> None:

@@ -1,0 +1,74 @@
+"""Keep the new proposal of a fenced transaction from being refused for its own reservation.
+
+A resource manager aborts a transaction only after it has answered ``prepare``. If the flight is fenced before that, the
+next vote on the transaction waits. Since the answer may never come, the manager is asked anyway after
+``response_timeout.normal``, but only its yes counts then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+import attrs
+
+from txvbcast.config import FLIGHTS_MAX
+from txvbcast.core.context import ReplicaContext
+from txvbcast.wire.labels import Request, labels_of, requests
+from txvbcast.wire.messages import Flight, FlightId
+
+#: The payload and the request ID, by which a transaction is recognized in another flight.
+_Transaction = tuple[bytes, Request | None]
+
+
+def _transactions(flight: Flight) -> Iterator[_Transaction]:
+    return zip(flight.items, requests(labels_of(flight)), strict=True)
+
+
+@attrs.define(eq=False)
+class FencedVote:
+    """The transactions of one fenced flight, and the time until which new votes on them wait."""
+
+    transactions: frozenset[_Transaction]
+    until_s: float
+
+
+@attrs.define(eq=False)
+class FencedVotes:
+    """The latest ``FLIGHTS_MAX`` flights that were fenced while the resource managers were voting on them."""
+
+    context: ReplicaContext
+    pending: dict[FlightId, FencedVote] = attrs.field(factory=dict)
+
+    def add(self, flight: Flight) -> None:
+        """Record a flight that was fenced during its vote."""
+        until_s = self.context.now_s + self.context.config.response_timeout.normal_s
+        self.pending[flight.id] = FencedVote(frozenset(_transactions(flight)), until_s)
+        if len(self.pending) > FLIGHTS_MAX:
+            del self.pending[next(iter(self.pending))]
+
+    def _shared_with(self, flight: Flight) -> list[FencedVote]:
+        its = frozenset(_transactions(flight) if self.pending else ())
+        return [vote for vote in self.pending.values() if not its.isdisjoint(vote.transactions)]
+
+    def delays(self, flight: Flight) -> bool:
+        """Return whether the vote on ``flight`` must wait."""
+        return any(self.context.now_s < vote.until_s for vote in self._shared_with(flight))
+
+    def offsets_in(self, flight: Flight) -> frozenset[int]:
+        """Return the offsets of the transactions in ``flight`` that may meet their own reservations."""
+        earlier = {each for vote in self._shared_with(flight) for each in vote.transactions}
+        return frozenset(
+            offset for offset, each in enumerate(_transactions(flight) if earlier else ()) if each in earlier
+        )
+
+    def on_refused(self, flight: Flight) -> None:
+        """Make the next vote on ``flight`` wait until the earlier ones are answered, however long that takes."""
+        for vote in self._shared_with(flight):
+            vote.until_s = inf
+
+    def on_ended(self, flight: Flight) -> None:
+        """Forget the transactions of a flight that was applied or withdrawn, so that they delay no later ones."""
+        for vote in self._shared_with(flight):
+            vote.transactions = vote.transactions.difference(_transactions(flight))
+        self.pending = {fid: vote for fid, vote in self.pending.items() if vote.transactions}
