@@ -250,12 +250,14 @@ class ReplyAborted(msgspec.Struct, frozen=True):
 class ReplyUnlessApplied(msgspec.Struct, frozen=True):
     """Fail one transaction with ``Aborted``, unless an earlier entry has applied its request.
 
+    :ivar seen: the seq that this node had applied when it proposed the transaction.
     :ivar is_own_conflict: whether the veto may be due to the reservation of another attempt of the same request.
     """
 
     tx_slice: SubmissionSlice
     label: Label
     payload: bytes
+    seen: int
     reason: str
     who: tuple[int, ...]
     is_own_conflict: bool = False
