@@ -120,6 +120,7 @@ class AccountsCase(unittest.TestCase):
     """Base class with a running cluster on the hosts ``one``, ``two`` and ``three``, and a ``spare`` host.
 
     :ivar expected: the balances that the acknowledged credits give.
+    :ivar stderr: the error output of the latest command.
     """
 
     timeout = 300
@@ -157,6 +158,7 @@ class AccountsCase(unittest.TestCase):
         node = ["--node", self.running[0].config.listen.http] if self.running else []
         result = await deferToThread(CliRunner().invoke, root, list(map(str, (*node, *words))))
         self.assertEqual(result.exit_code, 0, (words, result.output, result.exception))
+        self.stderr = result.stderr
         return str(result.stdout)
 
     async def set_up_first(self, host: AccountHost, *words: object) -> str:

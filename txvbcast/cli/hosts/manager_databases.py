@@ -20,6 +20,15 @@ AFTER_RESET: Final = _ADVICE.format(when="before this host runs another node")
 AFTER_RESTORE: Final = _ADVICE.format(when="on every host before the node starts")
 AFTER_JOIN: Final = "The cluster was recovered. " + _ADVICE.format(when="before this node starts")
 AFTER_FORCED_QUORUM: Final = _ADVICE.format(when="on every other host before that joins")
+BEFORE_FIRST_START: Final = (
+    "If a resource manager has its own database from another cluster, empty it before this node runs it. The node "
+    "cannot detect such a database once the cluster's log has reached its applied_seq."
+)
+
+
+def may_have_databases(config: Config) -> bool:
+    """Return whether a node is configured with a resource manager that may keep its own database."""
+    return not config.protocol.witness and any(each.plugin != "kv" for each in config.resource_managers)
 
 
 def mark_directory(config: Config) -> None:

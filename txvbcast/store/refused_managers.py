@@ -1,0 +1,70 @@
+"""The file that lists the resource managers whose databases were found to be ahead of the cluster's log.
+
+The log soon passes such a manager's ``applied_seq``. From then on, only this file shows that its state is foreign.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from txvbcast.errors import StoreError
+from txvbcast.runtime.files import replace_file, sync_directory
+from txvbcast.store.database import store_errors
+from txvbcast.store.directory import DirectoryLock
+
+REFUSED_NAME: Final = "refused"
+
+
+def record(data_dir: Path, names: Iterable[str]) -> None:
+    """Durably add managers to the list. The caller holds the directory's lock.
+
+    :raises StoreError: the list cannot be written.
+    """
+    path = data_dir / REFUSED_NAME
+    with store_errors(path):
+        _write(path, {*names, *(_read(path) if path.exists() else ())})
+
+
+def check(data_dir: Path, applied: Mapping[str, int]) -> None:
+    """Check that the listed managers are empty, and then remove them from the list. Unconfigured ones stay listed.
+
+    :param applied: the ``applied_seq`` of each manager, by name.
+    :raises StoreError: a listed manager is not empty, or the list cannot be read or written.
+    """
+    path = data_dir / REFUSED_NAME
+    if not os.path.isfile(path):
+        return
+    with contextlib.ExitStack() as at_end, store_errors(path):
+        at_end.callback(DirectoryLock.take(data_dir).release)
+        listed = _read(path) or set(applied)  # a corrupt list may have named any of them
+        if kept := sorted(name for name in listed if applied.get(name)):
+            found = " and ".join(f"resource manager {name} has applied_seq {applied[name]}" for name in kept)
+            raise StoreError(
+                f"{found}, but {path} records that it was ahead of the cluster's log, so that state belongs to another "
+                "cluster or may contain discarded entries",
+                remedy="move the manager's own database away or delete it, keep the data directory, and restart the "
+                "node, which rebuilds the manager from an empty state",
+            )
+        if not listed.isdisjoint(applied):
+            _write(path, listed.difference(applied))
+
+
+def _read(path: Path) -> set[str]:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=set[str])
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return set()
+
+
+def _write(path: Path, names: set[str]) -> None:
+    if names:
+        replace_file(path, msgspec.json.encode(sorted(names)))
+    else:
+        path.unlink()
+        sync_directory(path.parent)
