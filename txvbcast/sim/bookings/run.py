@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
+from txvbcast.managers.external.grace import GRACE_S
 from txvbcast.sim.bookings.callers import Callers
 from txvbcast.sim.bookings.contests import Contests
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.history import BookingRequest
-from txvbcast.sim.bookings.options import BookingOptions
+from txvbcast.sim.bookings.options import BookingOptions, Hosting
 from txvbcast.sim.checks.bookings import BookingCheck, SessionAges
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.faults import FaultInjector
@@ -43,6 +44,8 @@ class BookingRun:
 
     def buy_unopposed(self) -> None:
         """Ask for one new seat per node. The cluster has recovered, so each must be sold."""
+        if self._options.hosting is Hosting.EXTERNAL:  # a node may refuse until its instance is back
+            self.check.world.run(self._links.conditions.clog_s + GRACE_S)
         highest = max(request.seat for request in self.check.requests.values())
         self._unopposed = [self._callers.buy(highest + node_id, node_id) for node_id in self.check.world.serving]
 

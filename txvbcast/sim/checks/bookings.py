@@ -17,6 +17,7 @@ from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.labels import Request, labels_of
 from txvbcast.wire.messages import Entry
+from txvbcast.wire.problems import FailureCode
 
 
 class SessionAges(Watcher):
@@ -111,6 +112,9 @@ class BookingCheck(Watcher):
             for attempt in request.attempts:
                 if isinstance(attempt.answer, Committed) and attempt.answer.seq not in request.seqs:
                     raise Violation(f"invariant 3: a request was not applied at the reported seq\n{request}")
+                code = attempt.answer.code if isinstance(attempt.answer, OutcomeUnknown) else ""
+                if code == FailureCode.ALREADY_APPLIED and not request.seqs:
+                    raise Violation(f"invariant 3: a request was reported as applied, but was not\n{request}")
 
     def _fail(self, problem: str, *requests: BookingRequest) -> None:
         self.world.violated(Violation("\n".join([problem, *map(str, requests)])))
