@@ -109,6 +109,10 @@ class Follower(Peer):
         self.send(m.Propose(flight))
         return flight
 
+    def attempts(self, flight: m.FlightId, *others: m.OtherAttempt) -> m.Attempts:
+        """Return this member's report on the other attempts of a flight's requests."""
+        return m.Attempts(flight, self.incarnation, self.promised, self.log.committed, others)
+
     def acknowledge(self, seq: int | None = None) -> None:
         """Send Stored for ``seq``, by default for the whole log."""
         self.acknowledged = (self.log.epoch, self.log.last if seq is None else seq)
@@ -203,6 +207,8 @@ class Follower(Peer):
                 self._setting.proposals[flight.id] = flight
                 if flight.mode.voted and self.auto.votes:
                     self.send(m.Vote(flight.id))
+            case m.AskAttempts() if self.auto.votes:
+                self.send(self.attempts(message.flight))
             case m.Fetch() if self.auto.fetches:
                 self.send(self.entries(message))
             case m.Probe() if self.auto.elections:

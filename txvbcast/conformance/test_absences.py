@@ -32,6 +32,7 @@ from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Value
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import (
+    FINALITY_LEVEL,
     AbsenceOver,
     AbsenceTraits,
     Confirmed,
@@ -270,7 +271,7 @@ class PatentTests(ConformanceCase):
         submit = client.submit(mode=Mode.TWO_PHASE)
         flight = observer.expect(Propose).flight
         failed = expect_standing(observer, absent.id, Standing.FAILED)
-        observer.expect(Order, flight=flight.id, seq=AtLeast(failed.seq))
+        observer.expect(Order, flight=lambda fid: fid is not None and fid >= flight.id, seq=AtLeast(failed.seq))
         client.expect(client_messages.Committed, batch=submit.batch)
 
     @checks("ABS-6", "ABS-12", "ABS-15")
@@ -319,7 +320,9 @@ class OtherMemberTests(ConformanceCase):
         outstanding = client.submit(mode=Mode.TWO_PHASE)
         absent.expect(Propose)
 
-        announcement = absent.announce(_LONG_MS)  # the master does not record it yet
+        announcement = absent.announce(_LONG_MS)
+        if master.log.table.level >= FINALITY_LEVEL:  # otherwise the announcement suffices
+            master.replicate(master.standing_entry(absent.id, Standing.INACTIVE, change_id=announcement.change_id))
         client.expect(client_messages.Committed, batch=outstanding.batch)
         client.put("key", b"value", Mode.TWO_PHASE)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from txvbcast.conformance.case import ConformanceCase, checks
 from txvbcast.conformance.member import Member
 from txvbcast.conformance.steps import begin_absence, relink, switch_off
@@ -9,14 +11,20 @@ from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Failed, FailureKind, Value
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import (
+    FINALITY_LEVEL,
+    AskAttempts,
     AskFlight,
+    Attempts,
     Committed,
     Decide,
     Flight,
+    Forward,
+    ForwardRefused,
     HeartbeatReply,
     Label,
     Mode,
     Order,
+    OtherAttempt,
     Propose,
     Refusal,
     Standing,
@@ -64,6 +72,10 @@ class ParticipantTests(ConformanceCase):
         coordinator.expect_none(Vote)
 
         cluster.adapter.end()
+        if master.log.table.level >= FINALITY_LEVEL:  # its return fences the flight
+            cluster.wait_normal()
+            coordinator.expect_none(Vote)
+            undecided = coordinator.propose(mode=Mode.TWO_PHASE)
         coordinator.expect(Vote, flight=undecided.id, refused=())
         coordinator.expect_none(Vote, flight=decided.id)
 
@@ -143,8 +155,8 @@ class CoordinatorTests(ConformanceCase):
         other.send(Vote(flight.id))
         master.expect(Decide, flight=flight.id, accepted=None)
 
-        other.announce()
-        other.sync()
+        master.replicate(master.standing_entry(other.id, Standing.FAILED))
+        cluster.wait_normal()
         flight = submit("gh")
         other.send(_rejection(flight, 0))
         other.sync()
@@ -208,6 +220,100 @@ class CoordinatorTests(ConformanceCase):
 
         master.send(Committed(master.epoch, committed=before + 3, everywhere=before + 1))
         client.expect(client_messages.Committed, batch=three_phase.batch, seq=before + 1)
+
+
+class CohortTests(ConformanceCase):
+    @checks("VOTE-15")
+    def test_only_the_log_excuses_a_member_and_the_flight_is_then_proposed_again(self) -> None:
+        cluster = self.start_follower()
+        master, absent, client = cluster.master, cluster[2], cluster.client()
+        absent.auto.votes = False
+        announcement = absent.announce()
+        absent.sync()
+        submit = client.submit(mode=Mode.TWO_PHASE)
+        first = master.expect(Propose).flight
+        master.expect_none(Decide)
+
+        fence = master.replicate(master.standing_entry(absent.id, Standing.INACTIVE, change_id=announcement.change_id))
+
+        second = master.expect(Propose, flight__seen=fence.seq).flight
+        master.expect(Decide, flight=second.id)
+        client.expect(client_messages.Committed, batch=submit.batch)
+        master.expect_none(Decide, flight=first.id)
+
+    @checks("VOTE-17", "REPL-15")
+    def test_change_of_the_cohort_fences_the_voted_flights_of_other_members(self) -> None:
+        cluster = self.start_follower()
+        master, payload = cluster.master, put_payload("key", b"value")
+        first = master.propose(payload, mode=Mode.TWO_PHASE)
+        master.expect(Vote, flight=first.id, refused=())
+        forward = Forward(master.flight().id, first.mode, 5000, first.items, first.labels, fenced=master.log.last + 1)
+        master.send(forward)
+        master.expect(ForwardRefused, id=forward.id)
+
+        master.replicate(master.standing_entry(2, Standing.FAILED))
+        second = master.propose(payload, mode=Mode.TWO_PHASE)
+        master.expect(Vote, flight=second.id, refused=())
+        order = master.replicate(second)
+        master.replicate(first)
+
+        self.assertEqual(cluster.client().get("key", linearizable=True), Value(b"value", order.seq))
+
+    @checks("VOTE-16")
+    def test_restarted_node_does_not_vote_before_the_log_has_its_incarnation(self) -> None:
+        cluster = self.start_follower()
+        master = cluster.master
+        master.auto.standings = False
+        cluster.restart()
+        master.expect(HeartbeatReply, applied=master.replicate().seq)
+
+        master.propose(mode=Mode.TWO_PHASE)
+        master.sync()
+
+        master.expect_none(Vote)
+
+
+class ResubmissionTests(ConformanceCase):
+    @checks("VOTE-18")
+    def test_node_reports_held_and_fenced_attempts(self) -> None:
+        cluster = self.start_follower()
+        master, other = cluster.master, cluster[2]
+        other.auto.votes = False
+        labels = (Label(1, "kv", "order"),)
+        other.expect(Vote, flight=other.propose(mode=Mode.TWO_PHASE, labels=labels).id)
+        query = AskAttempts(master.flight().id, (Label(1, "kv", "unrelated"), *labels))
+        master.send(query)
+        master.expect(Attempts, flight=query.flight, others=(OtherAttempt(1, other.id, prepared=True),))
+
+        fence = master.replicate(master.standing_entry(other.id, Standing.FAILED))
+        master.expect(HeartbeatReply, applied=fence.seq)
+        master.send(query)
+        master.expect(Attempts, seq=fence.seq, others=(OtherAttempt(1, other.id, prepared=False),))
+
+    @checks("VOTE-19")
+    def test_request_is_aborted_only_on_current_reports_without_another_attempt(self) -> None:
+        cluster = self.start_follower()
+        master, other, client = cluster.master, cluster[2], cluster.client()
+        switch_off(cluster, "votes")
+        submit = client.submit(mode=Mode.TWO_PHASE, request_ids=("order",))
+        flight = master.expect(Propose).flight
+        master.send(replace(_rejection(flight, 0), attempts=master.attempts(flight.id)))
+        other.expect(Withdraw, flight=flight.id)
+
+        clear = other.attempts(flight.id)
+        for report in (
+            other.attempts(flight.id, OtherAttempt(0, other.id, prepared=False)),
+            replace(clear, seq=master.log.last + 1),
+            replace(clear, incarnation=other.incarnation + 1),
+        ):
+            other.send(report)
+            other.expect(AskAttempts, flight=flight.id)
+            client.expect_none(Failed)
+        other.send(clear)
+        client.expect(Failed, batch=submit.batch, kind=FailureKind.ABORTED)
+
+        submit = client.submit(mode=Mode.TWO_PHASE, request_ids=("other",), timeout_ms=500)
+        client.expect(Failed, batch=submit.batch, kind=FailureKind.OUTCOME_UNKNOWN)
 
 
 class MasterTests(ConformanceCase):
