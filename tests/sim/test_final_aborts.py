@@ -91,6 +91,16 @@ class ResubmissionTests(SeatsCase):
         cluster.advance(0.05)
         self.assertIsInstance(self.result(self.attempt(1)), OutcomeUnknown)
 
+    def test_resubmission_waits_for_the_vote_on_a_withdrawn_attempt(self):
+        cluster = self.start()
+        slow = self.hold_vote(3)
+        self.result(self.attempt(2, timeout=0.2))
+        self.result(self.attempt(2, timeout=0.2))
+        last = self.attempt(1)
+        cluster.advance(0.2)
+        slow.answer()
+        self.assertIsInstance(self.result(last), Committed)
+
     def test_applied_request_is_not_aborted_with_the_rest_of_its_flight(self):
         self.start()
         first = self.result(self.attempt(2))

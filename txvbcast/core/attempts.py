@@ -1,7 +1,7 @@
 """Report the other attempts of a request that this node knows of, so that no coordinator aborts it too early.
 
 An **attempt** is one submission of a request ID. Only the node that has an attempt knows when it has ended, because
-that node proposes it again after a fence. The other nodes can only say whom to ask. See ``docs/design/voting.md``.
+that node proposes it again after a fence. The other nodes can only say whom to ask. See ``docs/protocol/finality.md``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Hold back the abort of a request until the members have reported that no other attempt of it can commit.
 
-The reports usually arrive with the votes, so that an abort needs no further message. See ``docs/design/voting.md``.
+The reports usually arrive with the votes, so that an abort needs no further message. See ``docs/protocol/finality.md``.
 """
 
 from __future__ import annotations

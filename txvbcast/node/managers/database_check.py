@@ -52,6 +52,7 @@ class DatabaseCheck:
 
     :param held_at_start: the ``applied_seq`` of each manager, by name.
     :param read_barrier: begins a linearizable read with the given timeout.
+    :param on_dropped: called with the ID of a flight that was released before the managers were asked to vote.
     :ivar is_pending: whether the replica's effects must still pass through :meth:`screen`.
     """
 
@@ -61,11 +62,13 @@ class DatabaseCheck:
         stored: StoredState,
         view: ReplicaView,
         read_barrier: Callable[[float], Deferred[int]],
+        on_dropped: Callable[[FlightId], None],
     ) -> None:
         self._held = held_at_start
         self._stored = stored
         self._view = view
         self._read_barrier = read_barrier
+        self._on_dropped = on_dropped
         self._needs_read = False
         self._bootstrap: tuple[int, int] | None = None  # the epoch and the seq of the bootstrap entry
         self._postponed: dict[FlightId, effects.Prepare] = {}
@@ -115,8 +118,8 @@ class DatabaseCheck:
         for effect in produced:
             if isinstance(effect, effects.Prepare):
                 self._postponed[effect.flight.id] = effect
-            elif isinstance(effect, effects.Release):
-                self._postponed.pop(effect.flight, None)
+            elif isinstance(effect, effects.Release) and self._postponed.pop(effect.flight, None):
+                self._on_dropped(effect.flight)
             elif isinstance(effect, effects.Apply) and effect.entry.flight is not None:
                 self._postponed.pop(effect.entry.flight.id, None)
         return [effect for effect in produced if not isinstance(effect, effects.Prepare)]

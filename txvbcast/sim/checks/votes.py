@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from txvbcast.core import epochs
-from txvbcast.core.effects import Apply, Notify, Persist, ReplyCommitted, Send
+from txvbcast.core.effects import Apply, Notify, Persist, Release, ReplyCommitted, Send
 from txvbcast.core.inputs import Prepared, Received
 from txvbcast.core.states import CoordinatorPhase
 from txvbcast.sim.checks.facts import Observations
@@ -52,6 +52,7 @@ class Votes(Check):
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
             Propose: self._on_propose,
+            Release: self._on_release,
             Notify: self._on_notify,
             Persist: self._on_persist,
             Apply: self._on_apply,
@@ -73,6 +74,12 @@ class Votes(Check):
     def _on_prepared(self, node: SimNode, event: Prepared) -> None:
         if event.flight.origin == node.node_id:
             self._voted(node, event.flight, node.node_id, event.refused)
+
+    def _on_release(self, node: SimNode, release: Release) -> None:
+        """Require a new vote of a coordinator that has discarded its own vote, and still holds the flight."""
+        is_held = release.flight in node.driver.replica.participant.held
+        if is_held and release.flight.origin == node.node_id and release.flight in self._ballots:
+            self._ballots[release.flight].refused.pop(node.node_id, None)
 
     def _voted(self, node: SimNode, flight: FlightId, peer: int, refused: tuple[Refusal, ...]) -> None:
         ballot = self._ballots.get(flight)

@@ -1,8 +1,8 @@
-"""Keep the new proposal of a fenced transaction from being refused for its own reservation.
+"""Keep a transaction from being refused for the reservation of its own earlier proposal.
 
-A resource manager aborts a transaction only after it has answered ``prepare``. If the flight is fenced before that, the
-next vote on the transaction waits. Since the answer may never come, the manager is asked anyway after
-``response_timeout.normal``, but only its yes counts then.
+A resource manager aborts a transaction only after it has answered ``prepare``. If the flight is fenced or withdrawn
+before that, the next vote on the transaction waits. Since the answer may never come, the manager is asked anyway
+after ``response_timeout.normal``, but only its yes counts then.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ def _transactions(flight: Flight) -> Iterator[_Transaction]:
 
 
 @attrs.define(eq=False)
-class FencedVote:
-    """The transactions of one fenced flight, and the time until which new votes on them wait."""
+class AbandonedVote:
+    """The transactions of one abandoned flight, and the time until which new votes on them wait."""
 
     transactions: frozenset[_Transaction]
     until_s: float
 
 
 @attrs.define(eq=False)
-class FencedVotes:
-    """The latest ``FLIGHTS_MAX`` flights that were fenced while the resource managers were voting on them."""
+class AbandonedVotes:
+    """The latest ``FLIGHTS_MAX`` flights that were abandoned while the resource managers were voting on them."""
 
     context: ReplicaContext
-    pending: dict[FlightId, FencedVote] = attrs.field(factory=dict)
+    pending: dict[FlightId, AbandonedVote] = attrs.field(factory=dict)
 
     def add(self, flight: Flight) -> None:
-        """Record a flight that was fenced during its vote."""
+        """Record a flight that was fenced or withdrawn during its vote."""
         until_s = self.context.now_s + self.context.config.response_timeout.normal_s
-        self.pending[flight.id] = FencedVote(frozenset(_transactions(flight)), until_s)
+        self.pending[flight.id] = AbandonedVote(frozenset(_transactions(flight)), until_s)
         if len(self.pending) > FLIGHTS_MAX:
             del self.pending[next(iter(self.pending))]
 
-    def _shared_with(self, flight: Flight) -> list[FencedVote]:
+    def _shared_with(self, flight: Flight) -> list[AbandonedVote]:
         its = frozenset(_transactions(flight) if self.pending else ())
         return [vote for vote in self.pending.values() if not its.isdisjoint(vote.transactions)]
 
@@ -67,8 +67,9 @@ class FencedVotes:
         for vote in self._shared_with(flight):
             vote.until_s = inf
 
-    def on_ended(self, flight: Flight) -> None:
-        """Forget the transactions of a flight that was applied or withdrawn, so that they delay no later ones."""
+    def on_ended(self, flight: Flight, is_applied: bool) -> None:
+        """Forget the transactions of an applied or withdrawn flight, unless a caller can still resubmit them."""
+        ended = [(payload, request) for payload, request in _transactions(flight) if is_applied or request is None]
         for vote in self._shared_with(flight):
-            vote.transactions = vote.transactions.difference(_transactions(flight))
+            vote.transactions = vote.transactions.difference(ended)
         self.pending = {fid: vote for fid, vote in self.pending.items() if vote.transactions}
