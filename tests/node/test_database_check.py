@@ -125,12 +125,16 @@ class SlowReadTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.view = SimpleNamespace(is_bootstrapping=False, term=None, read_indices=[], applied=3)
         stored = StoredState(1, "disk", 0, 0, 0, 0)
-        self.check = DatabaseCheck({"kv": 0, "near": 5, "far": 9}, stored, self.view, lambda _: Deferred())
+        self.dropped = []
+        self.check = DatabaseCheck(
+            {"kv": 0, "near": 5, "far": 9}, stored, self.view, lambda _: Deferred(), self.dropped.append
+        )
 
     def test_votes_on_undecided_flights_follow_the_check(self) -> None:
         votes = [effects.Prepare(flight(number)) for number in (1, 2, 3)]
         decisions = [effects.Release(flight(1).id, ""), effects.Apply(entry(4, flight(2)))]
         self.assertEqual(self.check.screen([*votes, *decisions]), decisions)
+        self.assertEqual(self.dropped, [flight(1).id])
         self.view.read_indices = [9]
         self.assertEqual((self.check.screen([]), self.check.is_pending), (votes[2:], False))
 
