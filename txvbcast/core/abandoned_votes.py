@@ -17,12 +17,12 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.wire.labels import Request, labels_of, requests
 from txvbcast.wire.messages import Flight, FlightId
 
-#: The payload and the request ID, by which a transaction is recognized in another flight.
-_Transaction = tuple[bytes, Request | None]
+#: The request ID or else the payload, by which a transaction is recognized in another flight.
+_Transaction = Request | bytes
 
 
 def _transactions(flight: Flight) -> Iterator[_Transaction]:
-    return zip(flight.items, requests(labels_of(flight)), strict=True)
+    return (request or payload for payload, request in zip(flight.items, requests(labels_of(flight)), strict=True))
 
 
 @attrs.define(eq=False)
@@ -69,7 +69,7 @@ class AbandonedVotes:
 
     def on_ended(self, flight: Flight, is_applied: bool) -> None:
         """Forget the transactions of an applied or withdrawn flight, unless a caller can still resubmit them."""
-        ended = [(payload, request) for payload, request in _transactions(flight) if is_applied or request is None]
+        ended = [each for each in _transactions(flight) if is_applied or isinstance(each, bytes)]
         for vote in self._shared_with(flight):
             vote.transactions = vote.transactions.difference(ended)
         self.pending = {fid: vote for fid, vote in self.pending.items() if vote.transactions}
