@@ -8,6 +8,7 @@ from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
+from txvbcast.wire.messages import Standing
 
 
 class SmallTables(Watcher):
@@ -23,3 +24,20 @@ class SmallTableTests(unittest.SynchronousTestCase):
         drivers = [node.driver for node in world.nodes.values()]
         world.run_until(lambda: all(each.resource_managers.outcome("c") for each in drivers), 5.0, "the last request")
         self.assertEqual([each.resource_managers.outcome("a") for each in drivers], [None] * 3)
+
+    def test_forwarded_request_is_not_applied_again_after_its_session_was_forgotten(self) -> None:
+        world = World(watchers=[SmallTables()])
+        world.run_until(world.quiet, 30.0, "the cluster is idle")
+        master, absent = world.nodes[1].driver, world.nodes[3].driver
+        absent.absences.begin("migrate_out", 600.0)
+        world.run_until(lambda: absent.view.applied_table[3].standing is Standing.INACTIVE, 5.0, "node 3 is inactive")
+        world.network.clogged[1, 3] = world.clock.seconds() + 0.3
+        outcome = world.submit(3, b"a", request_id="a")
+        world.run_until(lambda: bool(master.outcome("a")), 5.0, "the first attempt is applied")
+        for name in "bc":
+            world.submit(1, name.encode(), request_id=name)
+        world.run_until(lambda: not master.outcome("a"), 5.0, "its session is forgotten")
+        world.network.break_link(1, 3, "for the test")
+        world.run_until(lambda: outcome.kind != "waiting", 5.0, "the response")
+        self.assertEqual([payload for _, payload in world.nodes[1].recorder.applied], [b"a", b"b", b"c"])
+        self.assertIn("may have forgotten", str(outcome.answer))
