@@ -98,10 +98,10 @@ class Callers(Watcher):
 
     def _submit(self, request: BookingRequest, via: SimLoopClient | int) -> None:
         random, clock = self._random, self.world.clock
-        booking = Booking(request.seat, request.buyer, len(request.attempts))
+        booking = Booking(request.seat, request.buyer, 0 if request.seat else len(request.attempts))
         timeout_s = max(TIMEOUTS_S) if self._is_calm else random.choice(TIMEOUTS_S)
         name = f"node {via}" if isinstance(via, int) else f"client {via.number}"
-        attempt = BookingAttempt(booking, name, clock.seconds(), timeout_s)
+        attempt = BookingAttempt(booking, name, clock.seconds(), len(self.world.applied), timeout_s)
         request.attempts.append(attempt)
         rm, mode = SEATS if request.seat else PAYMENTS, random.choices(list(Mode), [4, 1, 1])[0]
         arguments = rm, self._payload(booking), mode, timeout_s, request.request_id
@@ -130,7 +130,7 @@ class Callers(Watcher):
         if not isinstance(answer, Committed | SubmissionError):
             raise answer
         attempt.answer, attempt.ended_s = answer, self.world.clock.seconds()
-        attempt.log_length = len(self.world.applied)
+        attempt.ended_at_seq = len(self.world.applied)
         if isinstance(answer, OutcomeUnknown):
             request.request_id = request.request_id or answer.request_id
         self._check.check(request)

@@ -131,8 +131,8 @@ class ManagerCopies(Watcher):
         serving = self.world.serving
         copies = [each for node in serving.values() for each in node.managers if isinstance(each, BookingManager)]
         copies += [instance.manager for home, instance in self._instances.items() if home in serving]
-        attempts = (attempt for request in self._check.requests.values() for attempt in request.attempts)
-        committed = sorted((attempt.applied, attempt.booking) for attempt in attempts if attempt.applied)
+        requests = self._check.requests.values()
+        committed = sorted((position, booking) for each in requests for booking, position in each.applied.items())
         for copy in copies:
             if copy.reserved:
                 yield f"invariant 18: the manager {copy.name} of node {copy.node_id} still holds {copy.reserved}"

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from txvbcast.errors import Committed, SubmissionError
+from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
 
 #: The names of the resource managers. Only the first one requires a vote.
 SEATS: Final = "seats"
@@ -18,7 +18,8 @@ class Booking(NamedTuple):
 
     :ivar seat: the seat to buy, or 0 for a payment, which conflicts with nothing.
     :ivar buyer: the number of the request.
-    :ivar attempt: the offset of the caller's attempt. An automatic resend repeats it.
+    :ivar attempt: the offset of a payment's attempt, which tells a caller's retry from an automatic resend. It is 0
+        for a seat, because the nodes also recognize a transaction by its payload.
     """
 
     seat: int
@@ -45,8 +46,17 @@ class SeenVote:
     """A call of ``prepare`` on the copy of a manager that belongs to node ``node_id``."""
 
     node_id: int
+    booking: Booking
     flight: str
     at_s: float
+
+
+class LogPosition(NamedTuple):
+    """The entry, the flight and the position in that flight of a committed transaction."""
+
+    seq: int
+    flight: str
+    offset: int
 
 
 @attrs.define(eq=False)
@@ -55,25 +65,27 @@ class BookingAttempt:
 
     :ivar via: the node or the client that was called.
     :ivar answer: the result or error, or None while the caller is waiting.
-    :ivar log_length: the number of committed entries at the time of the answer.
-    :ivar applied: the transaction's seq, flight and index, once a manager has committed it.
+    :ivar began_at_seq: the number of committed entries at the time of the call.
+    :ivar ended_at_seq: the number of committed entries at the time of the answer.
     """
 
     booking: Booking
     via: str
     began_s: float
+    began_at_seq: int
     timeout_s: float
     answer: Committed | SubmissionError | None = None
     ended_s: float = 0.0
-    log_length: int = 0
-    votes: list[SeenVote] = attrs.field(factory=list)
-    applied: tuple[int, str, int] | None = None
+    ended_at_seq: int = 0
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the caller was told that this attempt has no effect."""
+        return not isinstance(self.answer, Committed | OutcomeUnknown | None)
 
     def __str__(self) -> str:
         answer = "no response" if self.answer is None else f"{self.answer!r} at {self.ended_s:.4f} s"
-        votes = "".join(f"; node {each.node_id} saw {each.flight} at {each.at_s:.4f} s" for each in self.votes[:12])
-        applied = f"; {self.applied[1]} applied at seq {self.applied[0]}" if self.applied else ""
-        return f"through {self.via} at {self.began_s:.4f} s, timeout {self.timeout_s:g} s: {answer}{votes}{applied}"
+        return f"through {self.via} at {self.began_s:.4f} s, timeout {self.timeout_s:g} s: {answer}"
 
 
 @attrs.define(eq=False)
@@ -81,6 +93,7 @@ class BookingRequest:
     """A purchase or a payment, with all attempts at it.
 
     :ivar request_id: the ID, or None until the client has reported the one that it generated.
+    :ivar applied: the transactions that a manager has committed.
     :ivar is_finished: whether its caller has a definite result, and will not resubmit it.
     """
 
@@ -88,13 +101,20 @@ class BookingRequest:
     buyer: int
     request_id: str | None
     attempts: list[BookingAttempt] = attrs.field(factory=list)
+    votes: list[SeenVote] = attrs.field(factory=list)
+    applied: dict[Booking, LogPosition] = attrs.field(factory=dict)
     is_finished: bool = False
 
     @property
     def seqs(self) -> list[int]:
         """The seqs at which this request was applied, in order."""
-        return sorted(attempt.applied[0] for attempt in self.attempts if attempt.applied)
+        return sorted(position.seq for position in self.applied.values())
 
     def __str__(self) -> str:
-        attempts = "".join(f"\n  attempt {offset} {attempt}" for offset, attempt in enumerate(self.attempts))
-        return f"buyer {self.buyer}, seat {self.seat}, request ID {self.request_id}:{attempts}"
+        lines = [f"buyer {self.buyer}, seat {self.seat}, request ID {self.request_id}:"]
+        lines += [f"attempt {offset} {attempt}" for offset, attempt in enumerate(self.attempts)]
+        for flight in dict.fromkeys(vote.flight for vote in self.votes):
+            votes = (f"node {vote.node_id} at {vote.at_s:.4f} s" for vote in self.votes if vote.flight == flight)
+            lines.append(f"flight {flight} reached {', '.join(votes)}")
+        lines += [f"flight {each.flight} was applied at seq {each.seq}" for each in self.applied.values()]
+        return "\n  ".join(lines)

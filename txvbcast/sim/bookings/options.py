@@ -58,7 +58,7 @@ class BookingOptions:
         )
         if random.random() < 0.5:
             return options
-        sessions = random.choice([2, 6, 20])
+        sessions = random.choice([3, 8, 20])
         return attrs.evolve(
             options,
             payment_rate=8.0,

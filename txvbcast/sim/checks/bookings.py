@@ -7,11 +7,11 @@ voters are, what is in doubt or what it remembers.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.interfaces import Tx
-from txvbcast.sim.bookings.history import Booking, BookingAttempt, BookingRequest, SeenVote, taken_by
+from txvbcast.sim.bookings.history import Booking, BookingRequest, LogPosition, SeenVote, taken_by
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
@@ -63,23 +63,21 @@ class BookingCheck(Watcher):
 
     def prepared(self, node_id: int, booking: Booking, tx: Tx) -> None:
         """Record that a node's copy of a manager is asked to vote."""
-        attempt = self.requests[booking.buyer].attempts[booking.attempt]
-        attempt.votes.append(SeenVote(node_id, tx.flight, self.world.clock.seconds()))
+        self.requests[booking.buyer].votes.append(SeenVote(node_id, booking, tx.flight, self.world.clock.seconds()))
         if booking.seat:
             self.on_vote(node_id)
 
     def committed(self, booking: Booking, tx: Tx) -> None:
         """Check a transaction that any copy of a manager applies."""
-        request = self.requests[booking.buyer]
-        attempt, position = request.attempts[booking.attempt], (tx.seq, tx.flight, tx.index)
-        if attempt.applied == position:
+        request, position = self.requests[booking.buyer], LogPosition(tx.seq, tx.flight, tx.index)
+        if request.applied.get(booking) == position:
             return
-        if attempt.applied:
+        if booking in request.applied and not booking.seat:
             self._fail(f"invariant 53: an automatic resend was applied again at seq {tx.seq}", request)
         elif request.seqs and not self._ages.may_be_forgotten(tx.request_id, request.seqs[-1], tx.seq):
             others = f"fewer than {self.world.dedup_limits.sessions} other sessions were used"
             self._fail(f"invariant 53: a retry was applied again at seq {tx.seq}, although {others}", request)
-        attempt.applied = position
+        request.applied[booking] = position
         if booking.seat and booking.seat in self.owners:
             first = self.requests[self.owners[booking.seat]]
             self._fail(f"invariant 50: seat {booking.seat} was sold twice", first, request)
@@ -89,22 +87,19 @@ class BookingCheck(Watcher):
 
     def check(self, request: BookingRequest) -> None:
         """Check the failures that a request's caller has received so far."""
-        for attempt in request.attempts:
-            for problem in self._false_failures(request, attempt):
-                self._fail(problem, request)
-
-    def _false_failures(self, request: BookingRequest, attempt: BookingAttempt) -> Iterator[str]:
-        answer, offset = attempt.answer, attempt.booking.attempt
-        if attempt.applied and not isinstance(answer, Committed | OutcomeUnknown | None):
-            yield f"invariant 4: attempt {offset} was applied, although it failed"
-        if not isinstance(answer, Aborted):
+        for booking in request.applied:
+            if all(attempt.has_failed for attempt in request.attempts if attempt.booking == booking):
+                self._fail("invariant 4: a transaction was applied, although it failed", request)
+        last = request.attempts[-1]  # an abort ends the request
+        if not isinstance(last.answer, Aborted):
             return
-        if request.seqs and self._ages.may_be_forgotten(request.request_id, request.seqs[0], attempt.log_length + 1):
+        if request.seqs and self._ages.may_be_forgotten(request.request_id, request.seqs[0], last.ended_at_seq + 1):
             return  # to the nodes, it was a new request
-        if taken_by(request.buyer) in answer.reason:
-            yield f"invariant 52: attempt {offset} was aborted because its own request has the seat"
-        if any(_commits_after_reaching_a_voter(each, attempt.began_s) for each in request.attempts[:offset]):
-            yield f"invariant 51: attempt {offset} was aborted, but an earlier one had reached a voter, and committed"
+        was_applied = any(seq <= last.began_at_seq for seq in request.seqs)
+        if was_applied or any(_had_reached_a_voter(request, booking, last.began_s) for booking in request.applied):
+            self._fail("invariant 51: a resubmission was aborted, but an earlier attempt committed", request)
+        elif taken_by(request.buyer) in last.answer.reason:
+            self._fail("invariant 52: a request was aborted because its own attempt has the seat", request)
 
     def on_end(self) -> None:
         """Check each reported commit. An external manager may apply it long after the response."""
@@ -120,18 +115,17 @@ class BookingCheck(Watcher):
         self.world.violated(Violation("\n".join([problem, *map(str, requests)])))
 
 
-def _commits_after_reaching_a_voter(attempt: BookingAttempt, before_s: float) -> bool:
-    """Return whether an attempt has committed, and a manager had been asked to vote on it by the time ``before_s``.
+def _had_reached_a_voter(request: BookingRequest, booking: Booking, before_s: float) -> bool:
+    """Return whether a manager was asked to vote on a committed transaction by the time ``before_s``.
 
-    If it was proposed again, its coordinator's own vote on the former flight does not count, since that node may have
-    been no voter any more. Nor do the flights of other coordinators, to which a client has sent copies.
+    A former flight of the same coordinator counts if only one attempt can explain both. That node's own vote on it does
+    not, since the node may have been no voter any more.
     """
-    if attempt.applied is None:
-        return False
-    flight = attempt.applied[1]
+    flight = request.applied[booking].flight
     origin, incarnation, _ = flight.split(".")
-    return any(
-        vote.flight == flight or (vote.flight.startswith(f"{origin}.{incarnation}.") and vote.node_id != int(origin))
-        for vote in attempt.votes
-        if vote.at_s < before_s
-    )
+    votes = [vote for vote in request.votes if vote.booking == booking and vote.at_s < before_s]
+    if any(vote.flight == flight for vote in votes):
+        return True
+    is_single = sum(attempt.booking == booking and not attempt.has_failed for attempt in request.attempts) == 1
+    peers_flights = (vote.flight for vote in votes if vote.node_id != int(origin))
+    return is_single and any(each.startswith(f"{origin}.{incarnation}.") for each in peers_flights)
