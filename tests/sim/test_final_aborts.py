@@ -101,6 +101,15 @@ class ResubmissionTests(SeatsCase):
         slow.answer()
         self.assertIsInstance(self.result(last), Committed)
 
+    def test_attempt_that_a_later_one_overtakes_in_the_manager_is_not_aborted(self):
+        cluster = self.start()
+        slow, first = self.hold_vote(3), self.attempt(2)
+        self.until(lambda: slow.late)
+        self.result(self.attempt(3, timeout=0.2))
+        slow.late.pop().callback(False)
+        cluster.advance(0.5)
+        self.assertIsInstance(self.result(first), OutcomeUnknown)
+
     def test_applied_request_is_not_aborted_with_the_rest_of_its_flight(self):
         self.start()
         first = self.result(self.attempt(2))

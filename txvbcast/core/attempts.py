@@ -11,16 +11,27 @@ from math import inf
 
 import attrs
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.flight_machines import HeldFlight
 from txvbcast.core.journal import Journal
+from txvbcast.core.states import ParticipantPhase
 from txvbcast.wire.labels import RequestIndex, may_be_chosen
 from txvbcast.wire.messages import FINALITY_LEVEL, AskAttempts, Attempts, Flight, FlightId, Label, OtherAttempt
 
 #: The number of fenced flights that are remembered for each coordinator. Beyond it, the oldest one is forgotten.
 FENCED_MAX = 256
+
+
+def add_to_pending_votes(flight: Flight, held: Iterable[HeldFlight]) -> None:
+    """Name a flight in the reports of the unanswered votes, because an asynchronous manager may prepare it first."""
+    for each in held:
+        if each.core.phase is ParticipantPhase.PREPARING and (report := each.core.attempts):
+            shared = sorted(RequestIndex(each.core.flight.labels).shared_with(flight.labels))
+            others = (*report.others, *(OtherAttempt(at, flight.id.origin, True) for at in shared))
+            each.core.attempts = replace(report, others=tuple(dict.fromkeys(others)))
 
 
 @attrs.define(eq=False)
