@@ -7,6 +7,7 @@ from reprlib import repr as shortened
 from typing import Any, cast
 
 import attrs
+from msgspec import UNSET
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import ILogObserver, Logger
 from twisted.python.failure import Failure
@@ -110,7 +111,7 @@ class VoteCollector:
         refused = {offset: vote for offset, vote in zip(run.indices, votes, strict=True) if vote is not True}
         ballot.runs.append((run, frozenset(refused)))
         ballot.open -= len(run)
-        ballot.refused += [Refusal(offset, self._reason(run.rm, vote)) for offset, vote in refused.items()]
+        ballot.refused += [self._refusal(offset, run.rm, vote) for offset, vote in refused.items()]
         self._check_complete(ballot)
 
     def _on_prepare_failed(self, failure: Failure, rm: str, flight: str) -> Refused:
@@ -123,20 +124,20 @@ class VoteCollector:
             if tx is not None:
                 self._on_yes(ballot, index, tx)
         else:
-            ballot.refused.append(Refusal(index, self._reason("" if tx is None else tx.rm, vote)))
+            ballot.refused.append(self._refusal(index, "" if tx is None else tx.rm, vote))
         self._check_complete(ballot)
 
-    def _reason(self, rm: str, vote: object) -> str:
-        """Return the rejection reason for a resource manager's negative or invalid vote."""
+    def _refusal(self, index: int, rm: str, vote: object) -> Refusal:
+        """Return the refusal for a resource manager's negative or invalid vote."""
         if isinstance(vote, Refused):
-            return _readable(vote.reason)
+            return Refusal(index, _readable(vote.reason), bool(vote.retry) or UNSET)
         if vote is not False and rm not in self._invalid_logged:
             self._invalid_logged.add(rm)
             self._log.error(
                 "resource manager {rm} voted {vote}, which counts as a refusal; a vote must be True, False or Refused",
                 rm=rm, vote=shortened(vote), mistake="result",
             )  # fmt: skip
-        return "refused by the resource manager"
+        return Refusal(index, "refused by the resource manager")
 
     def _check_complete(self, ballot: Ballot) -> None:
         if not ballot.open and not ballot.kept:  # the core also waits for the last abort of a released flight
