@@ -10,7 +10,7 @@ from typing import Any, Final
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.recipes import Flow, QueryStep, SleepStep, SubmitStep
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, Overloaded, reason_of
-from txvbcast.interfaces import Refused, ResourceManager, Tx
+from txvbcast.interfaces import IDatabaseResourceManager, Refused, ResourceManager, Tx
 from txvbcast.runtime.randomness import fresh_token
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -47,13 +47,18 @@ class _Pending(enum.Enum):
 class ExternalManagerRunner:
     """Drives an external resource manager, and tracks its applied seq, pending votes and incoming snapshot.
 
-    :raises TypeError: ``manager`` lacks a valid ``name`` or ``applied_seq``.
+    :raises TypeError: ``manager`` lacks a valid ``name`` or ``applied_seq``, or provides ``IDatabaseResourceManager``.
     :raises ValueError: its ``required_mode`` is unknown.
     """
 
     def __init__(self, manager: ResourceManager) -> None:
         self.rm = arguments.text("the name of the resource manager", getattr(manager, "name", None))
         self._manager: Any = manager
+        if IDatabaseResourceManager.providedBy(manager):
+            raise TypeError(
+                f"resource manager {self.rm} provides IDatabaseResourceManager, which serve() does not support; "
+                "run it inside the nodes, as a plugin or with an embedded node"
+            )
         self._applied = arguments.count(f"applied_seq of {self.rm}", getattr(manager, "applied_seq", None))
         self._required_mode = arguments.required_mode(manager)
         if missing := ", ".join(f"{name}()" for name in _METHODS if not callable(getattr(manager, name, None))):

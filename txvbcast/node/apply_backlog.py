@@ -3,6 +3,8 @@
 The protocol core counts an entry as applied once it has returned ``Apply``, and knows nothing of slices. Heartbeats,
 replication, elections and announcements therefore continue. The effects that use the resource managers or report their
 state wait here, and are executed in their original order, so the managers receive the same calls as without slices.
+
+A pending call of a manager with a database holds them back in the same way, but no slice can hurry it.
 """
 
 from __future__ import annotations
@@ -10,6 +12,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final
+
+import attrs
 
 from txvbcast.core import effects
 from txvbcast.core.journal import payload_bytes
@@ -29,7 +33,7 @@ HELD_EFFECTS: Final = (
     effects.StopAllowed,
 )
 #: The limit on the size of the waiting effects. Above half of it, the node rejects its clients' new transactions. Above
-#: all of it, the node applies entries without pausing.
+#: all of it, the node applies entries without pausing or, if it waits for a database, stops following the log.
 BACKLOG_BYTES_MAX: Final = 256 << 20
 #: Above this size, a node that is catching up asks for no more entries.
 FETCH_BYTES_MAX: Final = 32 << 20
@@ -40,23 +44,35 @@ TRANSACTION_BYTES: Final = 64
 SLICE_BYTES: Final = 64 << 10
 
 
+@attrs.frozen
+class Restoration:
+    """The steps that restore the resource managers from a received snapshot, which ends at entry ``seq``."""
+
+    seq: int
+    steps: Steps[None]
+    size_bytes: int
+
+
 class ApplyBacklog:
     """The entry that is partly applied, and the effects that are waiting for it.
 
     :param handlers: the function that executes each type of effect.
+    :param is_blocked: returns whether the steps in progress wait for a database.
     :ivar is_active: whether an entry is partly applied or effects are waiting.
     :ivar applied: while the backlog is active, the seq of the last entry that the resource managers' readers see.
     :ivar bytes_max: the limit on the size of the waiting effects.
     """
 
-    def __init__(self, handlers: Mapping[type, Callable[[Any], None]]) -> None:
+    def __init__(self, handlers: Mapping[type, Callable[[Any], None]], is_blocked: Callable[[], bool]) -> None:
+        self.is_blocked = is_blocked
         self.is_active = False
         self.applied = 0
         self.bytes_max = BACKLOG_BYTES_MAX
         self.size_bytes = 0
         self._handlers = handlers
         self._steps: Steps[None] | None = None
-        self._waiting: deque[effects.Effect] = deque()
+        self._steps_seq = 0  # the value of applied once the steps have ended
+        self._waiting: deque[effects.Effect | Restoration] = deque()
         self._left_bytes = 0  # the size after the previous slice
 
     @property
@@ -66,15 +82,22 @@ class ApplyBacklog:
             return ""
         return f"too many committed transactions are waiting while this node applies log entry {self.applied + 1}"
 
-    def begin(self, seq: int, steps: Steps[None]) -> None:
-        """Take over the remaining ``steps`` of applying entry ``seq``."""
-        self.is_active, self.applied, self._steps = True, seq - 1, steps
+    @property
+    def is_full(self) -> bool:
+        """Whether the limit is exceeded, which only a database can cause."""
+        return self.size_bytes > self.bytes_max
 
-    def hold(self, effect: effects.Effect) -> None:
-        """Queue an effect. If that exceeds the limit, work off the backlog until it is within the limit again."""
+    def begin(self, applied: int, seq: int, steps: Steps[None]) -> None:
+        """Take over the remaining ``steps`` that bring the managers from entry ``applied`` to entry ``seq``."""
+        self.is_active, self.applied, self._steps_seq, self._steps = True, applied, seq, steps
+
+    def hold(self, effect: effects.Effect | Restoration) -> None:
+        """Queue an effect. If that exceeds the limit, work off the backlog as far as necessary and possible."""
+        if type(effect) is effects.ReadReady and self.is_full:
+            return  # the read times out; unlike entries, reads keep arriving at the limit
         self._waiting.append(effect)
         self.size_bytes += _size(effect)
-        while self.size_bytes > self.bytes_max:
+        while self.is_full and not self.is_blocked():
             self.run_slice()
 
     def run_slice(self) -> None:
@@ -82,9 +105,10 @@ class ApplyBacklog:
         goal_bytes = self._left_bytes - SLICE_BYTES
         self._left_bytes = self.size_bytes
         if self._steps is not None:
-            self.applied += 1  # the last step notifies the managers' listeners, which then see the entry
+            # The last step notifies the managers' listeners, which then see the entry.
+            before, self.applied = self.applied, self._steps_seq
             for _ in self._steps:
-                self.applied -= 1
+                self.applied = before
                 return
             self._steps = None
         while self._waiting and self._steps is None:
@@ -94,13 +118,16 @@ class ApplyBacklog:
                     break
                 self.applied = effect.entry.seq
             self.size_bytes -= _size(self._waiting.popleft())
-            self._handlers[type(effect)](effect)
+            if type(effect) is Restoration:
+                self.begin(self.applied, effect.seq, effect.steps)
+            else:
+                self._handlers[type(effect)](effect)
         self._left_bytes = self.size_bytes
         self.is_active = self._steps is not None or bool(self._waiting)
 
     def finish(self) -> None:
-        """Work off the whole backlog without pausing."""
-        while self.is_active:
+        """Work off the backlog without pausing, until it is empty or waits for a database."""
+        while self.is_active and not self.is_blocked():
             self.run_slice()
 
     def abandon(self) -> None:
@@ -109,7 +136,9 @@ class ApplyBacklog:
         self._steps, self.size_bytes = None, 0
 
 
-def _size(effect: effects.Effect) -> int:
+def _size(effect: effects.Effect | Restoration) -> int:
+    if type(effect) is Restoration:
+        return effect.size_bytes
     if type(effect) is effects.Apply and effect.entry.flight is not None:
         return EFFECT_BYTES + payload_bytes(effect.entry) + TRANSACTION_BYTES * len(effect.entry.flight.items)
     if type(effect) is effects.Prepare:

@@ -13,6 +13,7 @@ from txvbcast.service.api_servers import ApiServers
 from txvbcast.service.components import Components
 from txvbcast.service.repair import Repair
 from txvbcast.service.running_node import RunningNode
+from txvbcast.service.stopped_node import StoppedNode
 
 log = Logger()
 
@@ -21,12 +22,12 @@ log = Logger()
 class Started:
     """The running components of a service. They are kept after shutdown, so that the status remains available.
 
-    :ivar node: the node, or the repair that precedes it.
+    :ivar node: the node, or the placeholder that precedes it.
     :ivar api: the client-facing ports, or None until the node has replayed its log.
     :ivar process_id: the process that started the node, to detect use after a fork.
     """
 
-    node: RunningNode | Repair
+    node: RunningNode | StoppedNode
     api: ApiServers | None = None
     process_id: int = attrs.field(factory=os.getpid, init=False)
 
@@ -38,6 +39,9 @@ async def shut_down(components: Components, started: Started | None) -> None:
     """
     node_id = components.config.node_id
     node, api = (None, None) if started is None else (started.node, started.api)
+    if node is not None and node.driver.is_starting:  # the start must not continue during the shutdown
+        node.driver.halt()
+        node.driver.resource_managers.databases.halt()
     if isinstance(node, Repair):
         await node.stop()
     if isinstance(node, RunningNode):
@@ -54,6 +58,9 @@ async def shut_down(components: Components, started: Started | None) -> None:
         if api is not None:
             await api.close()
         await node.network.stop()
+    if node is not None:  # before the data directory is unlocked, which lets another process start its managers
+        await node.driver.resource_managers.databases.stop(components.clock)
+    if isinstance(node, RunningNode):
         await node.store.close()
     await components.hooks.stop()
     components.timeouts.stop_sampling()

@@ -13,31 +13,24 @@ from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe, may_have_peers
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.service.components import Components
-from txvbcast.service.running_node import NodeCallbacks, make_node
+from txvbcast.service.running_node import NodeCallbacks
+from txvbcast.service.stopped_node import StoppedNode
 from txvbcast.store import corrupt_files
 from txvbcast.store.directory import DirectoryLock
-from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore
 
 log = Logger()
 
 
-class Repair:
-    """An attempt to repair a corrupt data directory. It stands in for the running node until the repair ends.
-
-    :ivar driver: a halted driver without data, so that callers see a stopped node.
-    :ivar network: the network of ``driver``, which is never started.
-    """
+class Repair(StoppedNode):
+    """An attempt to repair a corrupt data directory. It stands in for the running node until the repair ends."""
 
     def __init__(self, components: Components, resource_managers: ResourceManagers, callbacks: NodeCallbacks) -> None:
+        super().__init__(components, resource_managers, callbacks)
         self._components = components
         self._probe: QuorumProbe | None = None
         self._in_progress = DeferredLock()
         self._is_stopped = False
-        empty, stored = MemoryStore.open(Disk(""), components.reactor, float)
-        self.network, assembled = make_node(components, empty, stored, resource_managers, callbacks)
-        self.driver = assembled.driver
-        self.driver.halt()
 
     async def run(self, corruption: errors.CorruptStore, store: SqliteStore | None) -> corrupt_files.SetAside | None:
         """Set the corrupt files aside if the cluster has a quorum without this node.

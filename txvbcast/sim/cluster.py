@@ -382,6 +382,8 @@ class Cluster:
     def waiting_for(self) -> Sequence[str]:
         """Describe all work in progress, such as catch-up or unanswered requests. An idle cluster has none."""
         found = list(self._unsettled())
+        busy = [node.node_id for node in self.alive if not node.driver.resource_managers.databases.is_idle]
+        found += [f"node {node_id} waits for a database" for node_id in busy]
         waiting = [outcome.payload for outcome in self.outcomes if outcome.answer is None]
         if waiting:
             found.append(f"{len(waiting)} clients are waiting for a response, starting with {waiting[0]!r}")

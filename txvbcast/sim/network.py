@@ -74,6 +74,10 @@ class Host(Protocol):
     def on_message(self, peer: int, message: Message) -> None:
         """Handle a message from a peer."""
 
+    @property
+    def is_listening(self) -> bool:
+        """Whether the host accepts and opens links."""
+
     def identity(self) -> Identity:
         """Return the identity that this host presents on a new link."""
 
@@ -236,7 +240,7 @@ class SimNetwork:
         if link.up and not link.flows[pair[1]].is_closed:  # only the node with the higher ID dials
             return
         one, other = (self.hosts[node_id] for node_id in pair)
-        run = all(host.running and (not host.frozen or host.node_id in self.throttled) for host in (one, other))
+        run = all(host.is_listening and (not host.frozen or host.node_id in self.throttled) for host in (one, other))
         able = run and self.without_tcp.isdisjoint(pair)
         if link.up and able and not self._is_cut(pair):
             self.break_link(*pair, "replaced by a newer connection")

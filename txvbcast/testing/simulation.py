@@ -46,7 +46,6 @@ class ObservedManager(ResourceManagers):
     :param watch: called before an entry is applied.
     :param failed: called with an exception from applying an entry. The driver would log it, which fails a trial test
         even if the test expects the exception.
-    :ivar started_at: the manager's initial ``applied_seq``.
     :ivar results: the payload and the result of each applied transaction, by seq.
     :ivar is_restored: whether the manager has been given a snapshot.
     :ivar was_prepared: whether the manager was asked to vote on the latest entry.
@@ -63,7 +62,6 @@ class ObservedManager(ResourceManagers):
     ) -> None:
         super().__init__([manager], log_observer=log_observer)
         self.manager = manager
-        self.started_at: int = manager.applied_seq
         self.results: dict[int, Sequence[tuple[bytes, bytes]]] = {}
         self.is_restored = False
         self.was_prepared = False
@@ -72,6 +70,11 @@ class ObservedManager(ResourceManagers):
         self._prepared: set[FlightId] = set()
         self._watch = watch
         self._failed = failed
+
+    @property
+    def started_at(self) -> int:
+        """The manager's initial ``applied_seq``."""
+        return self.held_at_start[self.manager.name]
 
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
         if self.vetoes:

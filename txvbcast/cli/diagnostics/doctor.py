@@ -118,6 +118,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += of_plaintext_clients(status)
     findings += _etcd_connections(status)
     findings += with_slowness(_disk(status["disk"]), status)
+    findings += _snapshots(status)
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
@@ -147,6 +148,15 @@ def _etcd_connections(status: NodeStatus) -> list[Finding]:
 
 
 # --- disk --------------------------------------------------------------------------------------
+
+
+def _snapshots(status: NodeStatus) -> list[Finding]:
+    """Warn while a resource manager prevents snapshots. Older versions do not report that."""
+    snapshot = status.get("state_on_disk")
+    if not snapshot or not snapshot.get("problem"):
+        return []
+    advice = "fix the resource manager or its database; the node keeps trying, and its log grows until then"
+    return [Finding(WARNING, "snapshots", f"the log cannot be compacted: {snapshot['problem']}", advice)]
 
 
 def _disk(disk: DiskStatus | None) -> list[Finding]:

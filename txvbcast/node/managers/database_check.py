@@ -74,6 +74,10 @@ class DatabaseCheck:
         self._postponed: dict[FlightId, effects.Prepare] = {}
         self.is_pending = any(held_at_start.values())
 
+    def on_databases_started(self) -> None:
+        """Include the managers whose ``applied_seq`` is known only after their ``start``."""
+        self.is_pending = any(self._held.values())
+
     def request_read(self) -> None:
         """Ask for a read index after the next step, unless that step completes the check."""
         self._needs_read = True
@@ -118,7 +122,7 @@ class DatabaseCheck:
         for effect in produced:
             if isinstance(effect, effects.Prepare):
                 self._postponed[effect.flight.id] = effect
-            elif isinstance(effect, effects.Release) and self._postponed.pop(effect.flight, None):
+            elif isinstance(effect, effects.Release) and self._postponed.pop(effect.flight, None) is not None:
                 self._on_dropped(effect.flight)
             elif isinstance(effect, effects.Apply) and effect.entry.flight is not None:
                 self._postponed.pop(effect.entry.flight.id, None)

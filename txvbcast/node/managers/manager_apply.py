@@ -18,6 +18,7 @@ from txvbcast.interfaces import (
     Run,
     Tx,
 )
+from txvbcast.node.managers.databases import Databases
 from txvbcast.node.managers.manager_calls import Call, CallRecord, InternalCall, JumpCall, LevelCall
 from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.labels import INTERNAL_PREFIX, NOBODY
@@ -43,6 +44,7 @@ class Applier:
         self,
         managers: Mapping[str, IResourceManager],
         held_at_start: Mapping[str, int],
+        databases: Databases,
         log_observer: ILogObserver | None = None,
     ) -> None:
         self._log = Logger("txvbcast.node.manager_apply", observer=log_observer)
@@ -50,6 +52,7 @@ class Applier:
         self.calls = CallRecord(managers.keys())
         self._managers = managers
         self._held_at_start = held_at_start
+        self._databases = databases
         self._apply: dict[str, _Apply] = {name: _apply_function(each) for name, each in self._managers.items()}
         self._sliced: dict[str, Any] = {
             name: each for name, each in managers.items() if ISlicedResourceManager.providedBy(each)
@@ -81,7 +84,7 @@ class Applier:
                 manager.jump_revision_small(unix_us, seq)
             case JumpCall(seq, min_revision) if IRevisionedResourceManager.providedBy(manager):
                 manager.jump_revision(min_revision, seq)
-            case InternalCall(seq, rm, epoch, payloads) if rm == name:
+            case InternalCall(seq, rm, epoch, payloads) if rm == name and name not in self._databases.calls:
                 label = Label(len(payloads), INTERNAL_PREFIX + name)
                 run = Run(label.rm, Mode.BROADCAST, "", seq, range(label.count), payloads, (label,), epoch)
                 finish(self.apply_run(run))
@@ -122,11 +125,23 @@ class Applier:
             except Exception as error:
                 _add_run_position(error, run)
                 raise
+        elif name in self._databases.calls:
+            results = yield from self._apply_to_database(name, run)
         else:
             results = self._apply[name](run)
         if len(results) != len(run.payloads):
             raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
         return results if _ONLY_BYTES.issuperset(map(type, results)) else self._as_bytes(run, results)
+
+    def _apply_to_database(self, name: str, run: Run) -> Steps[list[bytes]]:
+        results = []
+        for tx in run:
+            try:
+                results.append((yield from self._databases.call_when_settled(name, "commit", tx)))
+            except Exception as error:
+                _add_tx_position(error, tx)
+                raise
+        return results
 
     def _skip(self, name: str, run: Run) -> None:
         """Handle transactions for a manager that this node does not have. Internal ones are kept for it."""
@@ -187,10 +202,14 @@ def _apply_one(manager: Any, tx: Tx) -> bytes:
             kind = type(result).__name__
             raise TypeError(f"commit() returned a {kind}; it must apply the transaction synchronously and return bytes")
     except BaseException as error:
-        named = "" if tx.request_id is None else f" (request ID {tx.request_id})"
-        _add_position(error, tx, f"transaction {tx.index}{named}")
+        _add_tx_position(error, tx)
         raise
     return cast(bytes, result)
+
+
+def _add_tx_position(error: BaseException, tx: Tx) -> None:
+    named = "" if tx.request_id is None else f" (request ID {tx.request_id})"
+    _add_position(error, tx, f"transaction {tx.index}{named}")
 
 
 def _add_run_position(error: BaseException, run: Run) -> None:

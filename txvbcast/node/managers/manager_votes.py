@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from reprlib import repr as shortened
 from typing import Any, cast
+from weakref import WeakValueDictionary
 
 import attrs
 from msgspec import UNSET
@@ -16,7 +17,6 @@ from twisted.python.reflect import safe_str
 from txvbcast.errors import reason_of
 from txvbcast.interfaces import (
     IBatchResourceManager,
-    IResourceManager,
     PrepareAnswer,
     Refused,
     Run,
@@ -42,6 +42,7 @@ class Ballot:
     :ivar yes: the transactions that were prepared individually, by index in the flight.
     :ivar runs: the runs that were prepared as a whole, each with the indices that were refused.
     :ivar kept: the indices that are applied, or None while the flight is undecided.
+    :ivar is_released: whether the voting ended with nothing to apply. The flight may still commit after a restore.
     """
 
     done: Callable[[tuple[Refusal, ...]], None]
@@ -50,6 +51,7 @@ class Ballot:
     runs: list[tuple[Run, frozenset[int]]] = attrs.field(factory=list)
     refused: list[Refusal] = attrs.field(factory=list)
     kept: frozenset[int] | None = None
+    is_released: bool = False
 
 
 class VoteCollector:
@@ -60,13 +62,15 @@ class VoteCollector:
     :ivar ballots: the flights that were put to the vote and are not decided yet.
     """
 
-    def __init__(self, managers: Mapping[str, IResourceManager], log_observer: ILogObserver | None = None) -> None:
+    def __init__(self, managers: Mapping[str, Any], log_observer: ILogObserver | None = None) -> None:
         self._log = Logger("txvbcast.node.manager_votes", observer=log_observer)
         self._managers = managers
         self._batchwise: dict[str, Any] = {
             name: each for name, each in self._managers.items() if IBatchResourceManager.providedBy(each)
         }
         self.ballots: dict[FlightId, Ballot] = {}
+        # Released ballots with unanswered votes. Each lives only as long as a manager can still answer.
+        self._released: WeakValueDictionary[FlightId, Ballot] = WeakValueDictionary()
         self._invalid_logged: set[str] = set()  # managers whose invalid vote has been logged
 
     def prepare(
@@ -140,7 +144,8 @@ class VoteCollector:
         return Refusal(index, "refused by the resource manager")
 
     def _check_complete(self, ballot: Ballot) -> None:
-        if not ballot.open and not ballot.kept:  # the core also waits for the last abort of a released flight
+        # The core also waits for the last abort of a released flight.
+        if not ballot.open and (ballot.kept is None or ballot.is_released):
             ballot.done(tuple(sorted(ballot.refused, key=lambda refusal: refusal.index)))
 
     def _on_yes(self, ballot: Ballot, index: int, tx: Tx) -> None:
@@ -153,8 +158,12 @@ class VoteCollector:
         """End the voting on a flight, and abort every prepared transaction whose index is not in ``kept``."""
         ballot = self.ballots.pop(fid, None)
         if ballot is None:
+            if kept and (released := self._released.pop(fid, None)):
+                released.kept = kept  # a late yes must not cause an abort after the commit
             return
-        ballot.kept = kept
+        ballot.kept, ballot.is_released = kept, not kept
+        if ballot.open and not kept:
+            self._released[fid] = ballot
         for index, tx in sorted(ballot.yes.items()):
             if index not in kept:
                 self._abort(tx)

@@ -1,0 +1,299 @@
+"""Tests of managers with a database, beside a key-value store, in simulated clusters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.trial import unittest
+
+from tests.node.database import Database, Table
+from tests.tiers import THOROUGH, cpu_bound, extended
+from txvbcast.config import ProtocolConfig, QueueConfig
+from txvbcast.core import journal
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.node.driver import SNAPSHOT_RETRY_S, Driver
+from txvbcast.node.managers.database_check import ForeignDatabase
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.testing import MemoryCluster
+from txvbcast.testing.simulation import ApplicationNode, Simulation
+from txvbcast.wire.kv import put_payload
+from txvbcast.wire.messages import Mode
+
+COMPACTING = ProtocolConfig(1, (), state_bytes=20_000, queue=QueueConfig(max_bytes=1))
+
+
+class NodeWithStore(ApplicationNode):
+    def make_resource_managers(self, config: ProtocolConfig) -> ResourceManagers:
+        self.table: Any = self.world.make_manager(self.node_id)
+        self.kv_managers.append(KeyValueManager())
+        return WatchedResourceManagers([self.table, *self.kv_managers], self.watch_apply, lambda seq: None)
+
+
+class WorldWithStores(Simulation):
+    node_class = NodeWithStore
+
+
+class DatabaseCase(unittest.SynchronousTestCase):
+    config = ProtocolConfig(1, ())
+
+    def setUp(self, seed: int = 0) -> None:
+        self.databases = {k: Database(delay=partial(self.delay, k)) for k in (1, 2, 3)}
+        self.random, self.numbers, self.delay_s = Random(seed), count(), 0.004
+        self.world: Any = WorldWithStores(lambda k: Table(self.databases[k]), seed, 3, self.config)
+        self.world.start()
+        self.settle()
+
+    def delay(self, node: int) -> Deferred[None]:
+        over: Deferred[None] = Deferred()
+        self.world.nodes[node].clock.callLater(self.random.random() * self.delay_s, over.callback, None)
+        return over
+
+    def driver(self, node: int) -> Driver:
+        return self.world.nodes[node].driver
+
+    def until(self, condition: Callable[[], object], limit_s: float = 60.0) -> None:
+        self.world.run_until(condition, limit_s, "the condition", 0.01)
+
+    def outcome(self, deferred: Deferred[Any]) -> Any:
+        results: list[Any] = []
+        deferred.addErrback(lambda failure: failure.value).addCallback(results.append)
+        self.until(lambda: results, 5.5)
+        return results[0]
+
+    def submit(self, node: int, mode: Mode = Mode.TWO_PHASE, timeout_s: float = 5.0) -> Any:
+        return self.outcome(self.driver(node).submit("table", b"%d" % next(self.numbers), mode, timeout_s))
+
+    def write(self, node: int, times: int = 1, mode: Mode = Mode.TWO_PHASE) -> None:
+        for _ in range(times):
+            self.assertIsInstance(self.submit(node, mode, 2.0), Committed)
+
+    def put(self, node: int) -> Any:
+        return self.outcome(self.driver(node).submit("kv", put_payload(f"k{next(self.numbers)}", b"v")))
+
+    def stop_databases(self, *nodes: int) -> None:
+        for node in nodes:
+            self.databases[node].go_down()
+        self.world.run(0.5)
+
+    def settle(self) -> None:
+        """Wait until the cluster is idle, and check that the nodes are equal and were called in order."""
+        self.until(self.world.quiet)
+        for k, database in self.databases.items():
+            node = self.world.nodes[k]
+            self.assertEqual((database.mistakes, node.table.prepared), ([], set()))
+            self.assertEqual(database.rows, self.databases[1].rows)
+            self.assertEqual(list(node.kv_managers[0].items()), list(self.world.nodes[1].kv_managers[0].items()))
+
+
+class PendingCallTests(DatabaseCase):
+    def test_memory_cluster_runs_the_manager(self) -> None:
+        databases: dict[Path, Database] = {}
+        cluster = MemoryCluster(lambda path: Table(databases.setdefault(path, Database())), directory=self.mktemp())
+        self.assertEqual(cluster.submit(b"a", "3pc").result, b"done")
+        cluster.crash(2)
+        cluster.restart(2)
+        self.assertEqual(cluster.read(2).database.rows, [b"a"])
+
+    def test_master_keeps_its_term_and_log_while_its_own_requests_time_out(self) -> None:
+        driver = self.driver(1)
+        epoch, applied = driver.view.log_epoch, driver.applied
+        self.databases[1].held.add("commit")
+        self.write(2)
+        self.assertIsInstance(self.put(2), Committed)
+        self.assertIsInstance(self.put(1), OutcomeUnknown)
+        self.assertIsInstance(self.outcome(driver.read_barrier()), NoQuorum)
+        self.assertEqual((driver.applied, driver.view.stored, driver.view.log_epoch), (applied, applied + 3, epoch))
+        self.assertEqual(driver.unserved_work(), "")
+        self.databases[1].release()
+        self.until(lambda: driver.applied == applied + 3, 0.02)
+        self.settle()
+
+    def test_node_stops_following_the_log_at_the_limit(self) -> None:
+        self.patch(journal, "WRITES_MAX", 10)
+        for node, other in ((3, 1), (1, 2)):
+            driver = self.driver(node)
+            driver.backlog.bytes_max = 20_000
+            self.databases[node].held.add("commit")
+            self.write(other, 100, Mode.BROADCAST)
+            before = driver.backlog.size_bytes, driver.view.tail
+            self.write(other, 30)
+            self.assertIsInstance(self.put(node), Overloaded)
+            self.assertIsInstance(self.outcome(driver.read_barrier()), NoQuorum)
+            self.assertEqual((driver.backlog.size_bytes, driver.view.tail), before)
+            self.assertLess(before[0], 30_000)
+            self.databases[node].release()
+            self.settle()
+
+    def test_failed_commit_stops_the_node(self) -> None:
+        self.databases[3].failing.add("commit")
+        error = self.assertRaises(OSError, self.write, 1, 2)
+        self.assertIn("resource manager table raised this OSError", error.__notes__[0])
+        self.assertEqual(len(self.flushLoggedErrors(OSError)), 1)
+
+
+class OutageTests(DatabaseCase):
+    config = attrs.evolve(DatabaseCase.config, inactivity=attrs.evolve(DatabaseCase.config.inactivity, max_s=20.0))
+
+    def test_others_commit_during_an_outage_of_any_length(self) -> None:
+        for node in (1, 3):
+            self.stop_databases(node)
+            for _ in range(60):
+                self.write(2)
+                self.world.run(1.0)
+                self.assertTrue(self.driver(2).absences.is_announced(node))
+            self.databases[node].come_back()
+            self.settle()
+
+    def test_absence_lasts_until_the_database_has_caught_up(self) -> None:
+        self.stop_databases(3)
+        self.write(1, 40)
+        self.delay_s = 0.2
+        self.databases[3].come_back()
+        self.until(lambda: self.driver(3).view.is_normal)
+        self.assertEqual(len(self.databases[3].rows), 40)
+
+    def test_restarted_node_whose_database_lags_does_not_hold_up_votes(self) -> None:
+        self.world.crash(3)
+        self.write(1, 5, Mode.BROADCAST)
+        self.databases[3].held.add("commit")
+        self.world.restart(3)
+        self.until(lambda: self.driver(3).view.is_normal)
+        self.write(1, 5)
+        self.databases[3].release()
+        self.settle()
+
+    def test_other_managers_continue_while_all_databases_are_down(self) -> None:
+        self.stop_databases(1, 2, 3)
+        for node in (1, 2, 3):
+            self.assertIn("connection refused", str(self.submit(node)))
+            self.assertIsInstance(self.put(node), Committed)
+            self.world.run(15.0)
+        for node in (3, 2, 1):
+            self.databases[node].come_back()
+            self.until(lambda node=node: self.driver(node).view.is_normal)
+            self.write(node)
+        self.settle()
+
+    def test_cluster_resumes_after_all_databases_went_down_during_a_commit(self) -> None:
+        self.stop_databases(1, 2, 3)
+        self.assertIsInstance(self.submit(1, Mode.BROADCAST), OutcomeUnknown)
+        for node in (1, 2, 3):
+            self.assertIsInstance(self.submit(node), (Aborted, OutcomeUnknown))
+        for database in self.databases.values():
+            database.come_back()
+        self.settle()
+        self.write(2)
+
+
+class SnapshotTests(DatabaseCase):
+    config = COMPACTING
+
+    def fall_behind(self) -> None:
+        """Make node 3 receive a snapshot."""
+        self.world.network.part({3}, {1, 2})
+        self.write(1, 30, Mode.BROADCAST)
+        self.put(1)
+        self.until(lambda: self.driver(1).view.log_begin > self.driver(3).view.tail)
+        self.world.run(5.0)
+        self.world.network.heal()
+        self.until(lambda: self.driver(3).view.applied == self.driver(1).applied)
+
+    def test_installations_wait_for_a_pending_call(self) -> None:
+        for method in ("commit", "snapshot", "restore"):
+            self.databases[3].held.add(method)
+            self.write(1, 12, Mode.BROADCAST)
+            self.world.run(0.5)
+            applied = self.driver(3).applied
+            self.fall_behind()
+            self.fall_behind()
+            self.assertEqual(self.driver(3).applied, applied)
+            self.databases[3].release()
+            self.settle()
+        self.assertEqual(self.databases[3].calls.count("restore"), 6)
+
+    def test_start_restore_and_replay_wait_for_the_database(self) -> None:
+        self.write(1, 24)
+        self.settle()
+        self.world.crash(3)
+        database = self.databases[3] = Database(held={"start", "restore", "commit"})
+        self.world.restart(3)
+        for method in ("start", "restore", "commit"):
+            self.world.run(3.0)
+            self.assertEqual(database.calls[-1], method)
+            self.assertIsInstance(self.put(3), NoQuorum)
+            self.write(1)
+            database.release(method)
+        self.settle()
+
+    def test_failed_snapshot_is_reported_and_repeated_on_an_idle_node(self) -> None:
+        self.databases[3].failing.add("snapshot")
+        self.write(1, 12)
+        status = self.driver(3).snapshotter.to_json
+        self.assertIn("snapshot failed", status()["problem"])
+        self.databases[3].failing.clear()
+        self.until(lambda: status()["made"], SNAPSHOT_RETRY_S + 1)
+        self.assertIsNone(status()["problem"])
+
+    def test_failed_start_and_foreign_database_stop_the_node(self) -> None:
+        self.world.crash(3)
+        for database, error in (Database(failing={"start"}), StoreError), (Database(position=(99, 0)), ForeignDatabase):
+            self.databases[3] = database
+            self.world.restart(3)
+            self.assertRaises(error, self.world.run, 5.0)
+
+
+@extended
+@cpu_bound
+class RandomFaultTests(DatabaseCase):
+    config = COMPACTING
+
+    def test_databases_end_equal_with_exactly_the_committed_transactions(self) -> None:
+        for seed in range(60 if THOROUGH else 4):
+            self.setUp(seed)
+            outcomes: dict[bytes, Any] = {}
+            for _ in range(10):
+                undo = [self.inject(node) for node in self.random.sample((1, 2, 3), self.random.choice((1, 1, 2, 3)))]
+                for end in undo:
+                    self.load(outcomes)
+                    end()
+                self.load(outcomes)
+            self.world.run(6.0)
+            self.settle()
+            rows = self.databases[1].rows
+            for payload, outcome in outcomes.items():
+                self.assertIsNotNone(outcome, seed)
+                if not isinstance(outcome, OutcomeUnknown):
+                    self.assertEqual(rows.count(payload), isinstance(outcome, Committed), (seed, outcome))
+
+    def load(self, outcomes: dict[bytes, Any]) -> None:
+        self.delay_s = self.random.choice((0.001, 0.01, 0.1))
+        for _ in range(self.random.randrange(40)):
+            node, payload = self.world.nodes[self.random.randint(1, 3)], b"%d" % next(self.numbers)
+            if node.able:
+                mode, outcomes[payload] = self.random.choice(list(Mode)), None
+                result = node.driver.submit("table", payload, mode).addErrback(lambda failure: failure.value)
+                result.addCallback(partial(outcomes.__setitem__, payload))
+                node.driver.submit("kv", put_payload(payload.decode(), b"v"), mode).addErrback(lambda _: None)
+            self.world.run(self.random.choice((0.001, 0.01, 0.2)))
+
+    def inject(self, node: int) -> Callable[[], None]:
+        world, database = self.world, self.databases[node]
+        faults = (
+            (database.go_down, database.come_back),
+            (partial(database.held.update, ("prepare", "snapshot")), database.release),
+            (partial(world.crash, node), partial(world.restart, node)),
+            (partial(world.nodes[node].freeze, True), world.nodes[node].thaw),
+            (partial(world.network.part, {node}, {1, 2, 3} - {node}), world.network.heal),
+        )
+        begin, end = self.random.choice(faults)
+        begin()
+        return end

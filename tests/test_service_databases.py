@@ -1,0 +1,114 @@
+"""Tests of starting and stopping an embedded node whose resource manager has a database."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from twisted.internet.defer import gatherResults
+from twisted.logger import capturedLogs
+from twisted.trial import unittest
+
+from tests.node.database import Database, Table
+from tests.polling import until
+from txvbcast import NoQuorum, OutcomeUnknown, Service
+from txvbcast.admin_client.status_fields import complete
+from txvbcast.cli.diagnostics.doctor import of_status
+from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port
+from txvbcast.errors import StoreError
+from txvbcast.store import recovery_mark
+
+
+class DatabaseServiceTests(unittest.TestCase):
+    timeout = 60
+
+    def setUp(self) -> None:
+        base_port, claim = claim_base_port(1)
+        self.addCleanup(claim.close)
+        (path,) = write_cluster(Path(self.mktemp()), 1, ["127.0.0.1"], base_port, "databases", insecure=True)
+        self.config = load(path)
+        self.halts: list[BaseException] = []
+
+    def start(self, database: Database) -> Service:
+        service = Service(self.config, [Table(database)], on_halt=self.halts.append)
+        self.assertEqual(database.calls, [])
+        self.addCleanup(service.stopService)
+        service.startService()
+        return service
+
+    async def serve(self, database: Database) -> Service:
+        service = self.start(database)
+        await service.listening
+        await service.submit("table", b"a", "2pc", timeout=30)
+        return service
+
+    async def test_overlapping_stops_share_one_shutdown(self) -> None:
+        database = Database(held={"stop"})
+        service = await self.serve(database)
+        with capturedLogs() as events:
+            stops = [service.stopService(), service.stopService()]
+            await until(lambda: database.waiting)
+            self.assertNoResult(stops[1])
+            database.release()
+            await gatherResults(stops)
+        self.assertEqual(database.calls, ["start", "prepare", "commit", "stop"])
+        self.assertEqual(sum("has stopped" in event["log_format"] for event in events), 1)
+
+    async def test_node_waits_for_its_database_and_can_stop_meanwhile(self) -> None:
+        first = await self.serve(Database())
+        await first.driver.rewrite_snapshot()
+        await first.submit("table", b"b")
+        await first.submit("table", b"c")
+        await first.stopService()
+        for method in ("start", "restore", "commit"):
+            database = Database(held={method})
+            service = self.start(database)
+            await until(lambda database=database: database.waiting)
+            database.status.unavailable("down")
+            self.failureResultOf(service.submit("table", b"d"), NoQuorum)
+            self.failureResultOf(service.begin_change("snapshot"), NoQuorum)
+            self.assertEqual(service.status()["node_id"], 1)
+            await service.stopService()
+            self.assertNoResult(service.listening)
+            self.assertEqual((database.calls[-2:], database.mistakes), ([method, "stop"], []))
+        database = Database(held={"start"})
+        service = self.start(database)
+        database.release()
+        await service.listening
+        await service.read_barrier(30)
+        self.assertEqual((database.rows, self.halts), ([b"a", b"b", b"c"], []))
+
+    async def test_node_stops_while_a_commit_waits_for_a_dead_database(self) -> None:
+        database = Database()
+        service = await self.serve(database)
+        database.go_down()
+        pending = service.submit("table", b"b", timeout=30)
+        await until(lambda: database.waiting)
+        await service.stopService()
+        self.failureResultOf(pending, OutcomeUnknown)
+        self.assertEqual((database.calls[-1], database.mistakes, self.halts), ("stop", [], []))
+
+    async def test_second_process_does_not_start_its_manager(self) -> None:
+        await self.serve(Database())
+        second = Database()
+        self.assertRaises(StoreError, self.start, second)
+        self.assertEqual(second.calls, [])
+
+    def test_recovered_directory_refuses_a_database_that_is_not_empty(self) -> None:
+        self.config.data_dir.mkdir(parents=True, exist_ok=True)
+        recovery_mark.mark(self.config.data_dir)
+        self.start(Database(position=(8, 0)))
+        self.assertIn("table has applied_seq 7", str(self.halts[0]))
+
+    async def test_doctor_warns_until_a_snapshot_succeeds(self) -> None:
+        def warnings() -> list[str]:
+            return [each.detail for each in of_status("", complete(service.status())) if each.about == "snapshots"]
+
+        database = Database(failing={"snapshot"})
+        service = await self.serve(database)
+        await self.assertFailure(service.driver.rewrite_snapshot(), StoreError)
+        self.assertRegex(warnings()[0], "the log cannot be compacted: .* table: .*snapshot failed")
+        database.failing.clear()
+        await service.driver.rewrite_snapshot()
+        self.assertEqual(warnings(), [])

@@ -1,0 +1,89 @@
+"""Keep a node absent while the database of a resource manager is unavailable or catching up.
+
+Votes wait for all earlier entries, so such a node would hold up every 2PC and 3PC transaction. It announces the same
+absence as for a stalled disk. If all nodes do so, the master stands in, and the other managers continue.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from txvbcast.events import Event
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.extension import Extension
+from txvbcast.node.absence.policy import STALL
+from txvbcast.node.driver import Driver
+from txvbcast.runtime.clock import Clock, Timer
+
+#: The interval between checks. Managers that lag by less have caught up, since a busy node always has a pending call.
+POLL_INTERVAL_S: Final = 0.25
+#: A node that has been away announces an absence if its managers lag by this many intervals. The core would otherwise
+#: make it a voter as soon as it has the log.
+LAG_POLLS_MAX: Final = 4
+#: The estimate of the absence, which is renewed for as long as necessary.
+STEP_S: Final = 10.0
+
+
+class DatabaseMonitor:
+    """Announces, extends and ends the absence of one node."""
+
+    def __init__(self, driver: Driver, clock: Clock) -> None:
+        self._driver = driver
+        self._clock = clock
+        self._databases = driver.resource_managers.databases
+        self._absence: Absence | None = None
+        self._timer: Timer | None = None
+        self._is_needed = False
+        self._returned_seq = 0  # the core's applied seq when this node last became normal
+        self._awaited = 0  # an entry that the core has applied
+        self._lag_polls = 0  # for how long the managers have not applied that entry
+
+    def start(self) -> None:
+        """Start watching the databases."""
+        self._databases.listeners.append(self._on_change)
+        self._driver.events.subscribe(self._on_event)
+        self._timer = self._clock.callLater(0.0, self._poll)
+
+    def stop(self) -> None:
+        """Stop watching. An absence in progress ends with the process."""
+        timer, self._timer = self._timer, None
+        if timer is not None and timer.active():
+            timer.cancel()
+
+    def _on_change(self) -> None:
+        if self._timer is not None and not self._is_needed and self._databases.outage:
+            self.stop()
+            self._timer = self._clock.callLater(0.0, self._poll)  # the report may come from within a protocol step
+
+    def _on_event(self, event: Event) -> None:
+        if event["kind"] == "node_normal" and event["node_id"] == self._driver.view.node_id:
+            self._returned_seq = self._driver.view.applied
+
+    def _poll(self) -> None:
+        if self._driver.halted:
+            return
+        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
+        self._assess()
+        if self._absence is None or self._absence.over:
+            if self._is_needed:
+                notice = Notice("storage", {}, "database", holdable=False, expected_s=STEP_S, policy=STALL)
+                self._absence = self._driver.absences.hold(notice)
+        elif self._is_needed:
+            self._absence.extend(Extension(STEP_S, lead_s=STEP_S / 2, is_exact=True))
+        else:
+            self._absence.end("done")
+
+    def _assess(self) -> None:
+        """Measure the managers' lag, and decide whether this node must be absent."""
+        driver = self._driver
+        has_reached = driver.applied >= self._awaited
+        has_caught_up = not driver.backlog.is_active or (has_reached and not self._lag_polls)
+        if has_reached:
+            self._awaited, self._lag_polls = driver.view.applied, 0
+        else:
+            self._lag_polls += 1
+        is_returning = not driver.view.is_normal or driver.applied < self._returned_seq
+        if self._databases.outage or driver.backlog.overload or (is_returning and self._lag_polls >= LAG_POLLS_MAX):
+            self._is_needed = True
+        elif has_caught_up:
+            self._is_needed = False

@@ -1,0 +1,161 @@
+"""Call a resource manager with a database in order, although its methods end asynchronously."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import Any, Final
+
+import attrs
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from txvbcast.errors import StoreError
+from txvbcast.interfaces import IDatabaseStatus, Refused, Tx
+
+log = Logger("txvbcast.node.database_calls")
+
+#: A transaction is refused without a ``prepare`` while this many calls are queued or pending.
+CALLS_MAX: Final = 100_000
+
+
+@attrs.frozen(eq=False)
+class _Call:
+    method: str
+    arguments: tuple[Any, ...]
+    result: Deferred[Any] = attrs.Factory(Deferred)
+
+
+@implementer(IDatabaseStatus)
+class DatabaseCalls:
+    """The queued and pending calls of one :class:`~txvbcast.interfaces.IDatabaseResourceManager`.
+
+    Calls begin in the order in which they were requested, and only ``prepare`` lets the next one begin before it ends.
+
+    :param on_change: called when a call has ended, or the manager has reported a change.
+    :ivar outage: why the database is unavailable, or an empty string.
+    """
+
+    def __init__(self, manager: Any, on_change: Callable[[], None]) -> None:
+        self.manager = manager
+        self.outage = ""
+        self._on_change = on_change
+        self._queue: deque[_Call] = deque()
+        self._pending: dict[_Call, Deferred[Any]] = {}
+        self._exclusive: _Call | None = None
+        self._votes: Counter[str] = Counter()  # the unanswered votes, by flight
+        self._decided: set[str] = set()  # those of these flights that are applied or released
+        self._is_advancing = False
+        self._is_halted = False
+
+    def unavailable(self, reason: str) -> None:
+        """Record an outage, and decline the queued calls that need not wait for its end."""
+        if self.outage:
+            return
+        self.outage = f"the database of resource manager {self.manager.name} is unavailable: {reason}"
+        log.warn("{outage}", outage=self.outage)
+        declined = [call for call in self._queue if call.method in ("prepare", "snapshot")]
+        self._queue = deque(call for call in self._queue if call.method not in ("prepare", "snapshot"))
+        for call in declined:
+            self._decline(call, self.outage)
+        self._on_change()
+
+    def available(self) -> None:
+        """Record the end of an outage."""
+        if self.outage:
+            self.outage = ""
+            log.info("the database of resource manager {rm} is available again", rm=self.manager.name)
+            self._on_change()
+
+    # --- voting ---
+
+    def prepare(self, tx: Tx) -> Deferred[Any]:
+        """Ask for a vote after the earlier calls."""
+        self._votes[tx.flight] += 1
+        return self.call("prepare", tx)
+
+    def abort(self, tx: Tx) -> Deferred[Any]:
+        """Abort a transaction after the earlier calls."""
+        return self.call("abort", tx)
+
+    def on_decided(self, flight: str) -> None:
+        """Make ``commit`` and ``restore`` wait for the unanswered votes of a flight that is applied or released."""
+        if flight in self._votes:
+            self._decided.add(flight)
+
+    # --- the queue ---
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the only pending calls are votes on undecided flights."""
+        return not (self._decided or self._exclusive or self._queue)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is pending."""
+        return not self._pending
+
+    @property
+    def may_stop(self) -> bool:
+        """Whether no pending call is worth waiting for. During an outage, only a vote ends by itself."""
+        return all(self.outage and call is self._exclusive for call in self._pending)
+
+    def call(self, method: str, *arguments: object) -> Deferred[Any]:
+        """Call a method after the earlier calls. The result never fires once the node has halted."""
+        call = _Call(method, arguments)
+        if self.outage and method in ("prepare", "snapshot"):
+            self._decline(call, self.outage)
+        elif method == "prepare" and len(self._queue) + len(self._pending) >= CALLS_MAX:
+            self._decline(call, f"resource manager {self.manager.name} has too many pending calls")
+        elif not self._is_halted:
+            self._queue.append(call)
+            self._advance()
+        return call.result
+
+    def _decline(self, call: _Call, reason: str) -> None:
+        self._deliver(call, Refused(reason, retry=True) if call.method == "prepare" else Failure(StoreError(reason)))
+
+    def _advance(self) -> None:
+        if self._is_advancing:
+            return
+        self._is_advancing = True
+        while self._queue and self._exclusive is None:
+            call = self._queue.popleft()
+            if call.method != "prepare":
+                self._exclusive = call
+            self._pending[call] = maybeDeferred(self._invoke, call)
+            self._pending[call].addBoth(self._on_ended, call)
+        self._is_advancing = False
+
+    def _invoke(self, call: _Call) -> Any:
+        return getattr(self.manager, call.method)(*call.arguments)
+
+    def _on_ended(self, result: object, call: _Call) -> None:
+        del self._pending[call]
+        if call is self._exclusive:
+            self._exclusive = None
+        if not self._is_halted:
+            self._deliver(call, result)
+        self._advance()
+        self._on_change()
+
+    def _deliver(self, call: _Call, result: object) -> None:
+        call.result.callback(result)  # first, so that the abort of a late yes is queued before a commit can begin
+        if call.method == "prepare":
+            flight = call.arguments[0].flight
+            self._votes[flight] -= 1
+            if not self._votes[flight]:
+                del self._votes[flight]
+                self._decided.discard(flight)
+
+    def halt(self) -> None:
+        """Begin no further call, and ignore the results of the pending ones."""
+        self._is_halted = True
+        self._queue.clear()
+
+    def cancel(self) -> None:
+        """Cancel the pending calls."""
+        for pending in tuple(self._pending.values()):
+            pending.cancel()
