@@ -23,6 +23,7 @@ from txvbcast.node.driver import SNAPSHOT_RETRY_S, Driver
 from txvbcast.node.managers.database_check import ForeignDatabase
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.store.memory import Disk
 from txvbcast.testing import MemoryCluster
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire.kv import put_payload
@@ -132,6 +133,22 @@ class PendingCallTests(DatabaseCase):
             self.assertLess(before[0], 30_000)
             self.databases[node].release()
             self.settle()
+
+    def test_node_serves_local_reads_although_its_backlog_has_never_been_empty(self) -> None:
+        self.write(1, 2)
+        self.settle()
+        self.world.crash(3)
+        self.world.disks[3] = Disk("new")
+        database = self.databases[3] = Database(held={"commit"})
+        self.world.restart(3)
+        self.until(lambda: self.driver(3).view.has_applied_admission)
+        self.assertFalse(self.driver(3).serves_local_reads)
+        self.write(1, 1, Mode.BROADCAST)
+        self.world.run(0.5)
+        for _ in range(2):
+            database.waiting.pop()[1].callback(None)
+            self.until(lambda: database.waiting)
+        self.until(lambda: self.driver(3).serves_local_reads, 1.0)
 
     def test_failed_commit_stops_the_node(self) -> None:
         self.databases[3].failing.add("commit")

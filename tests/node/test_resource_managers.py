@@ -15,6 +15,7 @@ from zope.interface.verify import verifyObject
 
 from tests.cluster.ledger import BatchLedger, Item, Ledger, flight_with, item
 from tests.core.samples import entry, examples, flight, standing
+from tests.node.test_database_calls import snapshot
 from tests.properties import given
 from txvbcast.core.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
@@ -232,6 +233,17 @@ class SettlementTests(ResourceManagersCase):
         self.assertEqual(self.take_calls(), [])
         last.callback(True)
         self.assertEqual((self.take_calls(), self.votes), ([("abort", b"c")], []))
+
+    def test_restore_aborts_what_is_prepared_and_no_abort_follows_a_later_commit(self) -> None:
+        late = Deferred[bool]()
+        self.ledger.answers[b"c"] = lambda: late
+        self.prepare(self.flight)
+        self.take_calls()
+        self.resource_managers.restore(snapshot())
+        self.assertEqual(self.take_calls(), [("abort", b"a")])
+        self.apply(self.flight, seq=6, accepted=(0, 2))
+        late.callback(True)
+        self.assertEqual((self.take_calls(), len(self.votes)), ([("commit", b"a"), ("commit", b"c")], 1))
 
     def test_late_failure_after_apply_is_only_logged(self) -> None:
         late = Deferred[bool]()
