@@ -22,13 +22,15 @@ class Seats:
 
     def __init__(self):
         self.applied_seq, self.sales, self.reserved, self.calls = 0, [], {}, []
-        self.vetoes, self.late = False, None
+        self.vetoes, self.late, self.locked = False, None, set()
 
     def prepare(self, tx):
         self.calls.append("prepare")
         seat = tx.payload.decode().split()[0]
         if self.vetoes:
             return Refused("closed")
+        if seat in self.locked:
+            return Refused("locked", retry=True)
         if seat in self.reserved.values() or any(sale.split()[0] == seat for sale in self.sales):
             return Refused("taken")
         self.reserved[tx.flight, tx.index] = seat

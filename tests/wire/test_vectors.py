@@ -45,6 +45,8 @@ LATER_FIELDS = {
     "LogSummary.tentative",
     "Pong.applied",
     "ProbeReply.newer",
+    "ProgramVote.retry",
+    "Refusal.retry",
     "Submit.since",
     "Welcome.applied",
     "Vote.attempts",

@@ -193,6 +193,8 @@ class ExternalManagerRunner:
             return None
         if answer is True:
             self._prepared[key] = tx
+        if isinstance(answer, Refused) and answer.retry:
+            return wire.ProgramVote(tx.flight, tx.index, _reason(answer), retry=True)
         return wire.ProgramVote(tx.flight, tx.index, None if answer is True else _reason(answer))
 
     def ballot(self, votes: list[wire.ProgramVote]) -> wire.CastVotes:

@@ -199,6 +199,7 @@ class SubmissionSlice(msgspec.Struct, frozen=True):
     :ivar in_doubt: the transactions were forwarded and the response was lost, so a later failure does not prove that
         they were not applied.
     :ivar has_chosen_ids: a caller may have chosen their request IDs, and so may have submitted them before.
+    :ivar retries: how often they were proposed again after a temporary refusal.
     """
 
     ticket: int
@@ -206,10 +207,11 @@ class SubmissionSlice(msgspec.Struct, frozen=True):
     count: int
     in_doubt: bool = False
     has_chosen_ids: bool = False
+    retries: int = 0
 
     def part(self, begin: int, end: int) -> SubmissionSlice:
         """Return the sub-slice from ``begin`` up to ``end``, both relative to the start of this slice."""
-        return SubmissionSlice(self.ticket, self.offset + begin, end - begin, self.in_doubt, self.has_chosen_ids)
+        return msgspec.structs.replace(self, offset=self.offset + begin, count=end - begin)
 
 
 class ReplyCommitted(msgspec.Struct, frozen=True):

@@ -274,6 +274,13 @@ class MembershipTable:
         """Whether at most two members are not learners, so that no majority remains without one of them."""
         return sum(member.role is not Role.LEARNER for member in self.members) <= 2
 
+    def may_vote(self, node_id: int, origin: int) -> bool:
+        """Return whether a member may prepare a flight of ``origin``.
+
+        Outside the cohort, its locks could block the commit of a rival that did not need its vote.
+        """
+        return not self.cohort_since or node_id in self.normal or (node_id == origin and not self.has_normal_replica)
+
     def can_lead(self, node_ids: Iterable[int]) -> bool:
         """Return whether any of these members could be master, which a witness cannot."""
         return any(self[node_id].role is not Role.WITNESS for node_id in node_ids)

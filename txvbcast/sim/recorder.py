@@ -77,6 +77,7 @@ class Recorder:
         if (tx.flight, tx.index) in self.prepared:
             self.wrong(f"prepare {tx} a second time")
         self.prepared[tx.flight, tx.index] = tx
+        self.released.discard((tx.flight, tx.index, tx.payload))  # the node has repeated its vote
         return True
 
     def commit(self, tx: Tx) -> bytes:
@@ -103,6 +104,7 @@ class Recorder:
 
     def restore(self, state: bytes, seq: int) -> None:
         """Restore the applied transactions and the registers from a snapshot."""
+        self.released.clear()  # the aborts that precede a restore decide nothing
         self.applied = _SNAPSHOT_DECODER.decode(state)
         self.registers = {}
         for _, payload in self.applied:

@@ -559,11 +559,13 @@ class ProgramVote(msgspec.Struct, frozen=True):
     :ivar flight: the ID of the transaction's flight.
     :ivar index: the transaction's index in that flight.
     :ivar refusal: the reason for rejecting the transaction; nil is a yes vote.
+    :ivar retry: true if the cause of the rejection is temporary.
     """
 
     flight: str
     index: Count
     refusal: str | None = None
+    retry: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class CastVotes(msgspec.Struct, frozen=True):

@@ -127,7 +127,7 @@ class ExternalVotes:
         self._notify()
         return vote.answer
 
-    def cast(self, life: str, key: TxKey, refusal: str | None) -> None:
+    def cast(self, life: str, key: TxKey, refusal: str | None, retry: bool = False) -> None:
         """Record a client's vote. ``life`` is its registration ID, and ``refusal`` is None for a yes vote."""
         vote, registration = self._open.get(key), self._registrations.get(life)
         if registration is None:
@@ -142,7 +142,7 @@ class ExternalVotes:
         elif refusal is not None:
             if not vote.is_repeated:
                 vote.asked.discard(registration)
-            self._refuse(vote, refusal)
+            self._refuse(vote, refusal, retry)
         elif registration in vote.asked:
             vote.due.remove(registration)
             vote.prepared.add(registration)
@@ -245,9 +245,9 @@ class ExternalVotes:
             self._yes_count += 1
             vote.answer.callback(True)
 
-    def _refuse(self, vote: PendingVote, reason: str) -> None:
+    def _refuse(self, vote: PendingVote, reason: str, retry: bool = False) -> None:
         self._abort(vote)
-        vote.answer.callback(Refused(reason))
+        vote.answer.callback(Refused(reason, retry))
 
     def _abort(self, vote: PendingVote) -> None:
         for registration in vote.asked:

@@ -15,6 +15,9 @@ from txvbcast.sim.bookings.history import SEATS, Booking, taken_by
 from txvbcast.sim.checks.bookings import BookingCheck
 from txvbcast.wire.kv import Put, decode_operation
 
+#: For one seat in this many, a reservation causes only a temporary refusal.
+RETRIED_SEATS = 3
+
 
 @implementer(IResourceManager)
 class BookingManager:
@@ -57,7 +60,8 @@ class BookingManager:
         booking = Booking.decode(tx.payload)
         for other in (*self.applied, *self.reserved.values()) if booking.seat else ():
             if other.seat == booking.seat:
-                return Refused(taken_by(other.buyer))
+                is_reserved = other in self.reserved.values()
+                return Refused(taken_by(other.buyer), retry=is_reserved and booking.seat % RETRIED_SEATS == 0)
         self.reserved[tx.flight, tx.index] = booking
         return True
 

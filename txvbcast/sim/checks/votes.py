@@ -28,7 +28,8 @@ _ABSENT: Final = ("node_inactive", "node_catching_up", "node_failed", "member_ad
 class ObservedBallot:
     """The votes observed for a flight (a batch of transactions) in 2pc or 3pc mode.
 
-    :ivar needed: the coordinator, and the members that it has considered normal ever since it proposed the flight.
+    :ivar needed: the members that the coordinator has considered normal ever since it proposed the flight, and the
+        coordinator itself, unless it stands in beside a normal full member.
     :ivar step: the simulation step in which the flight was proposed.
     :ivar refused: for each member that voted in time, the offsets of the transactions that it rejected.
     """
@@ -65,7 +66,10 @@ class Votes(Check):
             peers, context = node.driver.replica.peers, node.driver.replica.context
             members = [context.me, *context.others]
             normal = {peer for peer in members if peers[peer].core.standing is Standing.NORMAL}
-            self._ballots[flight.id] = ObservedBallot(normal | {context.me}, self.facts.step)
+            table = node.driver.replica.journal.applied_table
+            cohort = table.normal if 0 < table.cohort_since <= flight.seen else frozenset()
+            own = {context.me} if context.me in cohort or not table.can_lead(cohort) else set()
+            self._ballots[flight.id] = ObservedBallot(normal - {context.me} | own, self.facts.step)
 
     def _on_vote(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Vote)
