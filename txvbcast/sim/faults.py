@@ -126,7 +126,8 @@ class FaultInjector:
         strangers = self.newest.driver.replica.disks.strangers
         present = self.world.present.values()
         asked = [node for node in present if node.node_id not in strangers]
-        node = max(asked or present, key=_log_of)
+        candidates = [node for node in asked if node.node_id not in self.world.witnesses]  # a witness never campaigns
+        node = max(candidates or asked or present, key=_log_of)
         if not node.driver.replica.journal.tail or not node.driver.replica.election.blocked_reason:
             return
         for member in strangers - {node.node_id}:
