@@ -263,7 +263,8 @@ class Swarm:
         except Violation:
             raise
         except AssertionError as error:
-            raise Violation(f"invariant 15: {error}") from error
+            busy = self.bookings.unfinished() if self.bookings and self.world.settled() else iter(())
+            raise Violation(next(busy, f"invariant 15: {error}")) from error
 
     def _check_idle(self) -> None:
         """Wait until all clients have been served, and the nodes hold nothing for any request."""

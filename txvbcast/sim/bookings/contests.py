@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from txvbcast.events import Event
+from txvbcast.node.absence.policy import PLATFORM
 from txvbcast.sim.bookings.callers import Callers
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
@@ -22,6 +23,9 @@ TURNING_POINTS: Final = frozenset(
 FOLLOWERS: Final = 0.6
 #: The longest wait for the cluster's recovery between two rounds, in heartbeat timeouts.
 RECOVERY_TIMEOUTS: Final = 4
+#: The strike that is a round of its own, and the strikes that take the stand-in master away in it.
+STAND_IN_CHANGED: Final = "stand_in_changed"
+DEPOSING: Final = ("deaf", "delayed", "isolated", "paused", "restarted", "stopped")
 
 
 class Contests(Watcher):
@@ -38,7 +42,7 @@ class Contests(Watcher):
         self._injector = injector
         self._random = injector.random
         self._callers = callers
-        self._strikes = Strikes(injector, copies, self._contest)
+        self._strikes = Strikes(injector, copies)
         self._kinds = list(options.strikes) or self._draw_kinds(options)
         self._votes = 0
         self._armed: list[tuple[int, str]] = []  # each strike, with the number of the vote that triggers it
@@ -50,7 +54,7 @@ class Contests(Watcher):
     def _draw_kinds(self, options: BookingOptions) -> list[str]:
         kinds = [kind for kind in self._strikes.kinds if kind != "instances_restarted"]
         drawn = self._random.sample(kinds, self._random.choice([2, 4, 8]))
-        favoured = ["delayed", *self._random.choice([[], ["all_announce"], ["all_announce", "stand_in_changed"]])]
+        favoured = ["delayed", *self._random.choice([[], ["all_announce"], ["all_announce", STAND_IN_CHANGED]])]
         return drawn + favoured + (3 * ["instances_restarted"] if options.hosting is Hosting.EXTERNAL else [])
 
     def run(self, until_s: float) -> None:
@@ -67,7 +71,11 @@ class Contests(Watcher):
         random, voters = self._random, len(self.world.serving)
         self._coordinator = random.choice(list(self.world.serving or self.world.nodes))
         self._armed = []
-        for kind in random.choices(self._kinds, k=random.choice([0, 1, 1, 2, 2, 3])):
+        kinds = random.choices(self._kinds, k=random.choice([0, 1, 1, 2, 2, 3]))
+        if STAND_IN_CHANGED in kinds:
+            self._change_stand_in()
+            return
+        for kind in kinds:
             if votes := random.choice([0, 1, voters, voters, random.randint(0, 2 * voters)]):
                 self._armed.append((self._votes + votes, kind))
             else:
@@ -75,6 +83,25 @@ class Contests(Watcher):
         self.world.run(self._strikes.moment_s())
         self._contest(self._coordinator)
         self._struck_seat = self.seat
+
+    def _change_stand_in(self) -> None:
+        """Make all members inactive, take their master away while it sells seats, and ask the others for the same."""
+        world, random, strikes = self.world, self._random, self._strikes
+        timeout_s = world.config.heartbeat.timeout_s
+        world.note(f"{STAND_IN_CHANGED} at all nodes")
+        for node_id in random.sample(list(world.present), len(world.present)):
+            strikes.announce(node_id, PLATFORM, 6 * timeout_s)
+            world.run(strikes.moment_s())
+        world.run(timeout_s / 2)
+        master = world.master() or self._coordinator
+        self._injector.later(strikes.moment_s(), strikes.strike, random.choice(DEPOSING), master)
+        for _ in range(4):
+            self.seat += 1
+            self._buy(self.seat, master)
+            for node_id in world.serving:
+                self._injector.later(random.uniform(0.0, timeout_s), self._buy, self.seat, node_id)
+            world.run(strikes.moment_s())
+        world.run(4 * timeout_s)
 
     def _contest(self, first: int) -> None:
         """Offer a new seat. Some rivals come late, so that the first buyer's vote can pass."""

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import OPERATOR, PLATFORM
+from txvbcast.node.absence.policy import OPERATOR, PLATFORM, Policy
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.faults import FAULTS, QUEUED_S, FaultInjector
 from txvbcast.sim.node import SimNode
@@ -19,22 +19,19 @@ BORROWED: Final = ("crashed", "deaf", "hasty", "isolated", "joined", "left", "mo
 class Strikes:
     """The faults of a booking run.
 
-    :param contest: makes rivals compete for a new seat, the first one through the given node.
     :ivar kinds: the function that injects each kind of fault, given the ID of its victim.
     """
 
-    def __init__(self, injector: FaultInjector, copies: ManagerCopies, contest: Callable[[int], None]) -> None:
+    def __init__(self, injector: FaultInjector, copies: ManagerCopies) -> None:
         self._injector = injector
         self._world = injector.world
         self._random = injector.random
         self._copies = copies
-        self._contest = contest
         self._absences: list[tuple[SimNode, Absence]] = []
         self.kinds: dict[str, Callable[[int], None]] = {
             "one_announces": self._announce,
             "all_announce": self._all_announce,
             "returned": self._return,
-            "stand_in_changed": self._change_stand_in,
             "paused": self._pause,
             "delayed": self._delay,
             "restarted": self._restart,
@@ -48,17 +45,18 @@ class Strikes:
         hops = self._random.choice([0.0, 0.3, 1.0, 4.0]) * self._random.random()
         return hops * self._world.network.conditions.delay_max_s
 
+    def announce(self, node_id: int, policy: Policy, seconds: float) -> None:
+        """Report a VM change that cannot be deferred, and end it after ``seconds``. The node keeps running."""
+        node = self._world.nodes[node_id]
+        if node.able and not self._injector.faults_stopped:
+            notice = Notice("migrate_out", {}, "told", False, expected_s=QUEUED_S, policy=policy)
+            absence = node.driver.absences.hold(notice)
+            self._absences.append((node, absence))
+            node.clock.callLater(seconds, absence.end, "done")
+
     def _announce(self, node_id: int) -> None:
-        """Report a VM change that cannot be deferred. The node keeps running."""
-        node, random = self._world.nodes[node_id], self._random
-        if not node.able or self._injector.faults_stopped:
-            return
-        policy = random.choice([PLATFORM, PLATFORM, OPERATOR])
-        absence = node.driver.absences.hold(
-            Notice("migrate_out", {}, "told", False, expected_s=QUEUED_S, policy=policy)
-        )
-        self._absences.append((node, absence))
-        node.clock.callLater(random.choice([0.02, 0.3, 1.0, 2.5]), absence.end, "done")
+        random = self._random
+        self.announce(node_id, random.choice([PLATFORM, PLATFORM, OPERATOR]), random.choice([0.02, 0.3, 1.0, 2.5]))
 
     def _all_announce(self, node_id: int) -> None:
         for each in self._world.present:
@@ -69,21 +67,6 @@ class Strikes:
         for node, absence in self._absences:
             if not absence.over and self._random.random() < 0.6:
                 node.clock.callLater(self.moment_s(), absence.end, "done")
-
-    def _change_stand_in(self, node_id: int) -> None:
-        """Make all members inactive, and then take their master away."""
-        for node in self._world.alive:
-            if node.able:
-                notice = Notice("migrate_out", {}, "told", False, expected_s=QUEUED_S, policy=PLATFORM)
-                absence = node.driver.absences.hold(notice)
-                node.clock.callLater(6 * self._world.config.heartbeat.timeout_s, absence.end, "done")
-        self._injector.later(self._random.uniform(0.05, 0.5), self._depose)
-
-    def _depose(self) -> None:
-        if (master := self._world.master()) and not self._injector.faults_stopped:
-            self._contest(master)
-            kind = self._random.choice(["paused", "delayed", "deaf", "restarted", "stopped"])
-            self._injector.later(self.moment_s(), self.strike, kind, master)
 
     def strike(self, kind: str, node_id: int) -> None:
         """Inject one fault, unless the faults have ended."""
@@ -109,7 +92,10 @@ class Strikes:
         """Restart a node before its peers give it up. Its managers forget their reservations."""
         if self._world.nodes[node_id].running:
             self._world.crash(node_id, self._random.random())
-            self._injector.revive(node_id, self._random.choice([0.001, 0.05]))
+            down_s = self._random.choice([0.001, 0.05])
+            self._injector.revive(node_id, down_s)
+            if self._random.random() < 0.3:  # its platform reports a VM change that is still in progress
+                self._injector.later(down_s, self._announce, node_id)
 
     def _restart_others(self, node_id: int) -> None:
         for other in self._injector.others(node_id):
