@@ -22,7 +22,7 @@ from txvbcast.sim.swarm import Swarm
 SEEDS_TO_FIND = 150
 #: The numbers of the invariants in docs/design/replication.md, each of which has a check. ``test_compactions`` has
 #: the mutants of invariant 36.
-INVARIANTS = frozenset(range(1, 50)) - {36}
+INVARIANTS = frozenset(range(1, 55)) - {36}
 #: Number of mutants to search for in parallel.
 WORKERS = 2
 
