@@ -775,6 +775,17 @@ class FailoverTests(SessionCase):
         self.receive(one, wire.Failed(first.batch, (0,), FailureKind.ABORTED, "no"))
         self.assertEqual(self.reported.kinds(), {0: "aborted"})
 
+    def test_attempts_that_may_have_vetoed_each_other_are_followed_by_a_third(self) -> None:
+        one, two = self.connect()
+        ((_, first),) = self.sent(wire.Submit, self.submit(1))
+        ((_, second),) = self.sent(wire.Submit, self.receive(one, wire.Leaving("away")))
+        self.receive(one, wire.Failed(first.batch, (0,), FailureKind.ABORTED, "reserved", who=(2,)))
+        self.receive(two, wire.Failed(second.batch, (0,), FailureKind.ABORTED, "reserved", who=(1,)))
+        ((_, third),) = self.sent(wire.Submit, self.wait(0.1))
+        self.assertEqual(self.reported.kinds(), {})
+        self.receive(two, wire.Failed(third.batch, (0,), FailureKind.ABORTED, "sold", who=(1,)))
+        self.assertEqual(self.reported.kinds(), {0: "aborted"})
+
     def test_failure_from_the_leaving_node_waits_for_the_new_attempt(self) -> None:
         one, two = self.connect()
         ((_, first),) = self.sent(wire.Submit, self.submit(1))

@@ -39,6 +39,7 @@ class Batch:
     :ivar attempts: the transmissions of this batch for which responses are still outstanding.
     :ivar since: a seq that was committed before the first attempt, or None until that attempt.
     :ivar restarted: a later such seq for each transaction whose earlier attempts had no effect, by offset.
+    :ivar overlapped: the offsets that were aborted while another attempt was open. The two may have vetoed each other.
     """
 
     ticket: int
@@ -56,6 +57,7 @@ class Batch:
     attempts: list[Attempt] = attrs.field(factory=list)
     since: int | None = None
     restarted: dict[int, int] = attrs.field(factory=dict)
+    overlapped: set[int] = attrs.field(factory=set)
 
     def since_of(self, start: int, end: int) -> int:
         """Return a seq up to which no attempt has committed any transaction from ``start`` up to ``end``."""
