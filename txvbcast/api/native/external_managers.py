@@ -77,7 +77,7 @@ class ExternalManagerQueries:
         A waiting query is answered later, unless the client moves to another connection.
         """
         registration = self._outstanding.get(query.query)
-        if registration is None:
+        if registration is None or registration.holder is None:  # a late poll of a dead connection may have taken it
             registration = served.manager.register(query.life, self, query.guest)
             self._registered[registration] = served
         work = served.manager.work(registration, query, applied) if registration.holder is self else None

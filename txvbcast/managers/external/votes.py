@@ -88,6 +88,7 @@ class ExternalVotes:
             return
         registration.holder = None
         self._end_voting(registration)
+        self._notify()  # a poll on another connection may be waiting for this registration
         disconnected = [each for each in self._registrations.values() if each.holder is None]
         for forgotten in disconnected[:-DISCONNECTED_MAX]:
             del self._registrations[forgotten.life]
