@@ -111,7 +111,7 @@ class FencingTests(SeatsCase):
         self.until(lambda: slow.late)
         cluster.pause(3, announce=True)
         cluster.advance(3)
-        self.assertEqual((slow.calls, ann), (["prepare", "prepare"], []))
+        self.assertEqual((slow.calls[:2], ann), (["prepare", "prepare"], []))
         slow.answer()
         self.assertIsInstance(self.result(ann), Committed)
         self.assertEqual(self.sales(), ["7 ann"])

@@ -1,8 +1,10 @@
 """A resubmission is not aborted while an earlier attempt can commit."""
 
 from tests.sim.seat_sales import SeatsCase
+from txvbcast.core import pending_aborts
+from txvbcast.core.pending_aborts import WAITING_FOR_ATTEMPTS_MAX
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
-from txvbcast.wire.messages import AskAttempts
+from txvbcast.wire.messages import AskAttempts, Forward
 
 
 class ResubmissionTests(SeatsCase):
@@ -110,6 +112,79 @@ class ResubmissionTests(SeatsCase):
         cluster.advance(0.5)
         self.assertIsInstance(self.result(first), OutcomeUnknown)
 
+    def test_attempt_that_moves_to_a_member_after_its_report_is_found(self):
+        cluster = self.start()
+        slow = self.hold_vote(2)
+        self.attempt(3, timeout=20)
+        cluster.advance(0.05)
+        self.announce(3)
+        self.until(lambda: 3 not in self.replica(1).journal.applied_table.normal, 0.00001)
+        cluster.pause(3)
+        second = self.vetoed_attempt(2, slow)
+        self.hold_vote(2)
+        cluster.resume(3)
+        self.until(lambda: slow.late)
+        cluster.crash(3)
+        cluster.restart(3)
+        cluster.advance(1)
+        slow.answer()
+        self.assertIsInstance(self.result(second), Committed)
+
+    def vetoed_attempt(self, node, slow):
+        self.cluster.advance(0.01)
+        slow.answer()
+        slow.vetoes, results = True, self.attempt(node, timeout=20)
+        self.cluster.advance(0.02)
+        slow.vetoes = False
+        return results
+
+    def test_attempt_whose_forward_the_coordinator_refuses_is_found(self):
+        cluster = self.start()
+        slow, first = self.hold_vote(2), self.attempt(3, timeout=20)
+        cluster.advance(0.05)
+        send, forwards = self.world.network.send, []
+
+        def delay_first_forward(sender, to, message):
+            if isinstance(message, Forward) and not forwards:
+                forwards.append(message)
+                self.world.network.clog(1, 3, self.world.clock.seconds() + 0.2)
+            send(sender, to, message)
+
+        self.patch(self.world.network, "send", delay_first_forward)
+        self.announce(3)
+        self.until(lambda: forwards)
+        second = self.vetoed_attempt(1, slow)
+        self.announce(1)
+        self.assertEqual(self.result(second), self.result(first))
+
+    def test_outcome_is_unknown_at_once_if_too_many_aborts_wait_for_an_attempt(self):
+        cluster = self.start()
+        self.hold_vote(3)
+        waiting = []
+        for _ in range(WAITING_FOR_ATTEMPTS_MAX + 2):
+            waiting.append(self.attempt(2))
+            cluster.advance(0.01)
+        self.assertEqual([type(each[0]) for each in waiting if each], [OutcomeUnknown])
+
+    def test_outcome_is_unknown_at_once_if_too_many_aborts_wait_for_a_report(self):
+        self.patch(pending_aborts, "INQUIRIES_MAX", 2)
+        cluster = self.start()
+        cluster.pause(3)
+        cluster.manager(2).vetoes, waiting = True, []
+        for number in range(3):
+            waiting.append(self.buy(2, request_id=f"order-{number}"))
+            cluster.advance(0.01)
+        self.assertEqual([type(self.result(each)) for each in waiting], [Aborted, Aborted, OutcomeUnknown])
+
+    def test_refusal_for_an_unanswered_vote_does_not_affect_the_rest_of_the_flight(self):
+        self.start()
+        slow = self.hold_vote(3)
+        self.result(self.attempt(2))
+        slow.late = None
+        second, other = self.attempt(2), self.buy(2, b"8 bob")
+        self.assertEqual((type(self.result(other)), second), (Committed, []))
+        self.assertIn("timed out", self.result(second).reason)
+
     def test_applied_request_is_not_aborted_with_the_rest_of_its_flight(self):
         self.start()
         first = self.result(self.attempt(2))
@@ -170,6 +245,23 @@ class SingleAttemptTests(SeatsCase):
         cluster.manager(2).vetoes = True
         self.announce(3)
         self.assertIsInstance(self.result(ann), Aborted)
+
+    def test_first_attempt_commits_although_sessions_are_forgotten_while_it_waits(self):
+        for is_forwarded in False, True:
+            cluster = self.start()
+            for node in self.world.nodes.values():
+                node.observed.required_modes.clear()
+            if is_forwarded:
+                self.announce(3)
+                cluster.advance(0.1)
+            slow, ann = self.hold_vote(2), self.buy(3, request_id="order")
+            self.until(lambda slow=slow: slow.late)
+            for batch in range(3):
+                others = [self.buy(1, b"0", "broadcast", request_id=f"{batch}.{each}") for each in range(7000)]
+                self.result(others[-1])
+            slow.answer()
+            self.assertIsInstance(self.result(ann), Committed)
+            self.assertEqual(slow.calls.count("prepare"), 2)
 
     def test_aborted_request_can_be_submitted_again(self):
         cluster = self.start()

@@ -41,6 +41,16 @@ class TemporaryRefusalTests(SeatsCase):
             cluster.advance(0.1)
             self.assertFalse(any(waiting[-8:]))
 
+    def test_retry_does_not_meet_the_reservation_of_its_pending_vote(self):
+        cluster = self.start()
+        self.lock(1)
+        slow, ann = self.hold_vote(3), self.buy(2)
+        self.until(lambda: slow.late and cluster.manager(1).calls)
+        cluster.manager(1).locked.clear()
+        cluster.advance(0.5)
+        slow.answer()
+        self.assertIsInstance(self.result(ann), Committed)
+
     def test_veto_outranks_a_temporary_refusal(self):
         cluster = self.start()
         self.lock(2)

@@ -50,6 +50,7 @@ LATER_FIELDS = {
     "Submit.since",
     "Welcome.applied",
     "Vote.attempts",
+    "Withdraw.retry",
 }
 
 

@@ -208,7 +208,7 @@ class Follower(Peer):
                 if flight.mode.voted and self.auto.votes:
                     self.send(m.Vote(flight.id))
             case m.AskAttempts() if self.auto.votes:
-                self.send(self.attempts(message.flight))
+                self.send(replace(self.attempts(message.flight), round=message.round))
             case m.Fetch() if self.auto.fetches:
                 self.send(self.entries(message))
             case m.Probe() if self.auto.elections:

@@ -310,6 +310,11 @@ class ResubmissionTests(ConformanceCase):
             other.expect(AskAttempts, flight=flight.id)
             client.expect_none(Failed)
         other.send(clear)
+        for member in (master, other):  # the attempt may have moved, so their earlier reports no longer count
+            query = member.expect(AskAttempts, flight=flight.id, round=lambda number: number > 0)
+            member.send(member.attempts(flight.id))
+            client.expect_none(Failed)
+            member.send(replace(member.attempts(flight.id), round=query.round))
         client.expect(Failed, batch=submit.batch, kind=FailureKind.ABORTED)
 
         submit = client.submit(mode=Mode.TWO_PHASE, request_ids=("other",), timeout_ms=500)

@@ -1,21 +1,20 @@
 """Keep a transaction from being refused for the reservation of its own earlier proposal.
 
 A resource manager aborts a transaction only after it has answered ``prepare``. If the flight is fenced or withdrawn
-before that, the next vote on the transaction waits. Since the answer may never come, the manager is asked anyway
-after ``response_timeout.normal``, but only its yes counts then.
+before that, the next vote on the transaction waits. Since the answer may never come, the manager is asked anyway after
+``response_timeout.normal``, but its refusal is then only temporary.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import inf
 
 import attrs
 
 from txvbcast.config import FLIGHTS_MAX
 from txvbcast.core.context import ReplicaContext
 from txvbcast.wire.labels import Request, labels_of, requests
-from txvbcast.wire.messages import Flight, FlightId
+from txvbcast.wire.messages import Flight, FlightId, Refusal
 
 #: The request ID or else the payload, by which a transaction is recognized in another flight.
 _Transaction = Request | bytes
@@ -23,6 +22,11 @@ _Transaction = Request | bytes
 
 def _transactions(flight: Flight) -> Iterator[_Transaction]:
     return (request or payload for payload, request in zip(flight.items, requests(labels_of(flight)), strict=True))
+
+
+def as_temporary(refusal: Refusal) -> Refusal:
+    """Return the refusal of a transaction that may have met its own reservation. Clients see it at the deadline."""
+    return Refusal(refusal.index, "timed out waiting for the vote on an earlier proposal", retry=True)
 
 
 @attrs.define(eq=False)
@@ -40,10 +44,12 @@ class AbandonedVotes:
     context: ReplicaContext
     pending: dict[FlightId, AbandonedVote] = attrs.field(factory=dict)
 
-    def add(self, flight: Flight) -> None:
-        """Record a flight that was fenced or withdrawn during its vote."""
-        until_s = self.context.now_s + self.context.config.response_timeout.normal_s
-        self.pending[flight.id] = AbandonedVote(frozenset(_transactions(flight)), until_s)
+    def add(self, flight: Flight, is_retried: bool) -> None:
+        """Record a flight that was abandoned during its vote. Unless it is retried, only its request IDs can recur."""
+        transactions = frozenset(each for each in _transactions(flight) if is_retried or isinstance(each, Request))
+        if transactions:
+            until_s = self.context.now_s + self.context.config.response_timeout.normal_s
+            self.pending[flight.id] = AbandonedVote(transactions, until_s)
         if len(self.pending) > FLIGHTS_MAX:
             del self.pending[next(iter(self.pending))]
 
@@ -58,18 +64,10 @@ class AbandonedVotes:
     def offsets_in(self, flight: Flight) -> frozenset[int]:
         """Return the offsets of the transactions in ``flight`` that may meet their own reservations."""
         earlier = {each for vote in self._shared_with(flight) for each in vote.transactions}
-        return frozenset(
-            offset for offset, each in enumerate(_transactions(flight) if earlier else ()) if each in earlier
-        )
+        its = _transactions(flight) if earlier else ()
+        return frozenset(offset for offset, each in enumerate(its) if each in earlier)
 
-    def on_refused(self, flight: Flight) -> None:
-        """Make the next vote on ``flight`` wait until the earlier ones are answered, however long that takes."""
+    def on_applied(self, flight: Flight) -> None:
+        """Forget the payloads of an applied flight, because an equal payload is another transaction from now on."""
         for vote in self._shared_with(flight):
-            vote.until_s = inf
-
-    def on_ended(self, flight: Flight, is_applied: bool) -> None:
-        """Forget the transactions of an applied or withdrawn flight, unless a caller can still resubmit them."""
-        ended = [each for each in _transactions(flight) if is_applied or isinstance(each, bytes)]
-        for vote in self._shared_with(flight):
-            vote.transactions = vote.transactions.difference(ended)
-        self.pending = {fid: vote for fid, vote in self.pending.items() if vote.transactions}
+            vote.transactions = vote.transactions.difference(flight.items)

@@ -6,7 +6,7 @@ that node proposes it again after a fence. The other nodes can only say whom to 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from math import inf
 
 import attrs
@@ -61,12 +61,12 @@ class KnownAttempts:
         """Return the report that belongs in the vote on ``flight``, or UNSET if it can hold no resubmission."""
         if self.journal.table.level < FINALITY_LEVEL or not any(map(may_be_chosen, flight.labels)):
             return UNSET
-        return self.report(flight.id.origin, flight.id, flight.labels, held)
+        return self.report(AskAttempts(flight.id, flight.labels), held)
 
-    def report(self, to: int, fid: FlightId, labels: Sequence[Label], held: Iterable[HeldFlight]) -> Attempts:
-        """Return the report for node ``to`` on the request IDs in ``labels``, which are those of flight ``fid``."""
-        index, me, journal = RequestIndex(labels), self.context.me, self.journal
-        found = {(at, me): False for at in index.shared_with(self.coordinator.pending_labels(fid, to))}
+    def report(self, query: AskAttempts, held: Iterable[HeldFlight]) -> Attempts:
+        """Return the response to a query."""
+        fid, index, me, journal = query.flight, RequestIndex(query.labels), self.context.me, self.journal
+        found = {(at, me): False for at in index.shared_with(self.coordinator.pending_labels(fid))}
         for other, fenced in self.fenced.items():
             found |= {(at, other.origin): False for at in index.shared_with(fenced.labels)}
         for each in held:
@@ -76,7 +76,7 @@ class KnownAttempts:
                     found[at, each.id.origin] = found.get((at, each.id.origin), False) or at in prepared
         others = tuple([OtherAttempt(at, node, is_prepared) for (at, node), is_prepared in sorted(found.items())])
         seq = max(journal.applied, journal.table.cohort_since)
-        return Attempts(fid, self.context.incarnation, journal.promised, seq, others)
+        return Attempts(fid, self.context.incarnation, journal.promised, seq, others, query.round)
 
     def on_fenced(self, flight: Flight) -> None:
         """Remember the request IDs of a fenced flight, until its coordinator reports that their attempts have ended."""

@@ -5,7 +5,7 @@ The reports usually arrive with the votes, so that an abort needs no further mes
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 
 import attrs
@@ -18,6 +18,11 @@ from txvbcast.core.membership_table import is_quorum
 from txvbcast.wire.labels import RequestIndex
 from txvbcast.wire.messages import FINALITY_LEVEL, AskAttempts, Attempts, FlightId, Label
 
+#: Beyond this many flights with waiting aborts, the outcome is reported as unknown at once.
+INQUIRIES_MAX = 1024
+#: The same limit for waiting until another attempt ends, which searches all pending transactions again and again.
+WAITING_FOR_ATTEMPTS_MAX = 32
+
 
 @attrs.define(eq=False)
 class Inquiry:
@@ -25,16 +30,34 @@ class Inquiry:
 
     :ivar replies: the replies, each with the position of its label in ``labels``.
     :ivar seq: the seq that this node must apply first.
-    :ivar reports: each member's latest report.
+    :ivar reports: each member's latest report of this round.
     :ivar ask_s: when each member may be asked again.
+    :ivar sighted: the attempts that were pending during this round, or may have been, as (label, node ID).
+    :ivar ended: those of earlier rounds, which their nodes no longer had when that round ended.
     """
 
     labels: tuple[Label, ...]
     replies: list[tuple[int, ReplyUnlessApplied]]
     seq: int
     deadline_s: float
-    reports: dict[int, Attempts]
     ask_s: dict[int, float]
+    reports: dict[int, Attempts] = attrs.field(factory=dict)
+    round: int = 0
+    sighted: set[tuple[int, int]] = attrs.field(factory=set)
+    ended: set[tuple[int, int]] = attrs.field(factory=set)
+
+    def record(self, sender: int, report: Attempts) -> None:
+        """Keep a report of this round. The coordinator needs no report on its own attempts."""
+        self.reports[sender] = report
+        for other in report.others:
+            attempt = other.label, other.node_id
+            if other.node_id != report.flight.origin and (other.node_id == sender or attempt not in self.ended):
+                self.sighted.add(attempt)
+
+    def begin_round(self) -> None:
+        """Discard all reports, because a node may have forwarded its attempt to one that had already reported."""
+        self.ended |= self.sighted
+        self.round, self.reports, self.ask_s, self.sighted = self.round + 1, {}, {}, set()
 
 
 @attrs.define(eq=False)
@@ -67,16 +90,25 @@ class PendingAborts:
         seq = 0 if table.has_normal_replica else self.journal.tail
         deadline_s = max(core.deadline_s, now_s + heartbeat.interval_s / 4)  # leaves one tick for the reports
         expected = dict.fromkeys(() if core.returned else core.waiting, now_s + heartbeat.timeout_s)
-        inquiry = Inquiry(core.flight.labels, replies, seq, deadline_s, dict(core.reports), expected)
+        inquiry = Inquiry(core.flight.labels, replies, seq, deadline_s, expected)
+        for sender, report in core.reports.items():
+            inquiry.record(sender, report)
         self.inquiries[core.flight.id] = inquiry
         self.count += sum(reply.tx_slice.count for _, reply in replies)
 
     def on_report(self, peer: int, report: Attempts) -> None:
         """Record a member's report. If it does not suffice, the member is asked again after a heartbeat interval."""
         inquiry = self.inquiries.get(report.flight)
-        if inquiry is not None:
-            inquiry.reports[peer] = report
+        if inquiry is not None and report.round == inquiry.round:
+            inquiry.record(peer, report)
             inquiry.ask_s[peer] = self.context.now_s + self.context.config.heartbeat.interval_s
+
+    def on_forward_refused(self, peer: int, labels: Sequence[Label]) -> None:
+        """Note the attempts that ``peer`` gets back, since its reports omit what it has forwarded to this node."""
+        index = RequestIndex(labels if self.inquiries else ())
+        for inquiry in self.inquiries.values():
+            shared = (at for at, _ in inquiry.replies if index.shared_with((inquiry.labels[at],)))
+            inquiry.sighted.update((at, peer) for at in shared)
 
     def ask_again(self) -> None:
         """Stop waiting for the reports that were expected, because a fence or a lost link may have prevented them."""
@@ -92,10 +124,18 @@ class PendingAborts:
         missing, by_label = self._missing(inquiry)
         for at in () if missing else RequestIndex(inquiry.labels).shared_with(own):
             by_label.setdefault(at, set()).add(self.context.me)
+            inquiry.sighted.add((at, self.context.me))
+        doubted = {at for at, _ in inquiry.sighted} & {at for at, _ in inquiry.replies}
+        holders = {node_id for at in doubted for node_id in by_label.get(at, ())}
+        limit = WAITING_FOR_ATTEMPTS_MAX if holders and not missing else INQUIRIES_MAX
+        may_wait = now_s < inquiry.deadline_s and len(self.inquiries) <= limit
+        if doubted and not holders and not missing:
+            inquiry.begin_round()
+            holders = {self.context.me, *self.journal.applied_table.normal}
         replies, inquiry.replies, wanted = inquiry.replies, [], set[int]()
         for at, reply in replies:
-            nodes = missing.union(by_label.get(at, ()))
-            if nodes and now_s < inquiry.deadline_s:
+            nodes = missing.union(holders if at in doubted else by_label.get(at, ()))
+            if nodes and may_wait:
                 inquiry.replies.append((at, reply))
                 wanted |= nodes
             else:
@@ -104,7 +144,7 @@ class PendingAborts:
         self.awaiting_log.discard(fid)
         if not wanted:
             del self.inquiries[fid]
-        elif self.context.me in wanted or not wanted.isdisjoint(inquiry.reports):
+        elif max([inquiry.seq, *(each.seq for each in inquiry.reports.values())]) > self.journal.applied:
             self.awaiting_log.add(fid)
         for node_id in sorted(wanted):
             self._ask(fid, inquiry, node_id)
@@ -114,7 +154,7 @@ class PendingAborts:
         first_s = now_s + heartbeat.interval_s if node_id in inquiry.reports else -inf
         if now_s >= inquiry.ask_s.setdefault(node_id, first_s):
             inquiry.ask_s[node_id] = now_s + heartbeat.timeout_s
-            self.context.send(node_id, AskAttempts(fid, inquiry.labels))
+            self.context.send(node_id, AskAttempts(fid, inquiry.labels, inquiry.round))
 
     def _missing(self, inquiry: Inquiry) -> tuple[set[int], dict[int, set[int]]]:
         """Return the members that all aborts wait for, and by label, the further ones that may have an attempt."""
@@ -128,9 +168,11 @@ class PendingAborts:
         by_label: dict[int, set[int]] = {}
         for sender, report in inquiry.reports.items():
             for other in report.others:
-                is_open = other.node_id == sender or other.node_id not in current
-                if is_open and other.node_id != me and table.get(other.node_id) is not None:
+                if other.node_id == sender != me and table.get(sender) is not None:
                     by_label.setdefault(other.label, set()).add(other.node_id)
+        for at, node_id in inquiry.sighted | inquiry.ended:
+            if node_id not in current and table.get(node_id) is not None:
+                by_label.setdefault(at, set()).add(node_id)
         return missing, by_label
 
     def _is_current(self, node_id: int, report: Attempts) -> bool:

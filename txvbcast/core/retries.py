@@ -34,4 +34,4 @@ def retry_delay_s(retries: int, vote_s: float, left_s: float, random: int) -> fl
     first_s = max(FIRST_DELAY_S, 2 * vote_s)
     limit_s = min(first_s * (1 << min(retries, 10)), max(DELAY_MAX_S, 4 * first_s))
     latest_s = left_s - max(MARGIN_S, first_s)
-    return min(limit_s * (1 + random % _STEPS) / _STEPS, latest_s) if latest_s > FIRST_DELAY_S else None
+    return min(limit_s, latest_s) * (1 + random % _STEPS) / _STEPS if latest_s > FIRST_DELAY_S else None
