@@ -19,7 +19,16 @@ from tests.node.test_hooks import is_gone
 from txvbcast.actions.machine import LocalMachine
 from txvbcast.node.processes.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.store import corrupt_files
-from txvbcast.wire.actions import INPUT_BYTES_MAX, Attempts, HostReport, HostState, encode_command
+from txvbcast.wire.actions import (
+    INPUT_BYTES_MAX,
+    Attempts,
+    HostReport,
+    HostState,
+    ProposeRun,
+    RunRequest,
+    StartedCheck,
+    encode_command,
+)
 
 #: A node that crashes as soon as it has started a command with the largest input.
 CRASHING_NODE = """\
@@ -101,6 +110,13 @@ class MachineTests(unittest.TestCase):
         await self.machine.save_attempts("a", attempts)
         self.assertEqual(LocalMachine(reactor, self.folder).load_attempts(), {"a": attempts})
         self.assertEqual([path.read_bytes() for path in self.folder.glob("actions/*.report")], [encode_command(report)])
+
+    async def test_started_check_is_loaded_until_it_is_deleted(self) -> None:
+        check = StartedCheck(ProposeRun(RunRequest("r", "a", b"input"), "ann", 0, 0, (1,)), 7, 1, 0)
+        await self.machine.save_check(check)
+        self.assertEqual(LocalMachine(reactor, self.folder).load_checks(), {"a": check})
+        await self.machine.delete_check("a")
+        self.assertEqual(list(self.folder.glob("actions/*")), [])
 
     async def test_repair_leaves_the_reports_in_place(self) -> None:
         report = HostReport("r", 1, 1, 0, HostState.APPLIED)

@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from txvbcast.config.actions import ActionConfig
 from txvbcast.node.processes.command_process import CommandProcess, CommandSpec, ProcessResult, program_problem
 from txvbcast.runtime.files import replace_file, sync_directory
-from txvbcast.wire.actions import Attempts, HostReport
+from txvbcast.wire.actions import Attempts, HostReport, StartedCheck
 
 log = Logger()
 
@@ -24,12 +24,13 @@ DIRECTORY_NAME: Final = "actions"
 _REPORT: Final = ".report"
 _LOCK: Final = ".lock"
 _ATTEMPTS: Final = ".attempts"
+_CHECK: Final = ".check"
 
 Record = TypeVar("Record")
 
 
 class LocalMachine:
-    """Runs commands as child processes, and keeps each action's last report and attempt count in files.
+    """Runs commands as child processes, and keeps each action's last report, attempt count and check in files.
 
     It implements :class:`~txvbcast.actions.runner.Machine`, and creates no file before its first command.
 
@@ -56,6 +57,18 @@ class LocalMachine:
         text = "cannot count an attempt of run {run}: {error}; the command is repeated if the node stops during it"
         return self._save(action + _ATTEMPTS, attempts, text, attempts.step[0])
 
+    def save_check(self, check: StartedCheck) -> Deferred[None]:
+        """Durably replace the started check of an action. An error is only logged."""
+        text = "cannot record the check of run {run}: {error}; no abort follows if the node stops during it"
+        return self._save(check.proposal.request.action + _CHECK, check, text, check.proposal.request.id)
+
+    def delete_check(self, action: str) -> Deferred[None]:
+        """Durably delete the started check of an action. An error is only logged."""
+        text = "cannot delete {path}: {error}; abort may be repeated after a restart"
+        path = self._directory / (action + _CHECK)
+        deleted = deferToThreadPool(self._reactor, self._reactor.getThreadPool(), _delete, path)
+        return deleted.addErrback(lambda failure: log.warn(text, path=str(path), error=failure.getErrorMessage()))
+
     def load(self) -> Mapping[str, HostReport]:
         """Return the last saved report of each action. An unreadable file is logged and ignored."""
         return self._load(_REPORT, HostReport)
@@ -63,6 +76,10 @@ class LocalMachine:
     def load_attempts(self) -> Mapping[str, Attempts]:
         """Return the last saved attempt count of each action. An unreadable file is logged and ignored."""
         return self._load(_ATTEMPTS, Attempts)
+
+    def load_checks(self) -> Mapping[str, StartedCheck]:
+        """Return the started check of each action that has one. An unreadable file is logged and ignored."""
+        return self._load(_CHECK, StartedCheck)
 
     def _save(self, name: str, record: msgspec.Struct, warning: str, run: str) -> Deferred[None]:
         content, pool = msgspec.msgpack.encode(record), self._reactor.getThreadPool()
@@ -83,6 +100,11 @@ def _replace(path: Path, content: bytes) -> None:
     path.parent.mkdir(mode=0o700, exist_ok=True)
     replace_file(path, content)
     sync_directory(path.parent.parent)
+
+
+def _delete(path: Path) -> None:
+    path.unlink(missing_ok=True)
+    sync_directory(path.parent)
 
 
 def action_problems(actions: Mapping[str, ActionConfig]) -> list[str]:

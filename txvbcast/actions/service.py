@@ -68,7 +68,7 @@ class ActionService:
         """Resume the unfinished runs, and follow the log. Call this after the driver has replayed the log."""
         self._alarms = dict(self.state.alarms)
         self._manager.on_change = self._on_change
-        if self.state.runs:
+        if self._runner.actions:
             self._on_change()
 
     async def stop(self) -> None:

@@ -21,11 +21,15 @@ class StepKind(StrEnum):
 
 @attrs.frozen
 class ActionStep:
-    """One step of a host in a run. Each step ends with a report in the log."""
+    """One step of a host in a run.
+
+    :ivar is_local: whether only the host's own disk calls for this step. Any other step ends with a report in the log.
+    """
 
     kind: StepKind
     run: RunRecord
     host: HostRecord
+    is_local: bool = False
 
     @property
     def key(self) -> tuple[str, int, int, int, str]:

@@ -42,7 +42,7 @@ class ActionConfig:
         "check", COMMAND, None, "Command with which this host votes on a run.", default_doc="vote yes"
     )
     abort: tuple[str, ...] | None = setting(
-        "abort", COMMAND, None, "Command that runs if `check` has passed but the run did not commit."
+        "abort", COMMAND, None, "Command that runs if `check` has passed or was interrupted, and no `apply` follows."
     )
     timeout_s: float = setting(
         "timeout", DURATION, 30.0, "Time after which each command is terminated.", minimum=HOOK_TIMEOUT_S_MIN

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
+from typing import Final
 
 import attrs
 from msgspec import UNSET
@@ -17,6 +18,8 @@ from txvbcast.sim.violations import Violation
 from txvbcast.wire.actions import (
     ACTIONS_MANAGER,
     ActionCommand,
+    Attempts,
+    HostRecord,
     HostReport,
     HostState,
     RunRecord,
@@ -25,6 +28,10 @@ from txvbcast.wire.actions import (
 )
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry
+from txvbcast.wire.released_text import NODE_STOPPED
+
+#: The problem of a simulated command that is terminated at its timeout.
+TIMED_OUT: Final = "timed out"
 
 
 @attrs.define(eq=False)
@@ -46,6 +53,11 @@ class Execution:
     retries: int = 0
     is_saved: bool = False
 
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the command has not exited by itself."""
+        return self.problem is None or self.problem == TIMED_OUT or NODE_STOPPED in self.problem
+
 
 class ActionChecks:
     """Follows the committed log, and fails the simulation if a host runs a command that it must not run.
@@ -64,15 +76,20 @@ class ActionChecks:
         self._table = initial(world.disks)
         self._always_normal: dict[str, set[int]] = {}  # by open run: the hosts that were normal throughout its vote
         self._refused: set[str] = set()
+        self._unstarted: Counter[tuple[int, str, str]] = (
+            Counter()
+        )  # attempts that are counted on disk, but did not start
+        self._counts: dict[tuple[str, int, int, int, str], int] = {}
 
     @property
-    def _hosts(self) -> set[int]:
+    def hosts(self) -> set[int]:
+        """The IDs of the members other than witnesses."""
         return {member.node_id for member in self._table.members} - self._world.witnesses
 
     @property
     def is_idle(self) -> bool:
         """Whether every vote has ended, and every host has finished every run."""
-        runs, hosts = self.state.runs.values(), self._hosts
+        runs, hosts = self.state.runs.values(), self.hosts
         pending = (run.is_pending(host) for run in runs for host in run.hosts if host.node_id in hosts)
         return not any(pending) and all(run.state is not RunState.VOTING for run in runs)
 
@@ -122,7 +139,7 @@ class ActionChecks:
         for run_id in sorted(self.state.changed_runs & self.state.runs.keys()):
             run = self.runs[run_id] = self.state.runs[run_id]
             if run.state is RunState.VOTING:
-                self._always_normal.setdefault(run_id, self._hosts)
+                self._always_normal.setdefault(run_id, self.hosts)
             elif (voters := self._always_normal.pop(run_id, None)) is not None and not run.reason:
                 self._require(run_id not in self._refused, f"{run_id} has committed despite a refusal")
                 for node_id in voters:
@@ -135,10 +152,23 @@ class ActionChecks:
 
     def on_start(self, execution: Execution) -> None:
         """Check that a host may start a command now."""
-        node_id, run = execution.node.node_id, self.runs[execution.run]
+        node_id, run = execution.node.node_id, self.runs.get(execution.run)
+        if run is None:  # a revert has forked the log
+            self._require(False, f"node {node_id} started {execution.kind} for {execution.run}, which the log lacks")
+            return
         host, earlier = run.host(node_id), self.executions[node_id, execution.action]
         what = f"node {node_id} started {execution.kind} for {run.id}"
         execution.retries = 0 if host is None else host.retries
+        self._unstarted[node_id, run.id, execution.kind] -= 1
+        last = next((each for each in reversed(earlier) if each.run == run.id), None)
+        if last is not None and execution.kind == "abort":
+            execution.retries = last.retries  # the run may have been retried since the check
+        is_both = last is not None and {last.kind, execution.kind} == {"apply", "abort"}
+        may_have_checked = self._unstarted[node_id, run.id, "check"] > 0
+        self._require(not is_both or may_have_checked, f"{what}, so that both apply and abort follow one check")
+        unsettled = self._unsettled(node_id, run.action)
+        if unsettled is not None and (unsettled.run, unsettled.retries) != (run.id, execution.retries):
+            self._require(False, f"{what}, but neither apply nor abort after its check of {unsettled.run}")
         self._require(execution.stdin == run.id.encode(), f"{what} with the wrong input")
         is_busy = earlier and earlier[-1].node is execution.node and earlier[-1].problem is None
         self._require(not is_busy, f"{what} while another command of that action was running")
@@ -151,6 +181,10 @@ class ActionChecks:
                 own = before.host(node_id)
                 is_unfinished = own is not None and before.is_pending(own) and before.state is RunState.COMMITTED
                 self._require(before.seq >= run.seq or not is_unfinished, f"{what} before it had finished {before.id}")
+        elif execution.kind == "abort" and not _has_yes_vote(host, execution.retries):
+            is_repeat = last is not None and last.kind == "abort"
+            self._require(unsettled or is_repeat or may_have_checked, f"{what} without a check that needs it")
+            self._require(run.state is not RunState.VOTING, f"{what}, whose state is {run.state}")
         else:
             self._require(self._has_passed(node_id, run), f"{what} without a successful check")
             is_committed = run.state is RunState.COMMITTED
@@ -163,19 +197,38 @@ class ActionChecks:
                 self._require(self.runs[other_id].seq <= run.seq, f"{what} after the later {other_id}")
         earlier.append(execution)
 
+    def _unsettled(self, node_id: int, action: str) -> Execution | None:
+        """Return a check on the host's current disk that has not refused, and that no apply or abort has followed."""
+        for each in reversed(self.executions[node_id, action]):
+            if each.kind != "check" or each.node.disk is not self._world.nodes[node_id].disk:
+                break
+            if not each.problem or each.is_interrupted or not each.is_saved:
+                return each
+        return None
+
+    def on_counted(self, attempts: Attempts) -> None:
+        """Record an attempt count on a host's disk. After a crash, the host must assume that the command started."""
+        run_id, _, node_id, _, kind = attempts.step
+        is_withdrawn = attempts.count < self._counts.get(attempts.step, 0)
+        self._counts[attempts.step] = attempts.count
+        self._unstarted[node_id, run_id, kind] += -1 if is_withdrawn else 1
+
     def on_saved(self, node: SimNode, action: str) -> None:
         """Record that the result of a host's last command has reached its disk."""
         for execution in self.executions[node.node_id, action][-1:]:
             execution.is_saved |= execution.node is node
 
     def on_end(self, states: Mapping[int, ActionState]) -> None:
-        """Check that all nodes have the same state, and that each host has applied what its policy requires.
+        """Check that all nodes have the same state, and that each host has run what its checks and policy require.
 
         :raises Violation: they do not.
         """
         for node_id, state in states.items():
             if (state.runs, state.alarms) != (self.state.runs, self.state.alarms):
                 raise Violation(f"actions: the state of node {node_id} differs from that of the log")
+        for node_id, action in self.executions:
+            if node_id in self.hosts and (check := self._unsettled(node_id, action)) is not None:
+                raise Violation(f"actions: node {node_id} ran neither apply nor abort after its check of {check.run}")
         for run in self.runs.values():
             for host in run.hosts if run.state is RunState.COMMITTED else ():
                 if host.node_id not in states:
@@ -185,3 +238,7 @@ class ActionChecks:
                 is_excused = run.has_failed(host) or (host.state is HostState.SKIPPED and may_skip)
                 if not is_excused and run.id not in self.applied(host.node_id, run.action):
                     raise Violation(f"actions: node {host.node_id} has not applied {run.id}, and is {host.state}")
+
+
+def _has_yes_vote(host: HostRecord | None, retries: int) -> bool:
+    return host is not None and (host.state, host.retries) == (HostState.CHECKED, retries)

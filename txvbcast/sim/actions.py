@@ -14,13 +14,13 @@ from txvbcast.actions.service import ActionService
 from txvbcast.config.actions import MISSED_POLICIES, ActionConfig
 from txvbcast.errors import SubmissionError
 from txvbcast.node.processes.command_process import CommandSpec, ProcessResult
-from txvbcast.sim.action_checks import ActionChecks, Execution
+from txvbcast.sim.action_checks import TIMED_OUT, ActionChecks, Execution
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.store.memory import Disk
-from txvbcast.wire.actions import Attempts, HostReport, RunRequest
+from txvbcast.wire.actions import Attempts, HostReport, RunRequest, StartedCheck
 from txvbcast.wire.messages import Entry
 
 #: One action for each ``missed`` policy, named after it. Each command is a single word that names its kind.
@@ -55,12 +55,14 @@ class SimMachine:
 
     :ivar reports: the saved reports on the host's disk.
     :ivar attempts: the attempt counts on that disk.
+    :ivar started: the started checks on that disk.
     """
 
     actions: SimActions
     node: SimNode
     reports: dict[str, HostReport]
     attempts: dict[str, Attempts]
+    started: dict[str, StartedCheck]
 
     def start(self, action: str, command: CommandSpec, on_end: Callable[[ProcessResult], None]) -> SimCommand:
         """Start a command, whose duration and result :attr:`SimActions.behave` chooses."""
@@ -69,7 +71,8 @@ class SimMachine:
 
         def ended(problem: str) -> None:
             execution.problem = problem
-            on_end(ProcessResult(problem, f"output of {execution.kind}", int(bool(problem))))
+            exit_status = None if execution.is_interrupted else int(bool(problem))
+            on_end(ProcessResult(problem, f"output of {execution.kind}", exit_status))
 
         running = SimCommand(ended)
         duration_s, problem = self.actions.behave(execution)
@@ -78,15 +81,12 @@ class SimMachine:
 
     def save(self, action: str, report: HostReport) -> Deferred[None]:
         """Save a report after a delay, during which a crash loses it."""
-        saved: Deferred[None] = Deferred()
 
         def write() -> None:
             self.reports[action] = report
             self.actions.checks.on_saved(self.node, action)
-            saved.callback(None)
 
-        self.node.clock.callLater(SAVE_S, write)
-        return saved
+        return self._write(write)
 
     def load(self) -> Mapping[str, HostReport]:
         """Return the saved reports."""
@@ -94,13 +94,38 @@ class SimMachine:
 
     def save_attempts(self, action: str, attempts: Attempts) -> Deferred[None]:
         """Save an attempt count after a delay, during which a crash loses it."""
-        saved: Deferred[None] = Deferred()
-        self.node.clock.callLater(SAVE_S, saved.callback, None)
-        return saved.addCallback(lambda _: self.attempts.update({action: attempts}))
+
+        def write() -> None:
+            self.attempts[action] = attempts
+            self.actions.checks.on_counted(attempts)
+
+        return self._write(write)
 
     def load_attempts(self) -> Mapping[str, Attempts]:
         """Return the saved attempt counts."""
         return self.attempts
+
+    def save_check(self, check: StartedCheck) -> Deferred[None]:
+        """Save a started check after a delay, during which a crash loses it."""
+        return self._write(lambda: self.started.update({check.proposal.request.action: check}))
+
+    def delete_check(self, action: str) -> Deferred[None]:
+        """Delete a started check after a delay, during which a crash keeps it."""
+        return self._write(lambda: self.started.pop(action, None))
+
+    def load_checks(self) -> Mapping[str, StartedCheck]:
+        """Return the saved checks."""
+        return self.started
+
+    def _write(self, change: Callable[[], object]) -> Deferred[None]:
+        written: Deferred[None] = Deferred()
+
+        def finish() -> None:
+            change()
+            written.callback(None)
+
+        self.node.clock.callLater(SAVE_S, finish)
+        return written
 
 
 class SimActions(Watcher):
@@ -117,6 +142,7 @@ class SimActions(Watcher):
         self.services: dict[int, ActionService] = {}
         self._reports: list[tuple[Disk, dict[str, HostReport]]] = []
         self._attempts: dict[int, dict[str, Attempts]] = {}  # by the id() of a disk that _reports keeps alive
+        self._started: dict[int, dict[str, StartedCheck]] = {}  # likewise
         self._numbers = iter(range(1, 1 << 31))
         self._is_loaded = False
 
@@ -129,7 +155,11 @@ class SimActions(Watcher):
     def on_life(self, node: SimNode) -> None:
         """Create the node's service, and start it once the node has replayed its log."""
         reports, attempts = self.reports_on(node.disk), self._attempts.setdefault(id(node.disk), {})
-        machine, configs = SimMachine(self, node, reports, attempts), lambda: self.configs.get(node.node_id, ACTIONS)
+        machine = SimMachine(self, node, reports, attempts, self._started.setdefault(id(node.disk), {}))
+
+        def configs() -> Mapping[str, ActionConfig]:
+            return self.configs.get(node.node_id, ACTIONS)
+
         service = ActionService(
             node.driver, node.managers[0], node.clock, self.world.clock.seconds, machine, configs, {}
         )
@@ -165,7 +195,8 @@ class SimActions(Watcher):
         """Start runs and retries through random nodes, with random durations and failures, until the faults end."""
 
         def behave(execution: Execution) -> tuple[float, str]:
-            return random.choice([0.0, 0.02, 0.1, 0.6]), "failed by chance" if random.random() < 0.05 else ""
+            duration_s, chance = random.choice([0.0, 0.02, 0.1, 0.6]), random.random()
+            return duration_s, TIMED_OUT if chance < 0.01 else "failed by chance" if chance < 0.05 else ""
 
         def request() -> None:
             if not self._is_loaded:
@@ -185,13 +216,17 @@ class SimActions(Watcher):
         self.behave, self._is_loaded = behave, True
         self.world.clock.post(1.0, request)
 
+    def _is_finished(self) -> bool:
+        started = (self._started[id(self.world.nodes[node_id].disk)] for node_id in self.checks.hosts)
+        return self.checks.is_idle and self.world.quiet() and not any(started)
+
     def finish(self) -> None:
         """Wait until all hosts have finished all runs, and run the final checks. All nodes must be running.
 
         :raises Violation: a run does not finish, or an invariant is violated.
         """
         try:
-            self.world.run_until(lambda: self.checks.is_idle and self.world.quiet(), FINISH_S, "all runs finish", 0.05)
+            self.world.run_until(self._is_finished, FINISH_S, "all runs finish", 0.05)
         except Violation:
             raise
         except AssertionError as error:

@@ -244,6 +244,24 @@ class Attempts(_Record, frozen=True):
     count: int
 
 
+class StartedCheck(_Record, frozen=True):
+    """A ``check`` command that may still need ``abort``.
+
+    :ivar proposal: the input and the variables for ``abort``, which the replicated state may no longer have by then.
+    :ivar seq: the log entry that proposed the run.
+    """
+
+    proposal: ProposeRun
+    seq: int
+    node_id: int
+    retries: int
+
+    @property
+    def key(self) -> tuple[str, int, int, int]:
+        """The values of :attr:`Attempts.step` that the check shares with its ``apply`` and ``abort``."""
+        return self.proposal.request.id, self.seq, self.node_id, self.retries
+
+
 _encoder = msgspec.msgpack.Encoder()
 _commands: msgspec.msgpack.Decoder[ActionCommand] = msgspec.msgpack.Decoder(ActionCommand)
 
