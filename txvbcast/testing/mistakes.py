@@ -1,0 +1,43 @@
+"""The mistakes that :func:`~txvbcast.testing.check_manager` reports."""
+
+from __future__ import annotations
+
+from typing import Final
+
+
+class ManagerMistake(AssertionError):
+    """A mistake that ``check_manager`` has found. The message describes it, and gives the evidence and the seed.
+
+    :ivar kind: ``methods``, ``commit``, ``result``, ``determinism``, ``prepare``, ``abort``, ``restart``,
+        ``snapshot``, ``hang``, ``reservation`` or ``recommit``.
+    :ivar seed: the seed that shows the mistake.
+    """
+
+    def __init__(self, kind: str, seed: int, evidence: str) -> None:
+        super().__init__(f"the resource manager {_MISTAKES[kind]}: {evidence}; to repeat this run, pass seeds=[{seed}]")
+        self.kind = kind
+        self.seed = seed
+
+
+_MISTAKES: Final = {
+    "methods": "is incomplete",
+    "commit": "raises an exception in commit(), which stops the node",
+    "result": "returns a value of the wrong type",
+    "abort": "does not undo prepare() in abort()",
+    "determinism": "is not deterministic",
+    "prepare": "needs prepare() before commit(), but broadcast mode and absent nodes skip the vote",
+    "restart": "does not continue from its applied_seq after a restart",
+    "snapshot": "does not restore its whole state from a snapshot",
+    "hang": "hangs",
+    "reservation": "keeps a reservation that nothing will release",
+    "recommit": "cannot commit a transaction after its abort(), as a node requires after installing a snapshot",
+}
+
+
+class Evidence(Exception):
+    """Evidence of a mistake, by default of the stage's kind."""
+
+    def __init__(self, evidence: str, kind: str = "", cause: BaseException | None = None) -> None:
+        super().__init__(evidence)
+        self.kind = kind
+        self.__cause__ = cause
