@@ -1,0 +1,1 @@
+"""A resource manager that keeps bank accounts in PostgreSQL."""

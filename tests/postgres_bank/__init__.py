@@ -1,0 +1,1 @@
+"""Tests of ``examples/postgres_bank``, with real PostgreSQL servers."""

@@ -1,0 +1,132 @@
+"""The cluster keeps working while the bank's databases are stopped, frozen or busy with a snapshot."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import time
+from contextlib import closing
+from pathlib import Path
+
+from twisted.logger import Logger
+from twisted.trial import unittest
+
+from examples.postgres_bank.sandbox.cluster import Node, start_all, temporary_nodes, wait_current
+from examples.postgres_bank.sandbox.waiting import wait_until
+from tests.postgres_bank.audit import audit
+from tests.postgres_bank.programs import postgres_programs
+from tests.postgres_bank.transfers import ABORTED, COMMITTED, TIMEOUT_S, Transfers, submit
+from tests.tiers import exclusive, extended
+
+_log = Logger()
+
+
+@extended
+class BankCase(unittest.SynchronousTestCase):
+    """Base class for tests with three nodes. The audit that ends each test also fails if a node has exited."""
+
+    def setUp(self) -> None:
+        self.nodes = self.enterContext(temporary_nodes(postgres_programs(), Path(self.mktemp()).absolute()))
+
+    def start(self, **settings: object) -> None:
+        for node in self.nodes:
+            node.configure(**settings)
+        start_all(self.nodes)
+        wait_until("node 1 is master", lambda: all(node.status()["master"] == 1 for node in self.nodes))
+        wait_current(self.nodes)
+
+
+@exclusive
+class OutageTests(BankCase):
+    def test_others_commit_within_2_s_while_the_masters_database_is_stopped_for_30_s(self) -> None:
+        self.start()
+        master, *others = self.nodes
+        with Transfers(self.nodes, 10_000) as load:
+            load.wait_commits(self.nodes)
+            stopped_s = time.monotonic()
+            master.database.stop()
+            wait_until("transfers commit after 30 s", lambda: all(load.commits(n, stopped_s + 30) for n in others))
+            for node in others:
+                times_s = sorted(each.ended_s for each in load.commits(node, stopped_s))
+                gap_s = max(later - earlier for earlier, later in itertools.pairwise([stopped_s, *times_s]))
+                _log.info("longest gap through node {node}: {gap_s:.2f} s", node=node.id, gap_s=gap_s)
+                self.assertLess(gap_s, 2)
+                self.assertEqual(node.standings()[0], "inactive")
+            master.database.start()
+            wait_current(self.nodes)
+            load.wait_commits(self.nodes)
+        self.assertEqual(audit(self.nodes, load.ended), [])
+
+    def test_without_databases_transfers_fail_in_time_and_the_store_works_and_all_resumes(self) -> None:
+        self.start()
+        for node in self.nodes:
+            node.database.stop()
+        with Transfers(self.nodes, 10_000) as load:
+            wait_until("each client has had two responses", lambda: len(load.ended) >= 12)
+            for node in self.nodes:
+                with node.client() as client:
+                    client.put("key", str(node.id), timeout=60)
+                    self.assertEqual(client.get("key", timeout=60).value, b"%d" % node.id)
+            self.assertEqual({each.node_id for each in load.ended}, {1, 2, 3})
+            self.assertNotIn(COMMITTED, {each.outcome for each in load.ended})
+            self.assertLess(max(each.ended_s - each.sent_s for each in load.ended), TIMEOUT_S + 1)
+            for node in self.nodes:
+                node.database.start()
+            load.wait_commits(self.nodes)
+        self.assertEqual(audit(self.nodes, load.ended), [])
+
+
+@exclusive
+class SnapshotTests(BankCase):
+    def write_until_compacted(self, nodes: list[Node]) -> None:
+        """Fill the log until these nodes have taken a snapshot, and dropped the entries that exist now."""
+        seq = nodes[0].status()["committed"]
+        with nodes[0].client() as client:
+
+            def write() -> bool:
+                client.put("filler", bytes(128 << 10), timeout=60)
+                return all(node.status()["log_begin"] > seq for node in nodes)
+
+            wait_until("the logs are compacted", write)
+
+    def test_taking_and_restoring_a_snapshot_of_500_000_rows_causes_no_election(self) -> None:
+        for node in self.nodes:
+            node.database.query("INSERT INTO accounts SELECT generate_series(10001, 500000), 100; CHECKPOINT")
+        self.start(snapshot_every="2MiB", queue={"max_bytes": "64KiB"})
+        *others, lagging = self.nodes
+        epoch = lagging.status()["epoch"]
+        self.write_until_compacted(self.nodes)
+        lagging.kill()
+        with Transfers(others, 500_000) as load:
+            load.wait_commits(others)
+        self.write_until_compacted(others)
+        lagging.start()
+        wait_current(self.nodes)
+        self.assertEqual([node.status()["epoch"] for node in self.nodes], [epoch] * 3)
+        self.assertEqual(audit(self.nodes, load.ended, 500_000), [])
+
+
+class MisbehaviourTests(BankCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.start(heartbeat={"interval": "100ms", "timeout": "3s"})
+
+    def test_others_commit_while_a_database_is_frozen(self) -> None:
+        *others, frozen = self.nodes
+        ((session,),) = frozen.database.query("SELECT pid FROM pg_locks WHERE locktype = 'advisory'")
+        with Transfers(self.nodes, 10_000) as load:
+            load.wait_commits(self.nodes)
+            os.kill(session, signal.SIGSTOP)
+            try:
+                load.wait_commits(others)
+            finally:
+                os.kill(session, signal.SIGCONT)
+            wait_current(self.nodes)
+        self.assertEqual(audit(self.nodes, load.ended), [])
+
+    def test_malformed_payloads_are_aborted_in_every_mode(self) -> None:
+        with closing(self.nodes[0].https()) as connection:
+            for payload, mode in itertools.product((b"", b"\xff\0", b"a 1 2 -5"), ("broadcast", "2pc", "3pc")):
+                self.assertEqual(submit(connection, payload, mode, timeout_s=60), ABORTED)
+        self.assertEqual(audit(self.nodes, []), [])
