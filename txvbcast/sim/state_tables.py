@@ -290,8 +290,8 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "Flight participant",
         "A node runs one of these machines for each 2pc or 3pc proposal that it holds and has not yet applied, "
         "including its own (`txvbcast/core/flight_machines.py`). It asks the resource managers to vote only while it "
-        "is normal or leaving, or if the flight is its own. Every prepared transaction ends in exactly one commit or "
-        "abort.",
+        "is normal or leaving, or if the flight is its own. The managers see these "
+        "[sequences](../development/resource-managers.md#call-sequences).",
         ParticipantMachine,
         ParticipantInputs,
         tuple(state.value for state in ParticipantPhase),
