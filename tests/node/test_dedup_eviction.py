@@ -60,6 +60,16 @@ class Log:
         self.table.restore_rows(rows)
 
 
+class RefusalTests(unittest.SynchronousTestCase):
+    def test_refused_requests_evict_no_session(self) -> None:
+        log = Log(sessions=2)
+        log.use_sessions(6)
+        log.submit("payment")
+        for number in range(3):
+            self.assertEqual(log.submit(f"late {number}", since=1).code, "session-forgotten")
+        self.assertIsInstance(log.submit("payment"), Committed)
+
+
 class ResultCountTests(unittest.SynchronousTestCase):
     def test_session_with_many_results_gives_up_its_own(self) -> None:
         log = Log()
