@@ -10,12 +10,15 @@ from typing import Final
 from twisted.plugin import IPlugin
 from zope.interface import implementer
 
+from txvbcast import interfaces
 from txvbcast.interfaces import IResourceManager, IResourceManagerFactory, Refused, Tx
 
 #: The payload that changes nothing, and whose result is the ledger's snapshot.
 DUMP: Final = "dump"
 #: The prefix of the payloads that a ledger votes against.
 VETO: Final = "veto"
+#: Separates a seat from its buyer in a name. A ledger accepts only one buyer for each seat.
+SOLD_TO: Final = "@"
 
 #: An applied transaction: its seq, its name, and a checksum of all names up to it.
 Record = tuple[int, str, int]
@@ -34,11 +37,20 @@ class Ledger:
         self.name = name
         self.applied_seq = 0
         self.records: list[Record] = []
+        self._reserved: dict[tuple[str, int], str] = {}
 
     def prepare(self, tx: Tx) -> bool | Refused:
+        seat, is_sale, _ = tx.payload.decode().partition(SOLD_TO)
+        if is_sale:
+            if any(name.startswith(seat + SOLD_TO) for _, name, _ in self.records):
+                return Refused("sold")
+            if seat in self._reserved.values():
+                return Refused("reserved", retry=True)
+            self._reserved[tx.flight, tx.index] = seat
         return Refused(VETO) if tx.payload.startswith(VETO.encode()) else True
 
     def commit(self, tx: Tx) -> bytes:
+        self.abort(tx)
         name = tx.payload.decode().rstrip()
         if name == DUMP:
             return self.snapshot()
@@ -47,7 +59,7 @@ class Ledger:
         return b"%d" % checksum
 
     def abort(self, tx: Tx) -> None:
-        """Do nothing, because a vote reserves nothing."""
+        self._reserved.pop((tx.flight, tx.index), None)
 
     def snapshot(self) -> bytes:
         return json.dumps(self.records).encode()
@@ -63,4 +75,8 @@ class LedgerFactory:
     plugin = "blackbox-ledger"
 
     def make(self, name: str, options: Mapping[str, object]) -> IResourceManager:
+        if options.get("database") and hasattr(interfaces, "IDatabaseResourceManager"):  # not before an upgrade
+            from tests.blackbox.database_ledger import DatabaseLedger
+
+            return DatabaseLedger(name)
         return Ledger(name)

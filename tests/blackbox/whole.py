@@ -21,7 +21,7 @@ from tests.blackbox.workloads.crowd import Crowd
 from tests.blackbox.workloads.leases import Leases
 from tests.blackbox.workloads.locks import Locks
 from tests.blackbox.workloads.logins import Logins
-from tests.blackbox.workloads.managers import Managers
+from tests.blackbox.workloads.managers import Managers, use_database
 from tests.blackbox.workloads.progress import Progress, await_commits
 from tests.blackbox.workloads.renewals import Renewals
 from tests.blackbox.workloads.watches import Watches
@@ -70,6 +70,7 @@ class WholeSession(Session):
             node.program = earlier
             signer = {**node.settings()["security"], "ca_key": "certs/ca-key.pem"}
             node.configure(security=signer, snapshot_every="512KiB", queue={"max_bytes": "1MiB"}, **settings)
+        use_database(lab)
         super()._start(lab)
 
     def _attack(self, lab: Lab, clients: Clients) -> None:

@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
 from tests.blackbox.lab import Lab, endpoint
-from tests.blackbox.ledger import DUMP, VETO, Ledger, LedgerFactory, Record, parse_records
+from tests.blackbox.ledger import DUMP, SOLD_TO, VETO, Ledger, LedgerFactory, Record, parse_records
 from tests.blackbox.ports import CALL_S, eventually
 from tests.blackbox.workloads.base import Step, Workload
 from tests.blackbox.workloads.order import check_order
 from txvbcast import Committed
 from txvbcast.admin_client.http_client import Api
 from txvbcast.client import aio
-from txvbcast.errors import Aborted, NoQuorum, Overloaded
+from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.kv.executor import STEP_KEYS
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, encode_command
@@ -37,6 +39,13 @@ def embedded_records(api: Api) -> list[Record]:
     return parse_records(response.field("result", str))
 
 
+def use_database(lab: Lab) -> None:
+    """Give the embedded ledger of node 2 the interface of a manager with a database."""
+    managers = lab[2].settings()["resource_managers"]
+    options = {"options": {"database": True}}
+    lab[2].configure(resource_managers=[each | options if each["name"] == "embedded" else each for each in managers])
+
+
 class Managers(Workload):
     """Clients of two ledgers, in all commit modes, and an external instance for each node."""
 
@@ -47,7 +56,7 @@ class Managers(Workload):
             {"name": "external", "plugin": "program", "options": {"keep": "1MiB"}},
         ]
     }
-    required = (*_MANAGERS, "embedded vetoes", "external vetoes", "sliced entries")
+    required = (*_MANAGERS, "embedded vetoes", "external vetoes", "sliced entries", "contested seats")
     pause_s = 0.25
 
     def __init__(self, lab: Lab, seed: int) -> None:
@@ -73,7 +82,7 @@ class Managers(Workload):
         threading.Thread(target=serve, daemon=True).start()
 
     def steps(self) -> Iterable[Step]:
-        return [*(partial(self._submit_any, rm) for rm in _MANAGERS), self._slice]
+        return [*(partial(self._submit_any, rm) for rm in _MANAGERS), self._slice, self._contest_seat]
 
     def _submit_any(self, rm: str) -> None:
         mode = self.rng.choice(("broadcast", "2pc", "3pc"))
@@ -92,6 +101,28 @@ class Managers(Workload):
                 raise
             self.done[f"{rm} vetoes"] += 1
         return name
+
+    def _contest_seat(self) -> None:
+        rm, seat = self.rng.choice(_MANAGERS), next(self.numbers)
+        names = [f"seat{seat}{SOLD_TO}{buyer}" for buyer in ("ann", "bob")]
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(partial(self._buy, rm), names))
+        if self._aborted.intersection(names) and self._committed[rm].keys() & names:
+            self.done["contested seats"] += 1
+
+    def _buy(self, rm: str, name: str) -> None:
+        """Resubmit a purchase as the manual says. The first attempt is so short that its outcome is often unknown."""
+        for timeout_s in (0.02, 2.0, 2.0):
+            client = self.ports.native(self.any_node())
+            try:
+                self._committed[rm][name] = client.submit(rm, name.encode(), "2pc", timeout=timeout_s, request_id=name)
+            except (OutcomeUnknown, NoQuorum, Overloaded):
+                continue
+            except Aborted as error:
+                if error.reason != "sold":  # an attempt that waits in a socket may still commit
+                    continue
+                self._aborted.add(name)
+            return
 
     def _slice(self) -> None:
         began_s = time.monotonic()
@@ -142,6 +173,8 @@ def check_ledgers(
     """
     yield from check_order({who: [name for _, name, _ in each] for who, each in ledgers.items()}, committed, aborted)
     for who, records in ledgers.items():
+        sales = Counter(name.partition(SOLD_TO)[0] for _, name, _ in records if SOLD_TO in name)
+        yield from (f"{who} has sold {seat} {count} times" for seat, count in sales.items() if count > 1)
         for seq, name, checksum in records:
             told = committed.get(name)
             if told is not None and (told.seq != seq or told.result not in (b"", b"%d" % checksum)):
