@@ -79,7 +79,7 @@ class VoteTests(CohortCase):
     def test_node_votes_only_as_a_process_of_the_cohort(self):
         self.start(incarnation=2)
         for number, to in enumerate((Standing.INACTIVE, Standing.NORMAL, Standing.NORMAL), 1):
-            self.participant.on_propose(self.voted(number, origin=2), voting=True)
+            self.participant.on_propose(self.voted(number), voting=True)
             self.apply(standing(2, to, incarnation=2))
         self.assertEqual(self.asked(), [3])
 

@@ -260,7 +260,8 @@ class RandomLogTests(unittest.SynchronousTestCase):
             if label.since is not UNSET:
                 self.assertFalse(applied & (requests := {(label.session, number) for number in one}))
                 applied |= requests
-            model.record(label, one, steady.seq)
+            if one or label.session in model.seqs:  # a refused request creates no session
+                model.record(label, one, steady.seq)
             for session, seqs in model.seqs.items():
                 self.assertEqual({k: steady.table.result(Request(session, k)).seq for k in seqs}, seqs)
         for session, seqs in model.seqs.items():
