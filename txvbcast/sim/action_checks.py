@@ -199,10 +199,14 @@ class ActionChecks:
 
     def _unsettled(self, node_id: int, action: str) -> Execution | None:
         """Return a check on the host's current disk that has not refused, and that no apply or abort has followed."""
+        followed = set()  # on other disks, before the host got this one back
         for each in reversed(self.executions[node_id, action]):
-            if each.kind != "check" or each.node.disk is not self._world.nodes[node_id].disk:
+            if each.node.disk is not self._world.nodes[node_id].disk:
+                if each.kind != "check":
+                    followed.add(each.run)
+            elif each.kind != "check" or each.run in followed:
                 break
-            if not each.problem or each.is_interrupted or not each.is_saved:
+            elif not each.problem or each.is_interrupted or not each.is_saved:
                 return each
         return None
 
