@@ -125,6 +125,17 @@ class LocksLate(Locks):
         return super().prepare(tx)
 
 
+class WaitsForOwnVote(LocksLate):
+    def prepare(self, tx: Tx) -> Any:
+        self._vote = super().prepare(tx)
+        return self._vote
+
+    def commit(self, tx: Tx) -> bytes:
+        if hasattr(self, "_vote") and not self._vote.called:
+            threading.Event().wait()
+        return super().commit(tx)
+
+
 class CancelsLateLock(LocksLate):
     """A correct manager with an asynchronous ``prepare``."""
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from twisted.internet import reactor
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import Deferred, DeferredLock, fail
 from twisted.internet.task import deferLater
 from twisted.trial import unittest
 
@@ -52,6 +52,28 @@ class HangTests(LockCase):
     def test_blocked_callback_hangs_and_leaves_the_reactor_usable(self) -> None:
         self.assert_mistake(locking.BlocksInCallback, "hang", "has blocked the", timeout=HANG_S)
         check(locking.CancelsLateLock)
+
+    def test_commit_that_waits_for_its_pending_prepare_hangs(self) -> None:
+        self.assert_mistake(locking.WaitsForOwnVote, "hang", "overtook its prepare", timeout=HANG_S)
+
+    def test_prepare_that_gets_its_lock_after_the_hang_is_aborted(self) -> None:
+        locks = []
+
+        class Queues(locking.Locks):
+            def __init__(self) -> None:
+                super().__init__()
+                self._lock = DeferredLock()
+                locks.append(self._lock)
+
+            async def prepare(self, tx: Any) -> bool:
+                await self._lock.acquire()
+                return await deferLater(reactor, 0, lambda: True)
+
+            def abort(self, tx: Any) -> None:
+                self._lock.release()
+
+        self.assert_mistake(Queues, "hang", "never wait for a lock", timeout=HANG_S)
+        self.assertEqual([lock.locked for lock in locks], [False] * 3)
 
     def test_broadcast_that_meets_a_lock_hangs(self) -> None:
         self.assert_mistake(locking.AllowsBroadcasts, "hang", r"commit\(b'.'\).*set required_mode", timeout=HANG_S)

@@ -35,6 +35,11 @@ _REPLACED: Final = (
     "snapshot",
 )
 
+#: The advice for a manager that mishandles :attr:`Votes.LATE`.
+LATE_REMEDY: Final = "let commit() cancel that prepare(), or provide IDatabaseResourceManager"
+#: After a hang, the real time in which a waiting ``prepare`` may take a released lock, so that it is aborted too.
+_HANDOVER_S: Final = 0.2
+
 
 class Votes(enum.Enum):
     """What a manager sees of the vote on a transaction that commits."""
@@ -177,6 +182,8 @@ class Guard:
         """Abort everything prepared, even after a hang, so that calls which wait for its locks can end."""
         while self.prepared:
             self._finish("abort", self.prepared.popitem()[1])
+            if self._time.error and not self.prepared:
+                self._time.idle(_HANDOVER_S)
 
     def close(self) -> None:
         """End the manager without any ``abort``, as the end of its process would."""
@@ -231,6 +238,8 @@ class Guard:
         text = f"{method}({reprlib.repr(subject.payload) if isinstance(subject, Tx) else ''}) {symptom}"
         if self._outage:
             text += f" (its database is reported unavailable: {self._outage})"
+        if self.votes is Votes.LATE:
+            return f"{text}, when a commit() overtook its prepare(); {LATE_REMEDY}"
         if not self.prepared:
             return f"{text}; look for a lock that was never released, or raise timeout if the call is only slow"
         first, *others = self.prepared.values()

@@ -17,7 +17,7 @@ import attrs
 from txvbcast.errors import SubmissionError
 from txvbcast.interfaces import Refused, Tx
 from txvbcast.testing.cluster import MemoryCluster
-from txvbcast.testing.guarded import Guard, Guards, Votes
+from txvbcast.testing.guarded import LATE_REMEDY, Guard, Guards, Votes
 from txvbcast.testing.mistakes import Evidence
 from txvbcast.wire.messages import Mode
 
@@ -29,10 +29,7 @@ _GRACE_S: Final = (0.01, 0.1, 1.0)
 #: What precedes a leftover reservation, and the remedy.
 _ABORT: Final = "abort()", "release in abort() all that prepare() reserves, and reserve nothing for a refusal"
 _COMMIT: Final = "commit()", "release in commit() all that prepare() reserves"
-_LATE: Final = (
-    "a commit() that overtook its prepare()",
-    "no abort() follows, so let commit() cancel that prepare(), or provide IDatabaseResourceManager",
-)
+_LATE: Final = "a commit() that overtook its prepare()", f"no abort() follows, so {LATE_REMEDY}"
 _RESTART: Final = "a restart", "a stop or a crash calls no abort(), so release all reservations at startup"
 
 
