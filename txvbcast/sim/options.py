@@ -242,7 +242,7 @@ class Options:
         options = attrs.evolve(
             self,
             nodes=nodes,
-            seconds=15.0,
+            seconds=18.0,
             preset="lan",
             witness=nodes > 2 and random.random() < 0.25,
             faults=self.faults if random.random() < 0.3 else (),

@@ -32,9 +32,13 @@ BROKEN_SHARE: Final = 0.15
 
 
 class Callers(Watcher):
-    """Buys seats on demand, and makes payments at a steady rate."""
+    """Buys seats on demand, and makes payments at a steady rate.
+
+    :ivar seat: the number of the latest seat.
+    """
 
     def __init__(self, options: BookingOptions, random: Random, check: BookingCheck, links: ClientLinks) -> None:
+        self.seat = 0
         self._options = options
         self._random = random
         self._check = check
@@ -60,6 +64,15 @@ class Callers(Watcher):
             if not request.is_finished:
                 yield f"invariant 54: a caller that resubmits gets no definite result\n{request}"
 
+    def new_seat(self) -> int:
+        """Return a seat for which nobody has asked yet."""
+        self.seat += 1
+        return self.seat
+
+    def buy_patiently(self, seat: int, node_id: int) -> None:
+        """Begin a request whose first attempt goes to the given node, and has the longest timeout."""
+        self._begin(seat, f"buyer-{len(self._check.requests) + 1}", node_id, is_patient=True)
+
     def buy(self, seat: int, node_id: int) -> BookingRequest:
         """Begin a request for a seat, usually through the given node."""
         buyer, client = len(self._check.requests) + 1, self._draw_client()
@@ -84,10 +97,12 @@ class Callers(Watcher):
     def _draw_client(self) -> SimLoopClient | None:
         return self._random.choice(self._clients) if self._random.random() < CLIENT_SHARE else None
 
-    def _begin(self, seat: int, request_id: str | None, via: SimLoopClient | int) -> BookingRequest:
+    def _begin(
+        self, seat: int, request_id: str | None, via: SimLoopClient | int, is_patient: bool = False
+    ) -> BookingRequest:
         request = BookingRequest(seat, len(self._check.requests) + 1, request_id)
         self._check.requests[request.buyer] = request
-        self._submit(request, via)
+        self._submit(request, via, is_patient)
         return request
 
     def _resubmit(self, request: BookingRequest) -> None:
@@ -96,10 +111,10 @@ class Callers(Watcher):
         else:
             self._submit(request, self._draw_client() or self._draw_node())
 
-    def _submit(self, request: BookingRequest, via: SimLoopClient | int) -> None:
+    def _submit(self, request: BookingRequest, via: SimLoopClient | int, is_patient: bool = False) -> None:
         random, clock = self._random, self.world.clock
         booking = Booking(request.seat, request.buyer, 0 if request.seat else len(request.attempts))
-        timeout_s = max(TIMEOUTS_S) if self._is_calm else random.choice(TIMEOUTS_S)
+        timeout_s = max(TIMEOUTS_S) if is_patient or self._is_calm else random.choice(TIMEOUTS_S)
         name = f"node {via}" if isinstance(via, int) else f"client {via.number}"
         attempt = BookingAttempt(booking, name, clock.seconds(), len(self.world.applied), timeout_s)
         request.attempts.append(attempt)

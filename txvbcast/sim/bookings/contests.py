@@ -6,10 +6,10 @@ from functools import partial
 from typing import Final
 
 from txvbcast.events import Event
-from txvbcast.node.absence.policy import PLATFORM
 from txvbcast.sim.bookings.callers import Callers
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
+from txvbcast.sim.bookings.races import Races
 from txvbcast.sim.bookings.strikes import Strikes
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.node import SimNode
@@ -23,57 +23,68 @@ TURNING_POINTS: Final = frozenset(
 FOLLOWERS: Final = 0.6
 #: The longest wait for the cluster's recovery between two rounds, in heartbeat timeouts.
 RECOVERY_TIMEOUTS: Final = 4
-#: The strike that is a round of its own, and the strikes that take the stand-in master away in it.
-STAND_IN_CHANGED: Final = "stand_in_changed"
-DEPOSING: Final = ("deaf", "delayed", "isolated", "paused", "restarted", "stopped")
+#: The number of rounds of each kind of race with which a run begins.
+OPENING: Final = {"host_evacuated": 8, "instances_replaced": 3, "stand_in_changed": 1}
 
 
 class Contests(Watcher):
-    """Runs rounds in which rivals ask different nodes for one seat, and faults strike before or at one of the votes.
-
-    :ivar seat: the number of the latest seat.
-    """
+    """Runs rounds in which rivals ask different nodes for one seat, and faults strike before or at one of the votes."""
 
     def __init__(
         self, options: BookingOptions, injector: FaultInjector, callers: Callers, copies: ManagerCopies
     ) -> None:
         self.world = injector.world
-        self.seat = 0
         self._injector = injector
         self._random = injector.random
         self._callers = callers
         self._strikes = Strikes(injector, copies)
         self._kinds = list(options.strikes) or self._draw_kinds(options)
+        self._races = Races(injector, self._strikes, callers, copies)
+        races = [kind for kind in OPENING if kind != "instances_replaced" or options.hosting is Hosting.EXTERNAL]
+        self._opening = [] if options.strikes else [kind for kind in races for _ in range(OPENING[kind])]
         self._votes = 0
         self._armed: list[tuple[int, str]] = []  # each strike, with the number of the vote that triggers it
         self._coordinator = 1
-        self._struck_seat = 0
+        self._struck_seat = 0  # 0 during a race, which no further buyers may disturb
         for node in self.world.alive:
             self.on_life(node)
 
     def _draw_kinds(self, options: BookingOptions) -> list[str]:
         kinds = [kind for kind in self._strikes.kinds if kind != "instances_restarted"]
         drawn = self._random.sample(kinds, self._random.choice([2, 4, 8]))
-        favoured = ["delayed", *self._random.choice([[], ["all_announce"], ["all_announce", STAND_IN_CHANGED]])]
+        favoured = ["delayed", *self._random.choice([[], ["all_announce"], ["all_announce", "stand_in_changed"]])]
         return drawn + favoured + (3 * ["instances_restarted"] if options.hosting is Hosting.EXTERNAL else [])
 
     def run(self, until_s: float) -> None:
         """Run rounds until the given virtual time. Some begin before the cluster has recovered."""
         world, random = self.world, self._random
+        for kind in self._opening:
+            self._await_recovery()
+            self._race(kind)
         while world.clock.seconds() < until_s:
-            for _ in range(random.choice([0, 10, 10]) * RECOVERY_TIMEOUTS):
-                if not world.settled():
-                    world.run(world.config.heartbeat.timeout_s / 10)
+            if random.random() < 0.7:
+                self._await_recovery()
             self._round()
             world.run(random.choice([0.05, 0.2, 0.5]))
+
+    def _await_recovery(self) -> None:
+        for _ in range(10 * RECOVERY_TIMEOUTS):
+            if self.world.settled():
+                return
+            self.world.run(self.world.config.heartbeat.timeout_s / 10)
+
+    def _race(self, kind: str) -> None:
+        self.world.note(f"{kind} at all nodes")
+        self._struck_seat = 0
+        self._races.kinds[kind]()
 
     def _round(self) -> None:
         random, voters = self._random, len(self.world.serving)
         self._coordinator = random.choice(list(self.world.serving or self.world.nodes))
         self._armed = []
         kinds = random.choices(self._kinds, k=random.choice([0, 1, 1, 2, 2, 3]))
-        if STAND_IN_CHANGED in kinds:
-            self._change_stand_in()
+        if races := [kind for kind in kinds if kind in self._races.kinds]:
+            self._race(races[0])
             return
         for kind in kinds:
             if votes := random.choice([0, 1, voters, voters, random.randint(0, 2 * voters)]):
@@ -82,39 +93,19 @@ class Contests(Watcher):
                 self._strike(kind, random.choice(list(self.world.present)))
         self.world.run(self._strikes.moment_s())
         self._contest(self._coordinator)
-        self._struck_seat = self.seat
-
-    def _change_stand_in(self) -> None:
-        """Make all members inactive, take their master away while it sells seats, and ask the others for the same."""
-        world, random, strikes = self.world, self._random, self._strikes
-        timeout_s = world.config.heartbeat.timeout_s
-        world.note(f"{STAND_IN_CHANGED} at all nodes")
-        for node_id in random.sample(list(world.present), len(world.present)):
-            strikes.announce(node_id, PLATFORM, 6 * timeout_s)
-            world.run(strikes.moment_s())
-        world.run(timeout_s / 2)
-        master = world.master() or self._coordinator
-        self._injector.later(strikes.moment_s(), strikes.strike, random.choice(DEPOSING), master)
-        for _ in range(4):
-            self.seat += 1
-            self._buy(self.seat, master)
-            for node_id in world.serving:
-                self._injector.later(random.uniform(0.0, timeout_s), self._buy, self.seat, node_id)
-            world.run(strikes.moment_s())
-        world.run(4 * timeout_s)
+        self._struck_seat = self._callers.seat
 
     def _contest(self, first: int) -> None:
         """Offer a new seat. Some rivals come late, so that the first buyer's vote can pass."""
-        random = self._random
-        self.seat += 1
-        self._buy(self.seat, first)
+        random, seat = self._random, self._callers.new_seat()
+        self._buy(seat, first)
         others = [node_id for node_id in self.world.serving if node_id != first]
         for node_id in random.sample(others, min(len(others), random.choice([1, 1, 2]))):
             delay_s = self._strikes.moment_s() + random.choice([0.0, 0.0, 0.03, 0.5]) * random.random()
-            self._injector.later(delay_s, self._buy, self.seat, node_id)
+            self._injector.later(delay_s, self._buy, seat, node_id)
 
     def _buy(self, seat: int, node_id: int) -> None:
-        if seat and not self._injector.faults_stopped:
+        if not self._injector.faults_stopped:
             self._callers.buy(seat, node_id)
 
     def voted(self, node_id: int) -> None:
@@ -128,7 +119,7 @@ class Contests(Watcher):
         random = self._random
         self._strikes.strike(kind, random.choice([voter, self._coordinator, self.world.master() or voter]))
         if kind == "instances_restarted":  # the latest sales are the last that the new instances learn of
-            for seat in range(max(1, self.seat - 2), self.seat + 1):
+            for seat in range(max(1, self._callers.seat - 2), self._callers.seat + 1):
                 self._injector.later(0.01 * random.random(), self._buy, seat, random.choice(list(self.world.present)))
 
     def on_life(self, node: SimNode) -> None:
@@ -136,9 +127,11 @@ class Contests(Watcher):
 
     def _on_event(self, node_id: int, event: Event) -> None:
         random = self._random
-        if event["kind"] not in TURNING_POINTS or random.random() * len(self.world.present) > FOLLOWERS:
+        if event["kind"] not in TURNING_POINTS or not self._struck_seat:
+            return
+        if random.random() * len(self.world.present) > FOLLOWERS:
             return
         if random.random() < 0.3:
             self._injector.later(0.0, self._contest, node_id)
         else:
-            self._injector.later(0.0, self._buy, random.choice([self.seat, self._struck_seat]), node_id)
+            self._injector.later(0.0, self._buy, random.choice([self._callers.seat, self._struck_seat]), node_id)

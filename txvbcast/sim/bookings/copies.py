@@ -98,21 +98,22 @@ class ManagerCopies(Watcher):
 
     def on_death(self, node: SimNode) -> None:
         if self._random.random() < 0.5:  # the whole machine has crashed
-            self.world.clock.post(0.0, self.restart_instance, node.node_id, self._random.choice([0.05, 0.5]))
+            down_s, keeps_data = self._random.choice([0.05, 0.5]), self._random.random() < 0.5
+            self.world.clock.post(0.0, self.restart_instance, node.node_id, down_s, keeps_data)
 
     def _place(self, manager: BookingManager, node_id: int, clock: NodeClock) -> None:
         manager.node_id, manager.reserves_late = node_id, self._reserves_late
         if vote_s := self._options.seat_vote_s:
             manager.later = lambda vote: clock.callLater(vote_s * self._random.random() ** 2, vote)
 
-    def restart_instance(self, home: int, down_s: float) -> None:
-        """Kill a node's instance, if one is running. The next one has no reservations, and usually no sales either."""
+    def restart_instance(self, home: int, down_s: float, keeps_data: bool) -> None:
+        """Kill a node's instance, if one is running. The next one has no reservations."""
         instance = self._instances.get(home)
         if instance is None or not instance.clock.is_running:
             return
         instance.kill()
         manager = BookingManager(SEATS, self._check)
-        if self._random.random() < 0.3:
+        if keeps_data:
             manager.restore(instance.manager.snapshot(), instance.manager.applied_seq)
         self.world.clock.post(down_s, self._start, home, manager)
 

@@ -24,7 +24,8 @@ class Hosting(enum.Enum):
 class BookingOptions:
     """The parameters of a booking run, in addition to those of every run.
 
-    :ivar strikes: the kinds of fault that aim at the votes. By default, the run draws a few.
+    :ivar strikes: the kinds of fault that aim at the votes. By default, the run draws a few, and begins with
+        the rounds of :mod:`~txvbcast.sim.bookings.races`.
     :ivar seat_vote_s: the longest time that a manager takes to vote, or 0 if it returns no Deferred.
     :ivar away_waits: whether an external manager has the option ``away: wait``.
     :ivar guests_vote: whether it has ``guests: vote``.
@@ -49,11 +50,11 @@ class BookingOptions:
     def draw(cls, random: Random) -> BookingOptions:
         """Draw the options. Half of the runs have a deduplication table that is full within seconds."""
         options = cls(
-            hosting=random.choices(list(Hosting), [2, 2, 1])[0],
+            hosting=random.choices(list(Hosting), [2, 3, 1])[0],
             seat_vote_s=random.choice([0.0, 0.0, 0.005, 0.2]),
             away_waits=random.random() < 0.7,
             guests_vote=random.random() < 0.2,
-            work_bytes=random.choice([1, 1, 1000, WORK_BYTES]),
+            work_bytes=random.choice([1, 1, 1, 1, 1000, WORK_BYTES]),
             keep_bytes=random.choice([3000, KEEP_BYTES, KEEP_BYTES]),
         )
         if random.random() < 0.5:

@@ -46,8 +46,7 @@ class BookingRun:
         """Ask for one new seat per node. The cluster has recovered, so each must be sold."""
         if self._options.hosting is Hosting.EXTERNAL:  # a node may refuse until its instance is back
             self.check.world.run(self._links.conditions.clog_s + GRACE_S)
-        highest = max(request.seat for request in self.check.requests.values())
-        self._unopposed = [self._callers.buy(highest + node_id, node_id) for node_id in self.check.world.serving]
+        self._unopposed = [self._callers.buy(self._callers.new_seat(), node_id) for node_id in self.check.world.serving]
 
     def unfinished(self) -> Iterator[str]:
         """Describe everything that must still happen after the faults have ended."""

@@ -102,6 +102,6 @@ class Strikes:
             self._restart(other)
 
     def _restart_instances(self, node_id: int) -> None:
-        down_s = self._random.choice([0.0, 0.0, 0.02, 0.3])
+        down_s, keeps_data = self._random.choice([0.0, 0.0, 0.02, 0.3]), self._random.random() < 0.3
         for home in self._world.serving if self._random.random() < 0.8 else [node_id]:
-            self._copies.restart_instance(home, down_s)
+            self._copies.restart_instance(home, down_s, keeps_data)

@@ -19,6 +19,9 @@ from txvbcast.wire.labels import Request, labels_of
 from txvbcast.wire.messages import Entry
 from txvbcast.wire.problems import FailureCode
 
+#: Parts of the reasons for a manager's veto, for a node's veto in place of its instances, and for a deadline.
+_CAUSES_OF_ABORTS = ("has this seat", "that serve", "timed out", "never sent")
+
 
 class SessionAges(Watcher):
     """A record of the seqs at which so many other sessions had been used that a session could be forgotten."""
@@ -100,6 +103,8 @@ class BookingCheck(Watcher):
             self._fail("invariant 51: a resubmission was aborted, but an earlier attempt committed", request)
         elif taken_by(request.buyer) in last.answer.reason:
             self._fail("invariant 52: a request was aborted because its own attempt has the seat", request)
+        elif not any(cause in last.answer.reason for cause in _CAUSES_OF_ABORTS):
+            self._fail("invariant 52: a request was aborted without a veto or a timeout", request)
 
     def on_end(self) -> None:
         """Check each reported commit. An external manager may apply it long after the response."""

@@ -1,0 +1,136 @@
+"""The checks of booking runs, on scripted histories, and the runs themselves."""
+
+from __future__ import annotations
+
+import attrs
+from twisted.trial import unittest
+
+from tests.sim.mutants import MUTANTS, PROFILES, bookings
+from tests.tiers import cpu_bound, extended
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
+from txvbcast.interfaces import Tx
+from txvbcast.node.managers.dedup import DedupLimits
+from txvbcast.sim.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, taken_by
+from txvbcast.sim.bookings.options import Hosting
+from txvbcast.sim.checks.bookings import BookingCheck, SessionAges
+from txvbcast.sim.options import Options
+from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.world import World
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode
+
+UNKNOWN, VETOED = OutcomeUnknown("no response"), Aborted(taken_by(9))
+
+
+class CheckTests(unittest.SynchronousTestCase):
+    def setUp(self):
+        self.ages, self.seq, self.violated = SessionAges(), 0, []
+        self.check = BookingCheck(self.ages)
+        self.world = World(1, 1, watchers=[self.ages, self.check])
+        self.world.dedup_limits = DedupLimits(sessions=3)
+        self.world.violated = lambda violation: self.violated.append(violation.invariant)
+
+    def attempt(self, answer, seat=7, buyer=1):
+        self.world.run(0.001)
+        request = self.check.requests.setdefault(buyer, BookingRequest(seat, buyer, f"buyer-{buyer}"))
+        booking = Booking(seat, buyer, 0 if seat else len(request.attempts))
+        now_s = self.world.clock.seconds()
+        request.attempts.append(BookingAttempt(booking, "node 1", now_s, self.seq, 1.0, answer, now_s, self.seq))
+        self.check.check(request)
+        return booking
+
+    def tx(self, booking, flight):
+        return Tx(SEATS, booking.encode(), Mode.TWO_PHASE, flight, 0, self.seq, f"buyer-{booking.buyer}")
+
+    def use_sessions(self, *sessions):
+        for session in sessions:
+            self.seq += 1
+            flight = Flight(FlightId(1, 1, self.seq), Mode.TWO_PHASE, 1, 1, (b"",), labels=(Label(1, SEATS, session),))
+            self.ages.on_apply(self.world.nodes[1], Entry(self.seq, 1, flight), False)
+
+    def commit(self, booking):
+        self.use_sessions(f"buyer-{booking.buyer}")
+        for _ in range(2):  # on two copies
+            self.check.committed(booking, self.tx(booking, "1.1.5"))
+
+    def test_second_sale_of_a_seat_is_a_violation(self):
+        for seat, buyer in (7, 1), (8, 2), (7, 3):
+            self.commit(self.attempt(UNKNOWN, seat, buyer))
+        self.assertEqual(self.violated, [50])
+
+    def test_commit_after_an_abort_is_a_violation_if_the_attempt_had_reached_a_voter(self):
+        for node_id, flight, expected in (1, "1.1.5", [51]), (2, "1.1.4", [51]), (1, "1.1.4", []), (2, "3.1.4", []):
+            self.setUp()
+            booking = self.attempt(UNKNOWN)
+            self.check.prepared(node_id, booking, self.tx(booking, flight))
+            self.attempt(VETOED)
+            self.commit(booking)
+            self.assertEqual(self.violated, expected, (node_id, flight))
+
+    def test_abort_of_an_applied_request_is_a_violation(self):
+        self.commit(self.attempt(UNKNOWN))
+        self.attempt(VETOED)
+        self.assertEqual(self.violated, [51])
+
+    def test_abort_without_a_rival_or_a_deadline_is_a_violation(self):
+        self.attempt(Aborted(taken_by(1)))
+        self.attempt(Aborted("the flight was fenced"), buyer=2)
+        self.assertEqual(self.violated, [52, 52])
+
+    def test_commit_of_a_rejected_attempt_is_a_violation(self):
+        self.commit(self.attempt(NoQuorum("no master")))
+        self.assertEqual(self.violated, [4])
+
+    def test_retry_may_be_applied_again_only_at_the_limit_of_other_sessions(self):
+        for others, expected in ("abab", [53]), ("abc", []):
+            self.setUp()
+            self.commit(self.attempt(UNKNOWN, seat=0))
+            self.use_sessions(*others)
+            self.commit(self.attempt(UNKNOWN, seat=0))
+            self.assertEqual(self.violated, expected)
+
+    def test_automatic_resend_may_never_be_applied_again(self):
+        self.commit(booking := self.attempt(UNKNOWN, seat=0))
+        self.use_sessions(*"abcdef")
+        self.commit(booking)
+        self.assertEqual(self.violated, [53])
+
+    def test_commit_that_no_manager_has_seen_is_a_violation(self):
+        self.attempt(Committed(5, 0, b""))
+        self.assertRaises(Violation, self.check.on_end)
+
+
+@cpu_bound
+class RunTests(unittest.SynchronousTestCase):
+    def run_briefly(self, **options):
+        swarm = Swarm(1, attrs.evolve(bookings("all_announce", "instances_restarted", **options), seconds=3.0))
+        swarm.run()
+        return swarm
+
+    def test_ordinary_seeds_include_every_kind_of_manager(self):
+        drawn = filter(None, (Options.draw(seed).bookings for seed in range(70)))
+        self.assertEqual({each.hosting for each in drawn}, set(Hosting))
+
+    def test_every_kind_of_manager_sells_seats_and_refuses_rivals(self):
+        for hosting in Hosting:
+            requests = self.run_briefly(hosting=hosting).bookings.check.requests.values()
+            self.assertEqual({type(each.attempts[-1].answer) for each in requests if each.seat}, {Committed, Aborted})
+
+    def test_run_with_instances_and_their_snapshots_repeats(self):
+        first, second = (self.run_briefly(hosting=Hosting.EXTERNAL, keep_bytes=1000).world for _ in range(2))
+        self.assertGreater(first.nodes[1].managers[-1].seq, 0)
+        self.assertEqual(first.network.digest(), second.network.digest())
+
+    @extended
+    def test_runs_find_a_bug_in_each_promise(self):
+        for name in (
+            "instance_votes_before_it_has_caught_up",
+            "attempt_is_aborted_like_a_request",
+            "coordinators_choose_their_own_voters",
+            "large_session_evicts_the_others",
+        ):
+            mutant = MUTANTS[name]
+            with mutant.patch(), self.assertRaises(Violation) as caught:
+                for seed in (mutant.seed, *range(50)):
+                    Swarm(seed, PROFILES[mutant.profile]).run()
+            self.assertIn(caught.exception.invariant, mutant.trips, name)
