@@ -6,14 +6,16 @@ The log is the linearization. Each response must match the model at some entry b
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 
 import attrs
 from msgspec import UNSET
 
+from txvbcast.core.effects import Effect, LevelReached
+from txvbcast.core.inputs import Input
 from txvbcast.kv.store import KvStore
-from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable
+from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable, voted_since
 from txvbcast.node.managers.resource_managers import runs_of
 from txvbcast.sim.checks.kv_model import KvModel, ModelLease, ModelResult, Rows
 from txvbcast.sim.node import SimNode
@@ -22,7 +24,7 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.messages import FINALITY_LEVEL, Entry
 
 
 @attrs.define
@@ -53,12 +55,18 @@ class KvCheck(Watcher):
         self.has_jumped = False
         self.commands: dict[bytes, CommandRecord] = defaultdict(CommandRecord)
         self._changed_seq = 0
+        self._level: LevelReached | None = None
         self._compared: dict[SimNode, int] = {}
 
     @cached_property
     def _dedup_tables(self) -> tuple[DedupTable, ...]:
         limits = self.world.dedup_limits  # a later watcher may set them in on_world
         return DedupTable(limits=limits), ForwardDedupTable(limits=limits)
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        for effect in effects if self._level is None else ():
+            if type(effect) is LevelReached and effect.level >= FINALITY_LEVEL:
+                self._level = effect
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         if not node.kv_managers:
@@ -96,7 +104,9 @@ class KvCheck(Watcher):
         if (flight := entry.flight) is not None:
             labels, duplicates = labels_of(flight), frozenset[int]()
             for table in self._dedup_tables:
-                duplicates |= table.take(labels)
+                if self._level is not None and self._level.seq < entry.seq:
+                    table.on_level(self._level.level, self._level.seq)
+                duplicates |= table.take(labels, voted_since(flight))
                 table.keep(entry.seq, flight.items, flight.items)
             for _, run in runs_of(flight, entry.seq, labels, duplicates):
                 yield from run.payloads if run.rm == rm else ()
