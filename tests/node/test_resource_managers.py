@@ -203,24 +203,25 @@ class SettlementTests(ResourceManagersCase):
         self.assertEqual(self.resource_managers.apply(entry(1, standing(2, Standing.FAILED)), False), ApplyResult())
         self.assertEqual(self.take_calls(), [])
 
-    def test_late_yes_after_release_is_aborted_and_not_reported(self) -> None:
+    def test_late_yes_after_release_is_aborted_and_ends_the_vote(self) -> None:
         late = Deferred[bool]()
         self.ledger.answers[b"c"] = lambda: late
         self.prepare(self.flight)
         self.take_calls()
         self.resource_managers.release(self.flight.id)
         self.assertEqual(self.take_calls(), [("abort", b"a")])
+        self.assertEqual(self.votes, [])
         late.callback(True)
-        self.assertEqual((self.take_calls(), self.votes), ([("abort", b"c")], []))
+        self.assertEqual((self.take_calls(), len(self.votes)), ([("abort", b"c")], 1))
 
-    def test_late_refusal_after_release_is_ignored(self) -> None:
+    def test_late_refusal_after_release_only_ends_the_vote(self) -> None:
         late = Deferred[bool]()
         self.ledger.answers[b"c"] = lambda: late
         self.prepare(self.flight)
         self.resource_managers.release(self.flight.id)
         self.take_calls()
         late.callback(False)
-        self.assertEqual((self.take_calls(), self.votes), ([], []))
+        self.assertEqual((self.take_calls(), len(self.votes)), ([], 1))
 
     def test_late_yes_after_apply_is_aborted_only_if_not_accepted(self) -> None:
         first, last = Deferred[bool](), Deferred[bool]()

@@ -1013,9 +1013,9 @@ class SlowClientTests(ClientCase):
         self.node.held = {}
         given = self.node.submit_validated
 
-        def submit_validated(*args: Any) -> int:
+        def submit_validated(*args: Any, **more: Any) -> int:
             connection.abort("enough")
-            return given(*args)
+            return given(*args, **more)
 
         self.node.submit_validated = submit_validated  # type: ignore[method-assign]
         client.say(submit(1, b"x"))
