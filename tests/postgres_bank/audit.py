@@ -11,6 +11,8 @@ from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.postgres_bank.transfers import COMMITTED, UNKNOWN, Transfer
 
 OPENING_BALANCE = 100
+#: Log text that indicates a bug. A snapshot fails by design while its database is down.
+_BUG = re.compile("Traceback|Unhandled error|#critical|#error(?!] cannot take a snapshot of resource manager bank)")
 
 
 def audit(nodes: list[Node], transfers: Sequence[Transfer], accounts: int = 10_000) -> list[str]:
@@ -36,6 +38,6 @@ def audit(nodes: list[Node], transfers: Sequence[Transfer], accounts: int = 10_0
         "transfers that had failed or were never sent": list(
             rows.keys() - {each.row for each in transfers if each.outcome in (COMMITTED, UNKNOWN)}
         ),
-        "logged bugs": [line for line in logged if re.search("Traceback|#critical|#error|Unhandled error", line)],
+        "logged bugs": [line for line in logged if _BUG.search(line)],
     }
     return [f"{name}: {found[:5]}" for name, found in violations.items() if found]

@@ -15,13 +15,14 @@ import attrs
 
 from examples.postgres_bank.sandbox.cluster import Node, vbcast
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
+from tests.postgres_bank.compaction import write_until_compacted
 from tests.postgres_bank.transfers import Transfers
 
 #: Patterns for the phases of a voted transfer (``statements.py``).
 PHASES = {
     "before the vote": "before PREPARE TRANSACTION",
     "during the vote": "after PREPARE TRANSACTION",
-    "before the commit": r"before UPDATE progress SET \(",
+    "before the commit": "before UPDATE.*gid = %s",
     "during the commit": "before COMMIT PREPARED",
     "after the commit": "after COMMIT PREPARED",
     "before an abort": "before ROLLBACK PREPARED",
@@ -108,8 +109,7 @@ class Target:
     def wait_left_behind(self) -> None:
         """Wait until the others have dropped entries that the node lacks."""
         self.wait_others_commit()
-        seq = max(each.status()["committed"] for each in self.others)
-        wait_until("the logs are compacted", lambda: all(each.status()["log_begin"] > seq for each in self.others))
+        write_until_compacted(self.others)
 
 
 def kill_node(pattern: str, target: Target) -> None:
@@ -121,7 +121,7 @@ def kill_node(pattern: str, target: Target) -> None:
 def kill_node_catching_up(target: Target) -> None:
     target.node.kill()
     target.wait_others_commit()
-    target.set_trap("after COMMIT$")
+    target.set_trap("after (UPDATE.*transfer|COMMIT$)")
     target.node.start()
     target.wait_killed()
     target.node.start()

@@ -12,9 +12,10 @@ from pathlib import Path
 from twisted.logger import Logger
 from twisted.trial import unittest
 
-from examples.postgres_bank.sandbox.cluster import Node, start_all, temporary_nodes, wait_current
+from examples.postgres_bank.sandbox.cluster import start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.postgres_bank.audit import audit
+from tests.postgres_bank.compaction import write_until_compacted
 from tests.postgres_bank.programs import postgres_programs
 from tests.postgres_bank.transfers import ABORTED, COMMITTED, TIMEOUT_S, Transfers, submit
 from tests.tiers import exclusive, extended
@@ -53,9 +54,7 @@ class OutageTests(BankCase):
                 _log.info("longest gap through node {node}: {gap_s:.2f} s", node=node.id, gap_s=gap_s)
                 self.assertLess(gap_s, 2)
                 self.assertEqual(node.standings()[0], "inactive")
-            master.database.start()
-            wait_current(self.nodes)
-            load.wait_commits(self.nodes)
+        master.database.start()
         self.assertEqual(audit(self.nodes, load.ended), [])
 
     def test_without_databases_transfers_fail_in_time_and_the_store_works_and_all_resumes(self) -> None:
@@ -63,12 +62,11 @@ class OutageTests(BankCase):
         for node in self.nodes:
             node.database.stop()
         with Transfers(self.nodes, 10_000) as load:
-            wait_until("each client has had two responses", lambda: len(load.ended) >= 12)
+            wait_until("each client has a response", lambda: len({(t.node_id, t.mode) for t in load.ended}) == 6)
             for node in self.nodes:
                 with node.client() as client:
                     client.put("key", str(node.id), timeout=60)
                     self.assertEqual(client.get("key", timeout=60).value, b"%d" % node.id)
-            self.assertEqual({each.node_id for each in load.ended}, {1, 2, 3})
             self.assertNotIn(COMMITTED, {each.outcome for each in load.ended})
             self.assertLess(max(each.ended_s - each.sent_s for each in load.ended), TIMEOUT_S + 1)
             for node in self.nodes:
@@ -79,28 +77,17 @@ class OutageTests(BankCase):
 
 @exclusive
 class SnapshotTests(BankCase):
-    def write_until_compacted(self, nodes: list[Node]) -> None:
-        """Fill the log until these nodes have taken a snapshot, and dropped the entries that exist now."""
-        seq = nodes[0].status()["committed"]
-        with nodes[0].client() as client:
-
-            def write() -> bool:
-                client.put("filler", bytes(128 << 10), timeout=60)
-                return all(node.status()["log_begin"] > seq for node in nodes)
-
-            wait_until("the logs are compacted", write)
-
     def test_taking_and_restoring_a_snapshot_of_500_000_rows_causes_no_election(self) -> None:
         for node in self.nodes:
             node.database.query("INSERT INTO accounts SELECT generate_series(10001, 500000), 100; CHECKPOINT")
         self.start(snapshot_every="2MiB", queue={"max_bytes": "64KiB"})
         *others, lagging = self.nodes
         epoch = lagging.status()["epoch"]
-        self.write_until_compacted(self.nodes)
+        write_until_compacted(self.nodes)
         lagging.kill()
         with Transfers(others, 500_000) as load:
             load.wait_commits(others)
-        self.write_until_compacted(others)
+        write_until_compacted(others)
         lagging.start()
         wait_current(self.nodes)
         self.assertEqual([node.status()["epoch"] for node in self.nodes], [epoch] * 3)

@@ -104,12 +104,12 @@ class LedgerTests(unittest.SynchronousTestCase):
                 break
             self.reconnect()
             self.assert_settled(0)
-        self.assertEqual(step, 10)
+        self.assertEqual(step, 8)
 
     def test_interrupted_commit_takes_effect_once_when_it_is_repeated(self) -> None:
         seqs = itertools.count(1)
         for recover, is_prepared in itertools.product((self.reconnect, self.restart), (True, False)):
-            for step in range(4 if is_prepared else 8):
+            for step in range(4 if is_prepared else 2):
                 transfer = tx(b"a 1 2 1", next(seqs))
                 if is_prepared:
                     self.assertIs(self.ledger.prepare(transfer), True)

@@ -21,8 +21,8 @@ from tests.postgres_bank.faults import ALL_FAULTS, FAULTS, Target, instrument
 from tests.postgres_bank.transfers import Transfers
 
 ACCOUNTS = 16
-#: A member that misses about a hundred entries needs a snapshot.
-SETTINGS = {"snapshot_every": "96KiB", "queue": {"max_bytes": "32KiB"}, "heartbeat": {"timeout": "1s"}}
+#: Snapshots are frequent, but a killed node returns without one, which would hide a faulty recovery.
+SETTINGS = {"snapshot_every": "512KiB", "queue": {"max_bytes": "1MiB"}, "heartbeat": {"timeout": "1s"}}
 
 
 def schedule(rng: random.Random, seconds: float) -> Iterator[str]:

@@ -48,9 +48,9 @@ def submit(connection: HTTPSConnection, payload: bytes, mode: str, timeout_s: in
         connection.request("POST", "/v1/tx", json.dumps(body), {"Content-Type": "application/json"})
         response = connection.getresponse()
         document = json.loads(response.read())
-    except (OSError, HTTPException):
+    except (OSError, HTTPException) as error:
         connection.close()
-        return UNKNOWN
+        return "unreachable" if isinstance(error, ConnectionRefusedError) else UNKNOWN
     return COMMITTED if response.status == 200 else document["type"].rpartition(":")[2]
 
 

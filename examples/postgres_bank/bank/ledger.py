@@ -12,6 +12,17 @@ from txvbcast.interfaces import Refused, Tx
 OK = "ok"
 MALFORMED = "the payload must be REFERENCE SOURCE TARGET AMOUNT, such as 'rent 1 2 30'"
 
+# A vote never waits for a lock, whose holder may itself be waiting for this transaction on another node.
+BEGIN_AND_LOCK = """
+    BEGIN;
+    LOCK accounts, transfers IN ROW EXCLUSIVE MODE NOWAIT;
+    SELECT FROM accounts WHERE id IN (%s, %s) FOR UPDATE NOWAIT;
+"""
+RECORD = "UPDATE progress SET (applied_seq, seq, index) = (%s, %s, %s), result = %s, gid = %s"
+TRANSFER_AND_RECORD = """
+    UPDATE progress SET (applied_seq, seq, index) = (%s, %s, %s), result = transfer(%s, %s, %s, %s), gid = NULL
+    RETURNING result
+"""
 # The server encodes and decodes snapshots. A Python thread would compete with the reactor for the interpreter.
 DUMP = """
     SELECT json_build_object(
@@ -74,10 +85,9 @@ class Ledger:
         if (transfer := parse(tx.payload)) is None:
             return Refused(MALFORMED)
         try:
-            # Never wait: the lock's holder may itself be waiting for this transaction on another node.
-            self._sql("BEGIN; LOCK accounts, transfers IN ROW EXCLUSIVE MODE NOWAIT")
-            self._sql("SELECT FROM accounts WHERE id IN (%s, %s) FOR UPDATE NOWAIT", *transfer[1:3])
-            if (result := self._transfer(tx)) == OK:
+            self._sql(BEGIN_AND_LOCK, *transfer[1:3])
+            (result,) = self._row("SELECT transfer(%s, %s, %s, %s)", *transfer)
+            if result == OK:
                 gid = uuid.uuid4().hex  # tx.flight can recur
                 self._sql("PREPARE TRANSACTION %s", gid)
                 self._gids[tx.flight, tx.index] = gid
@@ -95,16 +105,17 @@ class Ledger:
         if (tx.seq, tx.index) <= self._last:
             self.abort(tx)
             return str(self._row("SELECT result FROM progress")[0]) if (tx.seq, tx.index) == self._last else ""
+        position = tx.seq - 1, tx.seq, tx.index  # the entry may have further transactions
         if gid := self._gids.get((tx.flight, tx.index)):
             result = OK
-            self._record(tx, result, gid)  # after a crash from here on, connect() completes the commit
+            self._sql(RECORD, *position, result, gid)  # after a crash from here on, connect() completes the commit
             self._sql("COMMIT PREPARED %s", gid)
             del self._gids[tx.flight, tx.index]
+        elif transfer := parse(tx.payload):
+            (result,) = self._row(TRANSFER_AND_RECORD, *position, *transfer)
         else:
-            self._sql("BEGIN")
-            result = self._transfer(tx)
-            self._record(tx, result, None)
-            self._sql("COMMIT")
+            result = MALFORMED
+            self._sql(RECORD, *position, result, None)
         self._last = tx.seq, tx.index
         return result
 
@@ -122,14 +133,6 @@ class Ledger:
         last = self._row("UPDATE progress SET applied_seq = %s RETURNING seq, index", seq)
         self._sql("COMMIT")
         self._last = last
-
-    def _transfer(self, tx: Tx) -> str:
-        transfer = parse(tx.payload)
-        return str(self._row("SELECT transfer(%s, %s, %s, %s)", *transfer)[0]) if transfer else MALFORMED
-
-    def _record(self, tx: Tx, result: str, gid: str | None) -> None:
-        row = tx.seq - 1, tx.seq, tx.index, result, gid  # the entry may have further transactions
-        self._sql("UPDATE progress SET (applied_seq, seq, index, result, gid) = (%s, %s, %s, %s, %s)", *row)
 
     def _row(self, query: str, *values: object) -> Any:
         return self._sql(query, *values).fetchone()

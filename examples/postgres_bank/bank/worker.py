@@ -36,7 +36,6 @@ class Worker:
         self._reactor: Any = reactor
         self._ledger = ledger
         self._status = status
-        self._is_down = False
         self._lock = DeferredLock()
         self._polling = succeed(None)
         self._pool = DaemonPool(1, 1)
@@ -53,8 +52,6 @@ class Worker:
 
     async def attempt(self, call: Callable[[], T], patience_s: float = PATIENCE_S) -> T:
         """Run a call once, and raise ``OperationalError`` if the database is down."""
-        if self._is_down:
-            raise OperationalError("the database is unavailable")
         async with self._lock:
             return await self._run(call, patience_s)
 
@@ -75,16 +72,15 @@ class Worker:
                         await self._run(self._ledger.applied_seq, PATIENCE_S)
 
     async def _run(self, call: Callable[[], T], patience_s: float) -> T:
-        overdue = self._reactor.callLater(patience_s, self._report_down, f"no response within {patience_s:g} s")
+        overdue = self._reactor.callLater(patience_s, self._status.unavailable, f"no response within {patience_s:g} s")
         try:
             result = await deferToThreadPool(self._reactor, self._pool, self._in_thread, call)
         except OperationalError as error:
-            self._report_down(str(error).partition("\n")[0])
+            self._status.unavailable(str(error).partition("\n")[0])
             raise
         finally:
             if overdue.active():
                 overdue.cancel()
-        self._is_down = False
         self._status.available()
         return result
 
@@ -95,7 +91,3 @@ class Worker:
         except Error:
             self._ledger.disconnect()  # the next connection finds out how far the call got
             raise
-
-    def _report_down(self, reason: str) -> None:
-        self._is_down = True
-        self._status.unavailable(reason)
