@@ -237,6 +237,14 @@ class SnapshotTests(DatabaseCase):
             self.settle()
         self.assertEqual(self.databases[3].calls.count("restore"), 6)
 
+    def test_pending_restore_holds_up_no_vote(self) -> None:
+        self.databases[3].held.add("restore")
+        self.fall_behind()
+        for _ in range(30):
+            self.assertIsInstance(self.submit(1, timeout_s=0.2), Committed)
+        self.databases[3].release()
+        self.settle()
+
     def test_start_restore_and_replay_wait_for_the_database(self) -> None:
         self.write(1, 24)
         self.settle()

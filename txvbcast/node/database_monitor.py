@@ -50,14 +50,21 @@ class DatabaseMonitor:
         if timer is not None and timer.active():
             timer.cancel()
 
+    @property
+    def _cannot_vote(self) -> bool:
+        driver = self._driver
+        is_restoring = driver.applied < driver.view.log_begin
+        return bool(self._databases.outage or driver.backlog.overload or is_restoring)
+
     def _on_change(self) -> None:
-        if self._timer is not None and not self._is_needed and self._databases.outage:
+        if self._timer is not None and not self._is_needed and self._cannot_vote:
             self.stop()
             self._timer = self._clock.callLater(0.0, self._poll)  # the report may come from within a protocol step
 
     def _on_event(self, event: Event) -> None:
         if event["kind"] == "node_normal" and event["node_id"] == self._driver.view.node_id:
             self._returned_seq = self._driver.view.applied
+            self._on_change()
 
     def _poll(self) -> None:
         if self._driver.halted:
@@ -83,7 +90,7 @@ class DatabaseMonitor:
         else:
             self._lag_polls += 1
         is_returning = not driver.view.is_normal or driver.applied < self._returned_seq
-        if self._databases.outage or driver.backlog.overload or (is_returning and self._lag_polls >= LAG_POLLS_MAX):
+        if self._cannot_vote or (is_returning and self._lag_polls >= LAG_POLLS_MAX):
             self._is_needed = True
         elif has_caught_up:
             self._is_needed = False
