@@ -12,7 +12,7 @@ from tests.properties import given
 from txvbcast.config import LimitsConfig
 from txvbcast.core.attempts import KnownAttempts
 from txvbcast.core.context import TURN
-from txvbcast.core.coordinator import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Coordinator
+from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import (
     ForgetResults,
@@ -29,6 +29,7 @@ from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore, He
 from txvbcast.core.inputs import Submitted
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.participant import Participant
+from txvbcast.core.queued_submission import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.labels import Request, requests
