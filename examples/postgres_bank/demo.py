@@ -1,5 +1,6 @@
 """Take three nodes and their PostgreSQL servers through a veto, an announced pause and a database restart."""
 
+import shlex
 import signal
 import sys
 from pathlib import Path
@@ -39,14 +40,14 @@ def show_veto(nodes: list[Node]) -> None:
 def show_pause(nodes: list[Node]) -> None:
     print("\nNode 1 announces a pause, and is frozen.")
     paused = nodes[0]
-    vbcast("--node", paused.http, "inactive", "begin", "--kind=freeze", "--expect=2m", "--wait=1m", "--keep-vote")
+    vbcast(*paused.cli_options, "inactive", "begin", "--kind=freeze", "--expect=2m", "--wait=1m", "--keep-vote")
     paused.signal(signal.SIGSTOP)
     transfer(nodes[1], "food", 20)
     wait_current(nodes[1:])
     show_balances(nodes)
     print("Node 1 resumes, and catches up.")
     paused.signal(signal.SIGCONT)
-    vbcast("--node", paused.http, "inactive", "end", "--member=node1")
+    vbcast(*paused.cli_options, "inactive", "end", "--member=node1")
     wait_current(nodes)
     show_balances([paused])
 
@@ -64,8 +65,8 @@ def show_restart(nodes: list[Node]) -> None:
 
 def stay(nodes: list[Node], programs: Path) -> None:
     print(f"\nThe nodes' configurations and logs are in {nodes[0].config.parent}. Try these in another terminal:")
-    print(f"  vbcast --node {nodes[0].http} status")
-    print(f"  vbcast --node {nodes[0].http} submit bank 'gift 2 1 5'")
+    print(f"  vbcast {shlex.join(nodes[0].cli_options)} status")
+    print(f"  vbcast {shlex.join(nodes[0].cli_options)} submit bank 'gift 2 1 5'")
     for node in nodes:
         print(f"  {programs / 'psql'} '{node.database.dsn}' -c 'TABLE transfers'")
     print("Press Ctrl-C to stop and delete everything.")

@@ -11,8 +11,8 @@ from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.postgres_bank.transfers import COMMITTED, UNKNOWN, Transfer
 
 OPENING_BALANCE = 100
-#: Log text that indicates a bug. A snapshot fails by design while its database is down.
-_BUG = re.compile("Traceback|Unhandled error|#critical|#error(?!] cannot take a snapshot of resource manager bank)")
+#: Log text that indicates a bug.
+_BUG = re.compile("Traceback|Unhandled error|#critical|#error")
 
 
 def audit(nodes: list[Node], transfers: Sequence[Transfer], accounts: int = 10_000) -> list[str]:

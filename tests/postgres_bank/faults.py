@@ -67,7 +67,7 @@ class Target:
 
         def succeeds() -> bool:
             try:
-                vbcast("--node", self.node.http, *arguments)
+                vbcast(*self.node.cli_options, *arguments)
             except ChildProcessError:
                 return False
             return True

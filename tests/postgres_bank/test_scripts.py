@@ -36,7 +36,7 @@ class ScriptTests(unittest.SynchronousTestCase):
         self.assertEqual(output[: len(expected)], expected)
         self.assertEqual(demo.returncode, 143)
         self.assertRaises(ProcessLookupError, os.killpg, demo.pid, 0)
-        directories = re.findall(r"/[^\s=]*bank-(?:nodes|postgres)-\w+", output)
+        directories = set(re.findall(r"/[^\s=]*bank-(?:nodes|postgres)-\w+", output))
         self.assertEqual([Path(each).exists() for each in directories], [False] * 4)
 
     def test_demo_says_how_to_install_a_missing_server(self) -> None:

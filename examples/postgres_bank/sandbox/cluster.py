@@ -44,6 +44,7 @@ class Node:
         self.launcher = [sys.executable, "-m", "twisted"]
         self.process: subprocess.Popen[bytes] | None = None
         self._certs = directory / "certs"
+        self.cli_options = "--node", self.http, "--cert", str(self._certs / "admin.pem")
         self._tls = ssl.create_default_context(cafile=self._certs / "ca.pem")
         self._tls.load_cert_chain(self._certs / "admin.pem", self._certs / "admin-key.pem")
 
