@@ -20,7 +20,7 @@ from txvbcast.wire.messages import Entry
 from txvbcast.wire.problems import FailureCode
 
 #: Parts of the reasons for a manager's veto, for a node's veto in place of its instances, and for a deadline.
-_CAUSES_OF_ABORTS = ("has this seat", "that serve", "timed out", "never sent")
+_CAUSES_OF_ABORTS = ("has this seat", "that serve", "timed out", "never sent", "not sent again")
 
 
 class SessionAges(Watcher):
