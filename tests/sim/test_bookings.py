@@ -10,9 +10,9 @@ from tests.tiers import cpu_bound, extended
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
+from txvbcast.sim.bookings.checks import BookingCheck, SessionAges
 from txvbcast.sim.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, taken_by
 from txvbcast.sim.bookings.options import Hosting
-from txvbcast.sim.checks.bookings import BookingCheck, SessionAges
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.violations import Violation

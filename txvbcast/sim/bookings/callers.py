@@ -11,9 +11,9 @@ from twisted.python.failure import Failure
 
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
+from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import PAYMENTS, SEATS, Booking, BookingAttempt, BookingRequest
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
-from txvbcast.sim.checks.bookings import BookingCheck
 from txvbcast.sim.client_links import ClientLinks
 from txvbcast.sim.loop_client import SimLoopClient
 from txvbcast.sim.watch import Watcher

@@ -12,10 +12,10 @@ from twisted.python.failure import Failure
 
 from txvbcast.errors import Committed
 from txvbcast.managers.external.grace import ReturnGrace
+from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import PAYMENTS, SEATS
 from txvbcast.sim.bookings.managers import BookingManager, ExternalSeats, SeatStore
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
-from txvbcast.sim.checks.bookings import BookingCheck
 from txvbcast.sim.client_links import ADDRESS, ClientLinks
 from txvbcast.sim.clock import NodeClock
 from txvbcast.sim.cluster import Cluster

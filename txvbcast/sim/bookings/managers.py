@@ -11,8 +11,8 @@ from zope.interface import implementer
 from txvbcast.interfaces import IResourceManager, PrepareAnswer, Refused, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager
+from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import SEATS, Booking, taken_by
-from txvbcast.sim.checks.bookings import BookingCheck
 from txvbcast.wire.kv import Put, decode_operation
 
 #: For one seat in this many, a reservation causes only a temporary refusal.

@@ -7,11 +7,11 @@ from random import Random
 
 from txvbcast.managers.external.grace import GRACE_S
 from txvbcast.sim.bookings.callers import Callers
+from txvbcast.sim.bookings.checks import BookingCheck, SessionAges
 from txvbcast.sim.bookings.contests import Contests
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.history import BookingRequest
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
-from txvbcast.sim.checks.bookings import BookingCheck, SessionAges
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.faults import FaultInjector
 
