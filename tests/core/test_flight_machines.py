@@ -14,6 +14,7 @@ from txvbcast.core.attempts import KnownAttempts
 from txvbcast.core.context import TURN
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.disk_identity import DiskRegistry
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import (
     ForgetResults,
     Prepare,
@@ -483,6 +484,7 @@ class ParticipantTests(unittest.TestCase):
             self.reach(phase)
             self.machine.applied()
             self.assertEqual((effects(self.context), self.held.core.phase.value), ([], "over"))
+            self.assertEqual(CoverageProbe.APPLIED_WHILE_PREPARING in self.context.reached, phase == "preparing")
 
     def test_release_reaches_the_managers_only_if_they_were_asked(self) -> None:
         for phase, expected in (
