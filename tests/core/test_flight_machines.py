@@ -13,8 +13,8 @@ from txvbcast.config import LimitsConfig
 from txvbcast.core.attempts import KnownAttempts
 from txvbcast.core.context import TURN
 from txvbcast.core.coordinator import Coordinator
-from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import (
     ForgetResults,
     Prepare,
