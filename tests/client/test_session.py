@@ -263,6 +263,17 @@ class ConnectionTests(SessionCase):
             self.assertNotIn(self.session.node_id, (0, 1))
             self.assertEqual([each.link for each in self.of(Close)], [1])
 
+    def test_transaction_is_sent_once_while_all_nodes_only_forward(self) -> None:
+        self.begin()
+        self.submit()
+        welcomed = 0
+        for _ in range(10):
+            for dial in self.of(Dial)[welcomed:]:
+                welcomed += 1
+                self.welcome(dial.link, int(dial.address[len("tcp:node")]), serving=False, passes_on=True)
+            self.wait(0.01)
+        self.assertEqual((len(self.sent(wire.Submit)), welcomed), (1, 3))
+
     def test_forwarding_node_is_used_only_until_a_normal_one_responds(self) -> None:
         self.begin()
         self.welcome(1, 1, serving=False, passes_on=True)

@@ -190,6 +190,8 @@ class LinkPool:
             self._update_standby(link)
         for link in usable[LINKS_MAX:]:
             link.state = LinkState.LEAVING
+            if not ready:  # otherwise its address counts as untried, and the last resort is given up for it
+                link.target.leaves(now_s, f"node {link.node_id} is not normal")
         for link in usable[1:]:
             if now_s < link.no_quorum_until_s:
                 link.state = LinkState.LEAVING
