@@ -200,6 +200,14 @@ class OutageTests(DatabaseCase):
             self.write(node)
         self.settle()
 
+    def test_transactions_are_not_retried_during_a_lasting_outage_of_all_databases(self) -> None:
+        self.stop_databases(1, 2, 3)
+        self.world.run(2.0)
+        coordinator = self.driver(self.world.master()).replica.coordinator
+        before = coordinator.next_number
+        self.assertIsInstance(self.submit(2), Aborted)
+        self.assertEqual(coordinator.next_number, before + 1)
+
     def test_cluster_resumes_after_all_databases_went_down_during_a_commit(self) -> None:
         self.stop_databases(1, 2, 3)
         self.assertIsInstance(self.submit(1, Mode.BROADCAST), OutcomeUnknown)

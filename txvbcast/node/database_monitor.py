@@ -70,6 +70,8 @@ class DatabaseMonitor:
         if self._driver.halted:
             return
         self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
+        for calls in self._databases.calls.values():
+            calls.on_poll()
         self._assess()
         if self._absence is None or self._absence.over:
             if self._is_needed:

@@ -19,6 +19,9 @@ log = Logger("txvbcast.node.database_calls")
 
 #: A transaction is refused without a ``prepare`` while this many calls are queued or pending.
 CALLS_MAX: Final = 100_000
+#: After this many checks of an outage, its refusals are final. The node is then absent, and votes only if no other one
+#: can, so retries would only take flights from the other managers.
+BRIEF_OUTAGE_POLLS: Final = 4
 
 
 @attrs.frozen(eq=False)
@@ -41,6 +44,7 @@ class DatabaseCalls:
     def __init__(self, manager: Any, on_change: Callable[[], None]) -> None:
         self.manager = manager
         self.outage = ""
+        self._outage_polls = 0
         self._on_change = on_change
         self._queue: deque[_Call] = deque()
         self._pending: dict[_Call, Deferred[Any]] = {}
@@ -65,9 +69,13 @@ class DatabaseCalls:
     def available(self) -> None:
         """Record the end of an outage."""
         if self.outage:
-            self.outage = ""
+            self.outage, self._outage_polls = "", 0
             log.info("the database of resource manager {rm} is available again", rm=self.manager.name)
             self._on_change()
+
+    def on_poll(self) -> None:
+        """Count one periodic check towards the duration of an outage."""
+        self._outage_polls += bool(self.outage)
 
     # --- voting ---
 
@@ -115,7 +123,8 @@ class DatabaseCalls:
         return call.result
 
     def _decline(self, call: _Call, reason: str) -> None:
-        self._deliver(call, Refused(reason, retry=True) if call.method == "prepare" else Failure(StoreError(reason)))
+        refusal = Refused(reason, retry=self._outage_polls <= BRIEF_OUTAGE_POLLS)
+        self._deliver(call, refusal if call.method == "prepare" else Failure(StoreError(reason)))
 
     def _advance(self) -> None:
         if self._is_advancing:
