@@ -62,7 +62,7 @@ class FailoverTests(unittest.SynchronousTestCase):
 
     def test_source_that_rejects_requests_during_a_slow_handover_is_awaited(self) -> None:
         world = self.begin(3, bytes_per_s=500_000, sync_s=0.3)
-        world.run(0.05)
+        world.run(0.02)  # with such syncs, a later handover can miss its deadline
         world.nodes[1].driver.move_master(2)
         world.run_until(lambda: self.source_of(3) == 2 or world.settled(), 30.0, "the transfer has ended")
         self.assertEqual((world.master(), self.source_of(3)), (2, 0))

@@ -63,6 +63,7 @@ class Managers(Workload):
         super().__init__(lab, seed)
         self._committed: dict[str, dict[str, Committed]] = {rm: {} for rm in _MANAGERS}
         self._aborted: set[str] = set()
+        self._rivals = ThreadPoolExecutor(2)  # each thread keeps its own connections
         self._instances: dict[str, Ledger] = {}
 
     def start(self) -> None:
@@ -105,8 +106,7 @@ class Managers(Workload):
     def _contest_seat(self) -> None:
         rm, seat = self.rng.choice(_MANAGERS), next(self.numbers)
         names = [f"seat{seat}{SOLD_TO}{buyer}" for buyer in ("ann", "bob")]
-        with ThreadPoolExecutor(2) as pool:
-            list(pool.map(partial(self._buy, rm), names))
+        list(self._rivals.map(partial(self._buy, rm), names))
         if self._aborted.intersection(names) and self._committed[rm].keys() & names:
             self.done["contested seats"] += 1
 
