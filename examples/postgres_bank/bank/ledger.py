@@ -59,7 +59,9 @@ class Ledger:
         """Connect unless connected, and settle the transactions that a crash or a lost connection left prepared."""
         if self._connection is not None:
             return
-        self._connection = psycopg.connect(self._dsn, autocommit=True, cursor_factory=psycopg.ClientCursor)
+        self._connection = psycopg.connect(
+            self._dsn, autocommit=True, cursor_factory=psycopg.ClientCursor, client_encoding="utf8"
+        )
         if self._row("SHOW max_prepared_transactions") == ("0",):
             raise psycopg.OperationalError("max_prepared_transactions is 0; raise it and restart PostgreSQL")
         self._sql("SELECT pg_advisory_lock(1)")  # the previous session may still be running its last statement

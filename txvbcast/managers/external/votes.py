@@ -248,7 +248,7 @@ class ExternalVotes:
 
     def _refuse(self, vote: PendingVote, reason: str, retry: bool = False) -> None:
         self._abort(vote)
-        vote.answer.callback(Refused(reason, retry))
+        vote.answer.callback(Refused(reason, retry=retry))
 
     def _abort(self, vote: PendingVote) -> None:
         for registration in vote.asked:
