@@ -29,6 +29,11 @@ class ResubmissionTests(SeatsCase):
         first, second = self.attempt(2), self.attempt(2)
         self.assertEqual(self.result(second), self.result(first))
 
+    def test_reservation_of_an_attempt_in_the_same_flight_is_no_veto(self):
+        self.start().manager(3).vetoes = True
+        self.attempt(2)
+        self.assertIsInstance(self.result(self.attempt(2)), OutcomeUnknown)
+
     def test_veto_waits_for_an_attempt_that_only_other_members_hold(self):
         cluster = self.start()
         self.world.network.part([2], [3])
