@@ -9,6 +9,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import context, effects, examples, only, signals, standing
 from tests.properties import given
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import Notify
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.standing import OwnStanding, Peer
@@ -287,6 +288,7 @@ class OwnStandingTests(unittest.TestCase):
         self.reported()
         self.assertEqual(self.go("changes_over"), "normal")
         self.assertEqual(self.reported(), [("leaving", "normal", "the VM change ended before it was announced")])
+        self.assertIn(CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED, self.context.reached)
 
     def test_change_that_ends_after_its_announcement_moves_node_to_returning(self) -> None:
         self.go("marked_normal", "change_began")

@@ -63,9 +63,10 @@ RARE = {
     CoverageProbe.EARLIER_RUNS_LACKING: "epochs",
     CoverageProbe.HANDOVER_CANCELLED_TOO_LATE: "haste",
 }
-#: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams`` or ``test_flight_machines``
-#: reaches them.
+#: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams``, ``test_standing`` or
+#: ``test_flight_machines`` reaches them.
 SCRIPTED = (
+    CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED,
     CoverageProbe.APPLIED_WHILE_PREPARING,  # from feature level 15 on, a flight waits for every member that votes
     CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME,
     CoverageProbe.SNAPSHOT_CHUNK_IGNORED,
