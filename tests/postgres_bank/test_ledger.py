@@ -83,7 +83,7 @@ class LedgerTests(unittest.SynchronousTestCase):
             self.assertIs(self.ledger.prepare(tx(b"a %d %d 5" % (k, k + 1), k)), True)
         self.assertEqual(self.ledger.prepare(tx(b"b 500 2 5", 2)), LOCKED)
         self.assertEqual(
-            self.ledger.prepare(tx(b"b 500 501 5", 2)), Refused("too many transactions are prepared", True)
+            self.ledger.prepare(tx(b"b 500 501 5", 2)), Refused("too many transactions are prepared", retry=True)
         )
         self.ledger.abort(tx(b"a 1 2 5", 1))
         self.assertIs(self.ledger.prepare(tx(b"b 500 2 5", 2)), True)
