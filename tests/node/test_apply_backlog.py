@@ -10,7 +10,7 @@ from twisted.trial import unittest
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.config.settings import QueueConfig
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
-from txvbcast.node import driver
+from txvbcast.node import apply_loop
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.options import Options
 from txvbcast.sim.outcomes import Outcome
@@ -126,7 +126,7 @@ class ApplyBacklogTests(unittest.SynchronousTestCase):
         self.assertEqual(lagging.recorder.registers, {b"k": b"39"})
 
     def test_node_with_a_large_backlog_fetches_no_more_entries_until_it_has_shrunk(self) -> None:
-        self.patch(driver, "FETCH_BYTES_MAX", 50_000)
+        self.patch(apply_loop, "FETCH_BYTES_MAX", 50_000)
         lagging = self.world.nodes[self.master % 3 + 1]
         self.begin_long()
         lagging.driver.slice_pause_s = 0.1

@@ -19,7 +19,8 @@ from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core import journal
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node.driver import SNAPSHOT_RETRY_S, Driver
+from txvbcast.node.apply_loop import SNAPSHOT_RETRY_S
+from txvbcast.node.driver import Driver
 from txvbcast.node.managers.database_check import ForeignDatabase
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.sim.node import WatchedResourceManagers

@@ -196,7 +196,7 @@ class SimActions(Watcher):
 
         def behave(execution: Execution) -> tuple[float, str]:
             duration_s, chance = random.choice([0.0, 0.02, 0.1, 0.6]), random.random()
-            return duration_s, TIMED_OUT if chance < 0.01 else "failed by chance" if chance < 0.05 else ""
+            return duration_s, TIMED_OUT if chance < 0.01 else "failed at random" if chance < 0.05 else ""
 
         def request() -> None:
             if not self._is_loaded:

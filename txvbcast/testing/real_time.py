@@ -1,4 +1,4 @@
-"""Wait in real time for a resource manager's calls, while virtual time stands still, and detect those that hang."""
+"""Wait in real time for a resource manager's calls, while virtual time is stopped, and detect those that hang."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ class BookingAttempt:
 
     @property
     def has_failed(self) -> bool:
-        """Whether the caller was told that this attempt has no effect."""
+        """Whether the caller has learned that this attempt has no effect."""
         return not isinstance(self.answer, Committed | OutcomeUnknown | None)
 
     def __str__(self) -> str:

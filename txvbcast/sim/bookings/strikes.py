@@ -82,7 +82,7 @@ class Strikes:
         self._injector.freeze(node_id, self._outage_s(), clock_stands=self._random.random() < 0.5)
 
     def _delay(self, node_id: int) -> None:
-        """Hold back what a node sends to its master or to everybody, such as the decision after a vote."""
+        """Hold back what a node sends to its master or to all members, such as the decision after a vote."""
         world, others = self._world, self._injector.others(node_id)
         until_s = world.clock.seconds() + self._outage_s()
         for other in [world.master()] if world.master() in others and self._random.random() < 0.5 else others:
