@@ -38,6 +38,7 @@ class Applier:
     :param log_observer: receives the log events in place of the global log.
     :ivar missing: the managers that the log has transactions for, but that this node does not have.
     :ivar calls: the calls that a manager must receive if it is added later.
+    :ivar count: the number of transactions that the managers have received.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class Applier:
         self._log = Logger("txvbcast.node.manager_apply", observer=log_observer)
         self.missing: set[str] = set()
         self.calls = CallRecord(managers.keys())
+        self.count = 0
         self._managers = managers
         self._held_at_start = held_at_start
         self._databases = databases
@@ -119,6 +121,7 @@ class Applier:
             return [b""] * len(run)
         if run.seq <= self._held_at_start[name]:
             return [b""] * len(run)
+        self.count += len(run.payloads)
         if name in self._sliced:
             try:
                 results = yield from self._sliced[name].commit_in_slices(run)
