@@ -13,10 +13,12 @@ from tests.polling import until
 from txvbcast import NoQuorum, OutcomeUnknown, Service
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.diagnostics.doctor import of_status
+from txvbcast.cli.output import status_text
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import StoreError
+from txvbcast.node.managers import database_calls
 from txvbcast.store import recovery_mark
 
 
@@ -112,3 +114,38 @@ class DatabaseServiceTests(unittest.TestCase):
         database.failing.clear()
         await service.driver.rewrite_snapshot()
         self.assertEqual(warnings(), [])
+
+    def reports(self, service: Service) -> tuple[str, str, str]:
+        """Return the state and the detail of the doctor's finding on the database, and the notes of vbcast status."""
+        status = complete(service.status())
+        (found,) = [each for each in of_status("", status) if each.about == "database of table"]
+        return found.state, found.detail, "\n".join(map(str, status_text.notes(status)))
+
+    async def test_status_and_doctor_give_the_reason_of_an_outage(self) -> None:
+        database = Database()
+        service = await self.serve(database)
+        database.go_down()
+        state, detail, notes = self.reports(service)
+        self.assertEqual(state, "warning")
+        self.assertIn("table is unavailable: connection refused", detail)
+        self.assertIn(detail, notes)
+        database.come_back()
+        self.assertEqual(self.reports(service)[:2], ("ok", "available"))
+
+    async def test_slow_call_without_an_outage_is_reported_and_logged_once(self) -> None:
+        for module in (database_calls, status_text):
+            self.patch(module, "SLOW_CALL_MS", 200)
+        database = Database()
+        service = await self.serve(database)
+        database.held.add("commit")
+        with capturedLogs() as events:
+            pending = service.submit("table", b"b", timeout=50)
+            await until(lambda: service.status()["databases"][0]["pending_ms"] >= 700)
+        state, detail, notes = self.reports(service)
+        self.assertEqual(state, "warning")
+        self.assertIn("commit() of resource manager table has been pending for", detail)
+        self.assertIn("has been pending for", notes)
+        self.assertEqual([event["method"] for event in events if "been pending" in event["log_format"]], ["commit"])
+        database.release()
+        await pending
+        self.assertEqual(self.reports(service)[0], "ok")

@@ -9,13 +9,13 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
 from tests.api.etcd.test_auth import Ours
-from tests.api.http.test_users import EVE, UsersCase, allow
+from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
 from tests.api.native.test_protocol import FACTS, HELLO, submit
 from txvbcast.api.grpc.dispatch import as_call_error
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator, Paused
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.errors import Forbidden, NoQuorum
-from txvbcast.security.access import NOBODY, Action, AuthContext, Trust
+from txvbcast.security.access import LOCAL, NOBODY, Action, AuthContext, Trust
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Token, User
 from txvbcast.wire import client_messages as m
@@ -71,6 +71,41 @@ class LaggingUsersTests(UsersCase):
         self.users.check(AuthContext(Trust.NAMED, "admin"), Action.ADMIN)
         self.node.has_caught_up = True
         self.users.check(self.users.by_token("old"), Action.READ)
+
+    def outdate(self):
+        """Return the caller of an administrator's token, on a node whose users are outdated."""
+        self.node.is_catching_up = False
+        self.users.put("eve", User(("admin",), tokens=(Token(sha256(b"token").digest()),)))
+        self.users.set_outdated(True)
+        return self.users.by_token("token")
+
+    async def test_outdated_node_changes_nothing_over_http_but_serves_reads(self):
+        auth = self.outdate()
+        self.authenticate_as(auth)
+        self.assertRaises(NoQuorum, self.users.check_run, auth, "action")  # those routes first look up the run
+        unchanging = ("/v1/join", "/page/session")
+        for (method, rule), (path, body) in REQUESTS.items():
+            if method != "GET" and rule not in unchanging and not rule.startswith("/v1/runs/"):
+                self.assertEqual((await self.ask(method, path, body))[0], 503, rule)
+        self.assertEqual((await self.ask("GET", "/v1/kv?prefix=k", None))[0], 200)
+
+    def test_outdated_node_rejects_native_and_etcd_writes_as_retryable(self):
+        auth = self.outdate()
+        _, error = self.native(auth, HELLO, submit(1, put_payload("k", b""), rm="kv"))
+        self.assertEqual(error.kind, m.FailureKind.NO_QUORUM)
+        ours = Ours(self)
+        ours.driver.users.put("eve", self.users.users["eve"])
+        ours.driver.users.set_outdated(True)
+        self.assertRaises(NoQuorum, ours.call_json, "kv/put", {"key": "YQ=="}, auth)
+
+    def test_outdated_node_trusts_its_local_socket_and_keeps_held_permissions(self):
+        auth, lost = self.outdate(), []
+        self.users.check(LOCAL, Action.ADMIN)
+        self.users.hold(auth, Action.WRITE, EVERYTHING, lost.append)
+        self.users.recheck_held()
+        self.users.set_outdated(False)
+        self.users.check(auth, Action.ADMIN)
+        self.assertEqual(lost, [])
 
     def test_revocation_that_is_applied_while_catching_up_ends_a_watch(self):
         allow(self.node, "read")

@@ -300,7 +300,7 @@ class OwnStandingTests(unittest.TestCase):
         self.assertEqual(self.go("marked_normal"), "normal")
 
     def test_change_before_the_return_moves_node_straight_to_inactive(self) -> None:
-        reason = "a VM change began before this node had returned from its last absence"
+        reason = "an absence began before this node had returned from the previous one"
         for before in ((), ("marked_catching_up",)):
             self.setUp()
             state = self.go(*before)

@@ -19,16 +19,19 @@ from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core import journal
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.managers.users import UsersManager
 from txvbcast.node.apply_loop import SNAPSHOT_RETRY_S
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.database_check import ForeignDatabase
 from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.security.users import Users
 from txvbcast.sim.node import WatchedResourceManagers
 from txvbcast.store.memory import Disk
 from txvbcast.testing import MemoryCluster
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
+from txvbcast.wire.users import USERS_MANAGER, RemoveUser, encode_command
 
 COMPACTING = ProtocolConfig(1, (), state_bytes=20_000, queue=QueueConfig(max_bytes=1))
 
@@ -37,7 +40,8 @@ class NodeWithStore(ApplicationNode):
     def make_resource_managers(self, config: ProtocolConfig) -> ResourceManagers:
         self.table: Any = self.world.make_manager(self.node_id)
         self.kv_managers.append(KeyValueManager())
-        return WatchedResourceManagers([self.table, *self.kv_managers], self.watch_apply, lambda seq: None)
+        managers = [self.table, *self.kv_managers, UsersManager(Users())]
+        return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None)
 
 
 class WorldWithStores(Simulation):
@@ -283,6 +287,57 @@ class SnapshotTests(DatabaseCase):
             self.databases[3] = database
             self.world.restart(3)
             self.assertRaises(error, self.world.run, 5.0)
+
+
+class OutdatedUsersTests(DatabaseCase):
+    config = COMPACTING
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.checks: list[bool] = []
+        self.world.nodes[3].assembled.database_monitor.on_users_checked = self.checks.append
+
+    def remove_user(self) -> None:
+        removal = self.driver(1).submit(USERS_MANAGER, encode_command(RemoveUser("eve")))
+        self.assertIsInstance(self.outcome(removal), Committed)
+
+    def test_users_are_outdated_from_a_second_after_a_change_until_all_changes_are_applied(self) -> None:
+        database = self.databases[3]
+        database.held.add("commit")
+        self.write(1, 1, Mode.BROADCAST)
+        self.world.run(5.0)
+        self.assertEqual(set(self.checks), {False})
+        self.remove_user()
+        self.until(lambda: self.checks[-1], 1.5)
+        self.write(1, 1, Mode.BROADCAST)
+        self.remove_user()
+        self.checks.clear()
+        database.waiting.pop()[1].callback(None)
+        self.world.run(2.0)
+        self.assertEqual(set(self.checks), {True})
+        database.release()
+        self.until(lambda: not self.checks[-1], 0.5)
+
+    def test_users_are_outdated_while_a_snapshot_waits_for_the_database(self) -> None:
+        self.databases[3].held.add("restore")
+        SnapshotTests.fall_behind(self)
+        self.until(lambda: self.checks[-1], 1.5)
+        self.databases[3].release()
+        self.until(lambda: not self.checks[-1], 1.0)
+
+    def test_users_are_outdated_while_the_node_may_have_stopped_following_the_log(self) -> None:
+        self.driver(3).backlog.bytes_max = 2000
+        self.databases[3].held.add("commit")
+        self.write(1, 5, Mode.BROADCAST)
+        self.until(lambda: self.checks and self.checks[-1], 0.5)
+
+    def test_steady_changes_on_a_busy_database_never_make_users_outdated(self) -> None:
+        self.delay_s = 0.1
+        for _ in range(60):
+            for rm, payload in (("table", b"a"), (USERS_MANAGER, encode_command(RemoveUser("eve")))):
+                self.driver(1).submit(rm, payload)
+            self.world.run(0.06)
+        self.assertEqual(set(self.checks), {False})
 
 
 @extended

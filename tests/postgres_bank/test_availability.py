@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import signal
+import ssl
 import time
 from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
+from typing import Any
 
 from twisted.logger import Logger
 from twisted.trial import unittest
 
-from examples.postgres_bank.sandbox.cluster import start_all, temporary_nodes, wait_current
+from examples.postgres_bank.sandbox.cluster import Node, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.postgres_bank.audit import audit
 from tests.postgres_bank.compaction import write_until_compacted
@@ -111,6 +115,32 @@ class MisbehaviourTests(BankCase):
                 os.kill(session, signal.SIGCONT)
             wait_current(self.nodes)
         self.assertEqual(audit(self.nodes, load.ended), [])
+
+    def test_removed_user_cannot_write_through_a_node_whose_commit_is_pending(self) -> None:
+        first, _, stuck = self.nodes
+
+        def request(node: Node, method: str, path: str, body: object = None) -> tuple[int, Any]:
+            with closing(node.https()) as connection:
+                connection.request(method, path, json.dumps(body), {"Content-Type": "application/json"})
+                response = connection.getresponse()
+                return response.status, json.load(response)
+
+        def put() -> int:
+            context = ssl.create_default_context(cafile=first.config.parent / "certs" / "ca.pem")
+            with closing(HTTPSConnection(stuck.http, context=context, timeout=60)) as connection:
+                connection.request("PUT", "/v1/kv/key", b"value", {"Authorization": f"Bearer {token}"})
+                return connection.getresponse().status
+
+        request(first, "POST", "/v1/users", {"name": "eve", "roles": ["write"]})
+        token = request(first, "POST", "/v1/tokens", {"user": "eve"})[1]["token"]
+        stuck.database.stop()
+        with Transfers([first], 10_000) as load:
+            load.wait_commits([first])
+        self.assertEqual(put(), 200)
+        self.assertEqual(request(first, "DELETE", "/v1/users/eve")[0], 200)
+        wait_until("the node rejects the write", lambda: put() == 503)
+        stuck.database.start()
+        wait_until("the node has applied the removal", lambda: put() == 401)
 
     def test_malformed_payloads_are_aborted_in_every_mode(self) -> None:
         with closing(self.nodes[0].https()) as connection:

@@ -18,6 +18,8 @@ import attrs
 from txvbcast.core import effects
 from txvbcast.core.journal import payload_bytes
 from txvbcast.runtime.steps import Steps
+from txvbcast.wire.labels import INTERNAL_PREFIX
+from txvbcast.wire.users import USERS_MANAGER
 
 #: The effects that wait until all earlier entries are applied.
 HELD_EFFECTS: Final = (
@@ -61,6 +63,7 @@ class ApplyBacklog:
     :ivar is_active: whether an entry is partly applied or effects are waiting.
     :ivar applied: while the backlog is active, the seq of the last entry that the resource managers' readers see.
     :ivar bytes_max: the limit on the size of the waiting effects.
+    :ivar user_change_seq: the latest entry or snapshot in the backlog that may change the users, also once applied.
     """
 
     def __init__(self, handlers: Mapping[type, Callable[[Any], None]], is_blocked: Callable[[], bool]) -> None:
@@ -69,6 +72,7 @@ class ApplyBacklog:
         self.applied = 0
         self.bytes_max = BACKLOG_BYTES_MAX
         self.size_bytes = 0
+        self.user_change_seq = 0
         self._handlers = handlers
         self._steps: Steps[None] | None = None
         self._steps_seq = 0  # the value of applied once the steps have ended
@@ -95,10 +99,20 @@ class ApplyBacklog:
         """Queue an effect. If that exceeds the limit, work off the backlog as far as necessary and possible."""
         if type(effect) is effects.ReadReady and self.is_full:
             return  # the read times out; unlike entries, reads keep arriving at the limit
+        self.note_user_change(effect)
         self._waiting.append(effect)
         self.size_bytes += _size(effect)
         while self.is_full and not self.is_blocked():
             self.run_slice()
+
+    def note_user_change(self, effect: effects.Effect | Restoration) -> None:
+        """Advance :attr:`user_change_seq` if ``effect`` may change the users."""
+        if type(effect) is Restoration:
+            self.user_change_seq = max(self.user_change_seq, effect.seq)
+        elif type(effect) is effects.Apply and (flight := effect.entry.flight) is not None:
+            names = {label.rm.removeprefix(INTERNAL_PREFIX) for label in flight.labels}
+            if USERS_MANAGER in names and not effect.skipped:
+                self.user_change_seq = max(self.user_change_seq, effect.entry.seq)
 
     def run_slice(self) -> None:
         """Run one step of the partly applied entry and, if that completes it, some of the waiting effects."""

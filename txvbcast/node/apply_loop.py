@@ -76,7 +76,7 @@ class ApplyLoop:
             **dict.fromkeys(HELD_EFFECTS, self._hold),
             effects.Send: self._send_during_backlog,
         }
-        self.handlers = self._direct
+        self.handlers: Handlers = self._direct
         self.backlog = ApplyBacklog(self._direct, self._managers.databases.is_awaited)
         self.last_applied = 0
         self._slice_timer: Timer | None = None
@@ -138,6 +138,7 @@ class ApplyLoop:
         if isinstance(result, ApplyResult):
             self._on_applied(effect, result)
             return
+        self.backlog.note_user_change(effect)
         self._begin_backlog(seq - 1, seq, self._apply_rest(effect, result))
 
     def _apply_rest(self, effect: effects.Apply, steps: Steps[ApplyResult]) -> Steps[None]:
@@ -162,9 +163,11 @@ class ApplyLoop:
         if self._has_databases:
             steps, size_bytes = self._host.snapshotter.install_in_steps(seq)
             steps = self._install_rest(seq, steps)
+            restoration = Restoration(seq, steps, size_bytes)
             if self.backlog.is_active:
-                self.backlog.hold(Restoration(seq, steps, size_bytes))
+                self.backlog.hold(restoration)
             else:
+                self.backlog.note_user_change(restoration)
                 self._begin_backlog(self.last_applied, seq, steps)
         else:
             self._check.abandon()

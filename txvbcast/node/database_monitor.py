@@ -2,10 +2,13 @@
 
 Votes wait for all earlier entries, so such a node would hold up every 2PC and 3PC transaction. It announces the same
 absence as for a stalled disk. If all nodes do so, the master stands in, and the other managers continue.
+
+Changes of users wait for the database too, so the monitor also reports when this node's users are outdated.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from txvbcast.events import Event
@@ -25,9 +28,13 @@ STEP_S: Final = 10.0
 
 
 class DatabaseMonitor:
-    """Announces, extends and ends the absence of one node."""
+    """Announces, extends and ends the absence of one node.
+
+    :ivar on_users_checked: called after each check, with whether this node's users are outdated.
+    """
 
     def __init__(self, driver: Driver, clock: Clock) -> None:
+        self.on_users_checked: Callable[[bool], None] = lambda are_outdated: None
         self._driver = driver
         self._clock = clock
         self._databases = driver.resource_managers.databases
@@ -37,6 +44,7 @@ class DatabaseMonitor:
         self._returned_seq = 0  # the core's applied seq when this node last became normal
         self._awaited = 0  # an entry that the core has applied
         self._lag_polls = 0  # for how long the managers have not applied that entry
+        self._awaited_user_change = self._user_lag_polls = 0  # likewise, for an entry that may change the users
 
     def start(self) -> None:
         """Start watching the databases."""
@@ -71,7 +79,8 @@ class DatabaseMonitor:
             return
         self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         for calls in self._databases.calls.values():
-            calls.on_poll()
+            calls.on_poll(self._clock.seconds())
+        self._check_users()
         self._assess()
         if self._absence is None or self._absence.over:
             if self._is_needed:
@@ -81,6 +90,16 @@ class DatabaseMonitor:
             self._absence.extend(Extension(STEP_S, lead_s=STEP_S / 2, is_exact=True))
         else:
             self._absence.end("done")
+
+    def _check_users(self) -> None:
+        """Report whether a change of users has waited for long, or may be among entries that this node lacks."""
+        applied, backlog = self._driver.applied, self._driver.backlog
+        is_progressing = applied >= self._awaited_user_change and self._user_lag_polls < LAG_POLLS_MAX
+        if is_progressing or applied >= backlog.user_change_seq:
+            self._awaited_user_change, self._user_lag_polls = backlog.user_change_seq, 0
+        else:
+            self._user_lag_polls += 1
+        self.on_users_checked(self._user_lag_polls >= LAG_POLLS_MAX or bool(backlog.overload))
 
     def _assess(self) -> None:
         """Measure the managers' lag, and decide whether this node must be absent."""

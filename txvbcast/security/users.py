@@ -104,6 +104,8 @@ class Users:
     While the node is catching up, each check raises :class:`~txvbcast.errors.NoQuorum` instead of denying a user.
     A new disk passes through the cluster's past users, so until it has caught up, only admin's certificate is valid.
 
+    :ivar are_outdated: whether a committed change of users has long been waiting for a manager's database. It may
+        withdraw any credential, so callers may then only read this node's data, which is older than that change.
     :ivar progress: the node that applies the changes.
     :ivar level: returns the cluster's feature level.
     :ivar is_member: returns whether a node ID belongs to a current member.
@@ -120,6 +122,7 @@ class Users:
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
         self.progress: NodeProgress = _UpToDate()
+        self.are_outdated = False
         self.level: Callable[[], int] = lambda: 0
         self.is_member: Callable[[int], bool] = lambda node_id: True
         self.on_change: list[Callable[[], None]] = []
@@ -153,6 +156,10 @@ class Users:
         if user is not None:
             self.users[name] = user
             self._owners.update((token.digest, name) for token in user.tokens)
+
+    def set_outdated(self, are_outdated: bool) -> None:
+        """Set :attr:`are_outdated`."""
+        self.are_outdated = are_outdated
 
     def owner(self, digest: bytes) -> str | None:
         """Return the name of the user who owns the token with this digest, or None."""
@@ -204,11 +211,19 @@ class Users:
 
     def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
         """Return whether the caller may perform ``action`` on every key in ``key_range``."""
-        return auth is OPEN or self._has_all(auth) or self._granted(auth).allow(action, key_range)
+        return auth is OPEN or (not self._is_in_doubt(auth, action) and self._is_granted(auth, action, key_range))
 
     def may_use_all_keys(self, auth: AuthContext) -> bool:
         """Return whether the caller may read and write all keys."""
+        if self.are_outdated and self._is_in_doubt(auth, Action.WRITE):
+            return False
         return auth is OPEN or self._granted(auth).has_all_keys or self._has_all(auth)
+
+    def _is_in_doubt(self, auth: AuthContext, action: Action | None) -> bool:
+        return self.are_outdated and auth.credential is not None and action not in (Action.READ, None)
+
+    def _is_granted(self, auth: AuthContext, action: Action, key_range: KeyRange) -> bool:
+        return self._has_all(auth) or self._granted(auth).allow(action, key_range)
 
     def _has_all(self, auth: AuthContext) -> bool:
         return auth.has_all_permissions and not self.is_withdrawn(auth)
@@ -237,11 +252,13 @@ class Users:
 
         :raises Forbidden: if the caller lacks the permission.
         """
-        if not self._has_all(auth) and not self._granted(auth).allow_some(action):
+        if self._is_in_doubt(auth, action) or not (self._has_all(auth) or self._granted(auth).allow_some(action)):
             raise self._deny(auth, action, None)
 
     def may_run(self, auth: AuthContext, name: str) -> bool:
         """Return whether the caller may run the cluster-wide action ``name``."""
+        if self._is_in_doubt(auth, Action.OPERATE):
+            return False
         return self.may(auth, Action.ADMIN) or name in self._granted(auth).runnable
 
     def check_run(self, auth: AuthContext, name: str) -> None:
@@ -257,7 +274,8 @@ class Users:
 
         :raises Forbidden: if the caller lacks the permission.
         """
-        if not self._has_all(auth) and not self._granted(auth).allow_announcing(member):
+        is_granted = self._has_all(auth) or self._granted(auth).allow_announcing(member)
+        if not is_granted or self._is_in_doubt(auth, Action.OPERATE):
             what = "announce absences" if member is None else f"announce absences of node {member}"
             self._deny_named(auth, "announce", what, "[MEMBER]")
 
@@ -303,7 +321,7 @@ class Users:
     def _may_hold(self, held: _HeldPermission) -> bool:
         if held.action is None:
             return self._has_all(held.auth) or bool(self._granted(held.auth))
-        return self.may(held.auth, held.action, held.key_range)
+        return self._is_granted(held.auth, held.action, held.key_range)
 
     def _permissions_of(self, name: str) -> PermissionSet:
         found = self._permissions.get(name)
@@ -321,7 +339,7 @@ class Users:
 
     @property
     def _is_behind(self) -> bool:
-        return self.progress.is_catching_up or not self.progress.has_caught_up
+        return self.are_outdated or self.progress.is_catching_up or not self.progress.has_caught_up
 
     def _deny(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden | NoQuorum:
         is_known = auth.user or auth.credential

@@ -148,7 +148,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
         network, assembled = make_node(components, store, stored, resource_managers, callbacks, page_key)
         driver = assembled.driver
-        _connect_users(components.users, network, driver)
+        _connect_users(components.users, network, assembled)
         return RunningNode(
             components=components,
             store=store,
@@ -169,9 +169,11 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
         raise
 
 
-def _connect_users(users: Users, network: Network, driver: Driver) -> None:
+def _connect_users(users: Users, network: Network, assembled: AssembledNode) -> None:
     """Base the permission checks on this node's view of the cluster, and enforce revocations on its links."""
-    users.progress = driver
+    driver = assembled.driver
+    users.progress, users.are_outdated = driver, False
+    assembled.database_monitor.on_users_checked = users.set_outdated
     users.level = lambda: driver.view.table.level
     users.is_member = lambda node_id: any(member.id == node_id for member in network.members)
     users.on_change = [lambda: network.reject_keys(users.withdrawals.is_revoked)]

@@ -229,7 +229,7 @@ class UserRequests:
         permission.
         """
         body = read_body(body_of(request), UserChangeBody)
-        if body.grant or body.revoke or not presents_password(request, name):
+        if body.grant or body.revoke or not presents_password(request, name) or self._admin.users.are_outdated:
             self._admin.users.check(auth_of(request), Action.ADMIN)
         password = None if body.password is None else await self._admin.hash(body.password)
         await self._submit(request, ChangeUser(name, body.grant, body.revoke, password))

@@ -25,6 +25,7 @@ from txvbcast.cli.diagnostics.slowness_checks import with_slowness
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
     alarms,
+    database_trouble,
     fetch,
     repairs,
     store_size,
@@ -40,6 +41,7 @@ from txvbcast.wire.status import (
     ActionStatus,
     AdapterStatus,
     CorruptionCheckStatus,
+    DatabaseStatus,
     DiskStatus,
     HookStatus,
     KvStoreStatus,
@@ -119,6 +121,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += _etcd_connections(status)
     findings += with_slowness(_disk(status["disk"]), status)
     findings += _snapshots(status)
+    findings += map(_database, status["databases"])
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
@@ -186,6 +189,19 @@ def _corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:
         return [Finding(OK, "data", detail)]
     advice = "run vbcast check-corruption when all nodes are up and have the same resource managers"
     return [Finding(WARNING, "data", f"{detail}, but could not compare every node", advice)]
+
+
+# --- managers with a database ------------------------------------------------------------------
+
+
+def _database(database: DatabaseStatus) -> Finding:
+    about, trouble = f"database of {database['name']}", database_trouble(database)
+    if not trouble:
+        return Finding(OK, about, "available")
+    if database["outage"]:
+        return Finding(WARNING, about, trouble, "start the database; this node then catches up and returns by itself")
+    advice = "look for a lock or an overload in the database; transactions on all nodes may be waiting for this call"
+    return Finding(WARNING, about, trouble, advice)
 
 
 # --- key-value stores --------------------------------------------------------------------------

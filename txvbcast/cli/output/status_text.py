@@ -18,7 +18,9 @@ from txvbcast.config.units import format_approximate_size
 from txvbcast.runtime.text import printable
 from txvbcast.wire import released_text
 from txvbcast.wire.status import (
+    SLOW_CALL_MS,
     AdapterStatus,
+    DatabaseStatus,
     DiskStatus,
     HookStatus,
     KvStoreStatus,
@@ -98,6 +100,8 @@ def notes(document: NodeStatus, only_troubles: bool = False) -> list[Text]:
         lines.append(Text(printable(check["reason"]), style="bold red"))
     if disk := _disk(document["disk"]):
         lines.append(Text(printable(disk), style="bold red"))
+    troubles = filter(None, map(database_trouble, document["databases"]))
+    lines += [Text(printable(trouble), style="bold red") for trouble in troubles]
     for store in document["kv_stores"]:
         if not only_troubles:
             lines.append(Text(printable(f"store {store['name']}: {store_size(store)}")))
@@ -250,6 +254,14 @@ def _disk(disk: DiskStatus | None) -> str:
     if disk["standing_ms"]:
         return f"DISK STALLED: a write has taken {short_duration(disk['standing_ms'])} so far"
     return f"DISK LOW ON SPACE: {disk['shortage']}" if disk["shortage"] else ""
+
+
+def database_trouble(database: DatabaseStatus) -> str:
+    """Describe an outage or a slow call of a manager with a database, or return an empty string."""
+    if database["outage"] or database["pending_ms"] < SLOW_CALL_MS:
+        return database["outage"] or ""
+    call = f"{database['pending_call']}() of resource manager {database['name']}"
+    return f"{call} has been pending for {short_duration(database['pending_ms'])}"
 
 
 def _adapter(document: AdapterStatus) -> Text:

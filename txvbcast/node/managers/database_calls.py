@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any, Final
@@ -14,6 +15,7 @@ from zope.interface import implementer
 
 from txvbcast.errors import StoreError
 from txvbcast.interfaces import IDatabaseStatus, Refused, Tx
+from txvbcast.wire.status import SLOW_CALL_MS, DatabaseStatus
 
 log = Logger("txvbcast.node.database_calls")
 
@@ -22,13 +24,23 @@ CALLS_MAX: Final = 100_000
 #: After this many checks of an outage, its refusals are final. The node is then absent, and votes only if no other one
 #: can, so retries would only take flights from the other managers.
 BRIEF_OUTAGE_POLLS: Final = 4
+#: The shortest interval between two warnings of a slow call.
+LOG_INTERVAL_S: Final = 300.0
 
 
-@attrs.frozen(eq=False)
+@attrs.define(eq=False)
 class _Call:
+    """One call of a manager's method.
+
+    :ivar seen_s: the time of the first periodic check at which it was the oldest pending call.
+    :ivar pending_s: the time from that check to the latest.
+    """
+
     method: str
     arguments: tuple[Any, ...]
     result: Deferred[Any] = attrs.Factory(Deferred)
+    seen_s: float | None = None
+    pending_s: float = 0.0
 
 
 @implementer(IDatabaseStatus)
@@ -45,6 +57,7 @@ class DatabaseCalls:
         self.manager = manager
         self.outage = ""
         self._outage_polls = 0
+        self._next_warning_s = -math.inf
         self._on_change = on_change
         self._queue: deque[_Call] = deque()
         self._pending: dict[_Call, Deferred[Any]] = {}
@@ -73,9 +86,32 @@ class DatabaseCalls:
             log.info("the database of resource manager {rm} is available again", rm=self.manager.name)
             self._on_change()
 
-    def on_poll(self) -> None:
-        """Count one periodic check towards the duration of an outage."""
+    def on_poll(self, now_s: float) -> None:
+        """Count one periodic check towards the duration of an outage, and warn of a slow call."""
         self._outage_polls += bool(self.outage)
+        call = next(iter(self._pending), None)
+        if call is None:
+            return
+        if call.seen_s is None or self.outage:  # an outage explains the wait
+            call.seen_s = now_s
+        call.pending_s = now_s - call.seen_s
+        if 1000 * call.pending_s >= SLOW_CALL_MS and now_s >= self._next_warning_s:
+            self._next_warning_s = now_s + LOG_INTERVAL_S
+            log.warn(
+                "{method}() of resource manager {rm} has been pending for {pending_s:.0f} s, which can delay "
+                "transactions on all nodes; check its database, and let the manager report outages",
+                method=call.method, rm=self.manager.name, pending_s=call.pending_s,
+            )  # fmt: skip
+
+    def to_json(self) -> DatabaseStatus:
+        """Return this manager's item of the ``databases`` field of the node's status."""
+        call = next(iter(self._pending), None)
+        return {
+            "name": self.manager.name,
+            "outage": self.outage or None,
+            "pending_call": None if call is None else call.method,
+            "pending_ms": 0 if call is None else round(1000 * call.pending_s),
+        }
 
     # --- voting ---
 
