@@ -11,8 +11,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.core.inputs import Slowness
 from txvbcast.node.link_monitor import LinkSample
-from txvbcast.node.slowness import LOG_INTERVAL_S, SlownessMonitor
+from txvbcast.node.slowness import LOG_INTERVAL_S, WINDOW_S, SlownessMonitor
 from txvbcast.runtime.histogram import Histogram
+from txvbcast.sim.cpu import TimerSleeper
 
 HEALTHY = {"sync_ms": 0, "late_ms": 0, "links": [{"node_id": 2, "round_trip_ms": 0, "retransmissions": 0}]}
 
@@ -20,13 +21,15 @@ HEALTHY = {"sync_ms": 0, "late_ms": 0, "links": [{"node_id": 2, "round_trip_ms":
 class MonitorCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock, self.writes, self.cpu_s = Clock(), Histogram(()), 0.0
+        self.machine = Clock()
         self.link: LinkSample | None = LinkSample()
         self.heartbeat = SimpleNamespace(timeout_s=0.4)
         view = SimpleNamespace(node_id=1, member_ids=[1, 2], config=SimpleNamespace(heartbeat=self.heartbeat))
         self.logged = self.enterContext(capturedLogs())
         self.reports: list[Slowness | None] = []
+        sleeper = TimerSleeper(self.machine)
         self.monitor = SlownessMonitor(
-            view, self.writes, lambda peer: self.link, self.clock, lambda: self.cpu_s, self.reports.append
+            view, self.writes, lambda peer: self.link, self.clock, lambda: self.cpu_s, sleeper, self.reports.append
         )
         self.monitor.start()
         self.run_for(20)
@@ -40,8 +43,12 @@ class MonitorCase(SynchronousTestCase):
         loses_every_ms: int = 0,
         packets: int = 1,
         cpu: float = 0.1,
+        is_own_work: bool = False,
     ) -> None:
-        """Run in steps of 10 ms, with continuous writes unless ``sync_ms`` is 0, and ``packets`` in each step."""
+        """Run in steps of 10 ms, with continuous writes unless ``sync_ms`` is 0, and ``packets`` in each step.
+
+        :param runs: whether the reactor's timers run in a step. Otherwise the machine stops, unless ``is_own_work``.
+        """
         began_s = self.clock.seconds()
         for at_ms in range(10, round(seconds * 1000) + 1, 10):
             self.cpu_s += cpu / 100
@@ -53,6 +60,8 @@ class MonitorCase(SynchronousTestCase):
                 self.link = LinkSample(received, sent, round_trip_s=round_trip_s, losses=losses)
             if runs(at_ms):
                 self.clock.advance(began_s + at_ms / 1000 - self.clock.seconds())
+            if runs(at_ms) or is_own_work:
+                self.machine.advance(began_s + at_ms / 1000 - self.machine.seconds())
 
     def assert_healthy(self) -> None:
         self.assertEqual((self.monitor.to_json(), self.logged), (HEALTHY, []))
@@ -116,12 +125,33 @@ class TimerTests(MonitorCase):
             self.run_for(11)
 
     def test_timers_that_the_nodes_own_work_delays_are_not_reported(self) -> None:
-        self.run_for(20, runs=lambda at_ms: at_ms % 100 == 0, cpu=0.9)
+        self.run_for(20, runs=lambda at_ms: at_ms % 100 == 0, cpu=0.9, is_own_work=True)
         self.assert_healthy()
 
-    def test_stopping_cancels_the_timer(self) -> None:
+    def test_throttling_that_counts_as_cpu_time_is_reported_until_only_own_work_remains(self) -> None:
+        self.run_for(8, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0)
+        self.assert_warned("short of CPU")
+        self.run_for(11, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, is_own_work=True)
+        self.assertEqual(self.monitor.to_json(), HEALTHY)
+
+    def test_one_pause_of_a_busy_node_is_not_slowness(self) -> None:
+        for pause_ms in (500, 1900, 5000):
+            self.run_for(3, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, is_own_work=True)
+            self.run_for(pause_ms / 1000, runs=lambda at_ms: False, cpu=1.0)
+            self.run_for(11, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, is_own_work=True)
+        self.assertFalse(any(each.cpu for each in self.reports if each))
+
+    def test_sleeper_runs_only_while_timers_are_late(self) -> None:
+        self.assertEqual(self.machine.getDelayedCalls(), [])
+        self.run_for(2, runs=lambda at_ms: at_ms % 100 == 0)
+        self.assertEqual(len(self.machine.getDelayedCalls()), 1)
+        self.run_for(WINDOW_S + 1)
+        self.assertEqual(self.machine.getDelayedCalls(), [])
+
+    def test_stopping_cancels_the_timer_and_the_sleeper(self) -> None:
+        self.run_for(2, runs=lambda at_ms: at_ms % 100 == 0)
         self.monitor.stop()
-        self.assertEqual(self.clock.getDelayedCalls(), [])
+        self.assertEqual((self.clock.getDelayedCalls(), self.machine.getDelayedCalls()), ([], []))
 
 
 class StarvationTests(MonitorCase):
@@ -142,10 +172,21 @@ class StarvationTests(MonitorCase):
             self.assertEqual(self.reports[-1].starved_ms, 0)
             self.run_for(11)
 
+    def test_throttling_that_counts_as_cpu_time_is_reported_before_any_node_counts_as_starved(self) -> None:
+        for period_ms in (100, 200, 250, 1000):
+            self.reports.clear()
+            self.throttle(5, period_ms, cpu=1.0)
+            self.assertEqual((self.reports[-1].cpu, self.was_starved()), (True, False), period_ms)
+            self.throttle(3, period_ms, cpu=1.0)
+            self.assertTrue(self.was_starved(), period_ms)
+            self.run_for(1, cpu=1.0)
+            self.assertEqual(self.reports[-1].starved_ms, 0)
+            self.run_for(11)
+
     def test_slightly_late_timers_rare_stops_and_own_work_are_no_starvation(self) -> None:
         self.throttle(30, 40)
         self.run_for(30, runs=lambda at_ms: at_ms % 1500 >= 350)
-        self.throttle(30, 200, cpu=0.9)
+        self.run_for(30, runs=lambda at_ms: at_ms % 200 == 0, cpu=0.9, is_own_work=True)
         self.assertFalse(self.was_starved())
 
     def test_pause_between_brief_throttles_is_no_starvation(self) -> None:

@@ -197,6 +197,21 @@ class ThrottleTests(StarvationCase):
         self.assert_moves(within_s=5)
         self.assert_moves(2, within_s=2)
 
+    def test_master_leaves_although_its_stops_count_as_its_cpu_time(self):
+        self.start()
+        self.world.run(2)
+        self.machines.change(1, cpu_stalls=Cycle(0.19, 0.01, is_charged=True))
+        self.assert_moves(within_s=5)
+        self.assertGreater(self.world.nodes[1].cpu.clock_s(), 4.5)
+        self.assert_moves(2, within_s=2)
+
+    def test_master_stays_if_all_are_throttled_and_only_the_followers_seem_busy(self):
+        self.start()
+        self.world.run(12)  # a full window of punctual timers delays the followers' reports most
+        for node_id in self.world.nodes:
+            self.machines.change(node_id, cpu_stalls=Cycle(0.09, 0.01, is_charged=node_id != 1))
+        self.assert_moves(within_s=10)
+
     @extended
     def test_quota_on_the_master_moves_it_and_equal_quotas_at_most_once(self):
         for nodes, quota, counts in (((1,), 0.012, [1]), ((1, 2, 3), 0.012, [0, 1]), ((1, 2, 3), 0.016, [0, 1])):

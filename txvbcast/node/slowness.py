@@ -5,6 +5,7 @@ Slowness is a condition that lasts or recurs. A single pause or stall, however l
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
 from collections import deque
@@ -17,6 +18,7 @@ from twisted.logger import Logger
 from txvbcast.core.inputs import Slowness
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.histogram import Histogram
+from txvbcast.runtime.sleeper import Sleeper
 from txvbcast.wire.status import LinkSlowness, SlownessStatus
 
 if TYPE_CHECKING:  # the doctor does not load the replica
@@ -41,7 +43,8 @@ ROUND_TRIP_TIMEOUTS, ROUND_TRIP_S_MIN = 0.25, 0.1
 LOSS_FRACTION_MAX, PACKET_BYTES = 0.01, 1448
 #: A single retransmission counts only among fewer packets than this. TCP also sends one if a peer is slow to read.
 QUIET_PACKETS: Final = 4
-#: A thread that has computed for this part of an interval was late because of its own work.
+#: If the process seems to have computed for this part of an interval, its own work may have delayed the timer. A
+#: guest's CPU clock also counts the time that its hypervisor withholds, so the sleeper's delay is sampled instead.
 BUSY_FRACTION: Final = 0.35
 #: The time after a pause in which a node catches up, and takes no samples. A pause is a timer that is this late.
 RECOVERY_S: Final = 2.0
@@ -86,6 +89,10 @@ def symptoms(status: SlownessStatus) -> Iterator[Symptom]:
             yield Symptom("retransmissions", peer, text)
 
 
+def _sample_delays_s() -> Iterator[float]:
+    return (SAMPLE_INTERVAL_S * (0.5 + ticks * _GOLDEN_RATIO % 1) for ticks in itertools.count(1))
+
+
 class _Sample(NamedTuple):
     at_s: float
     covered_s: float
@@ -125,10 +132,14 @@ class _Shortage:
         self._samples: deque[tuple[float, float]] = deque()
         self._began_s = self._late_at_s = -math.inf
 
-    def add(self, now_s: float, late_s: float) -> int:
-        """Record a timer's delay. Return the median delay in milliseconds if the node is starved, or else 0."""
+    def add(self, now_s: float, overdue_s: float, late_s: float) -> int:
+        """Record a timer's delay. Return the median delay in milliseconds if the node is starved, or else 0.
+
+        :param overdue_s: the whole delay.
+        :param late_s: the delay that counts as a lack of CPU.
+        """
         is_late = late_s > STARVED_LATE_S
-        if now_s - late_s - self._late_at_s > STARVED_GAP_S or late_s > RECOVERY_S:
+        if now_s - overdue_s - self._late_at_s > STARVED_GAP_S or overdue_s > RECOVERY_S:
             if not is_late:
                 return 0
             self._began_s = now_s
@@ -169,7 +180,8 @@ class SlownessMonitor:
 
     :param writes: the durations of the store's writes.
     :param sample_link: returns the counters of the link to a peer, or None if there is no link.
-    :param cpu_s: returns the reactor thread's CPU time.
+    :param cpu_s: returns the CPU time of the whole process, because any of its threads can hold the GIL.
+    :param sleeper: runs only while timers are late, so that it costs an idle node nothing.
     :param report: passes the measurements to the protocol, or None while there are too few.
     """
 
@@ -180,6 +192,7 @@ class SlownessMonitor:
         sample_link: Callable[[int], LinkSample | None],
         clock: Clock,
         cpu_s: Callable[[], float],
+        sleeper: Sleeper,
         report: Callable[[Slowness | None], None] = lambda measured: None,
     ) -> None:
         self._view = view
@@ -187,10 +200,11 @@ class SlownessMonitor:
         self._sample_link = sample_link
         self._clock = clock
         self._cpu_s = cpu_s
+        self._sleeper, self._overdue_at_s = sleeper, -math.inf
         self._report = report
         self._shortage, self._starved_ms = _Shortage(), 0
         self._timer: Timer | None = None
-        self._ticks = 0
+        self._delays_s = _sample_delays_s()
         self._recovered_s = -math.inf
         self._write_count, self._write_sum_s = 0, 0.0
         self._syncs, self._lateness = _Series(), _Series()
@@ -207,6 +221,7 @@ class SlownessMonitor:
     def stop(self) -> None:
         """Stop sampling, and withdraw the last report."""
         self._report(None)
+        self._sleeper.stop()
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
@@ -235,23 +250,24 @@ class SlownessMonitor:
         return [each for each in self._view.member_ids if each != self._view.node_id]
 
     def _schedule(self) -> None:
-        self._ticks += 1
-        delay_s = SAMPLE_INTERVAL_S * (0.5 + self._ticks * _GOLDEN_RATIO % 1)
+        delay_s = next(self._delays_s)
         self._timer = self._clock.callLater(delay_s, self._on_tick, self._clock.seconds(), delay_s, self._cpu_s())
 
     def _on_tick(self, set_s: float, delay_s: float, cpu_when_set_s: float) -> None:
         now_s = self._clock.seconds()
         elapsed_s = now_s - set_s
+        overdue_s = elapsed_s - delay_s
         was_busy = self._cpu_s() - cpu_when_set_s >= BUSY_FRACTION * elapsed_s
         self._schedule()
         sync_s = self._take_mean_sync_s()
         if now_s < self._recovered_s:
             return
-        if elapsed_s - delay_s > RECOVERY_S:
+        if overdue_s > RECOVERY_S:
             self._recovered_s = now_s + RECOVERY_S
-        late_s = 0.0 if was_busy else elapsed_s - delay_s
+        self._run_sleeper_while_late(now_s, overdue_s)
+        late_s = self._sleeper.late_s if was_busy else overdue_s
         self._lateness.add(now_s, elapsed_s, late_s)
-        was_starved, self._starved_ms = self._starved_ms > 0, self._shortage.add(now_s, late_s)
+        was_starved, self._starved_ms = self._starved_ms > 0, self._shortage.add(now_s, overdue_s, late_s)
         if sync_s is not None:
             self._syncs.add(now_s, max(elapsed_s, sync_s), sync_s)
         self._sample_links(now_s)
@@ -262,6 +278,13 @@ class SlownessMonitor:
             self._report(self._summary(status) if now_s >= self._recovered_s + REPORT_AFTER_S else None)
             if is_due:
                 self._warn(now_s, status)
+
+    def _run_sleeper_while_late(self, now_s: float, overdue_s: float) -> None:
+        if overdue_s > LATE_S_MAX:
+            self._overdue_at_s = now_s
+            self._sleeper.start(_sample_delays_s())
+        elif now_s - self._overdue_at_s > WINDOW_S:
+            self._sleeper.stop()
 
     def _summary(self, status: SlownessStatus) -> Slowness:
         return Slowness(

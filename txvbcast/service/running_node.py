@@ -27,6 +27,7 @@ from txvbcast.node.progress import ProgressMonitor
 from txvbcast.node.session_keys import SessionKeyPublisher
 from txvbcast.node.slowness import SlownessMonitor
 from txvbcast.runtime.disk_calls import DiskCalls
+from txvbcast.runtime.sleeper import ThreadSleeper
 from txvbcast.runtime.threads import start_thread
 from txvbcast.runtime.work_meter import run_queue_s
 from txvbcast.security.users import Users
@@ -222,10 +223,12 @@ def make_node(
         stored=stored,
         data_dir=config.data_dir,
         network=network,
+        sleeper=ThreadSleeper(),
         threads=Threads(start_thread, components.reactor.callFromThread),
         timeouts=components.timeouts,
         periodic=components.periodic,
         cpu_s=time.thread_time,
+        process_cpu_s=time.process_time,
         queued_s=run_queue_s,
     )
     assembled = assemble_node(

@@ -1,11 +1,12 @@
-"""The CPU time of a simulated process, which a quota can limit as in a cgroup."""
+"""The CPU time of a simulated process, which a cgroup's quota can limit, and a hypervisor's throttle inflate."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
+from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.sim.clock import Call, NodeClock
 
 #: The CPU time of one step of the protocol, and of sending one message.
@@ -27,6 +28,8 @@ class Cpu:
         self._clock = clock
         self._quota = self._period_s = self._allowed_s = self._queued_s = self._stopped_s = 0.0
         self._refill: Call | None = None
+        self._charged_s = 0.0
+        self._charged_since_s: float | None = None
 
     def limit(self, quota: float, period_s: float) -> None:
         """Allow the fraction ``quota`` of each period, or with 0 any amount."""
@@ -34,6 +37,17 @@ class Cpu:
         if quota and self._refill is None:
             self._clock.run_call, self._allowed_s = self._run_timer, self.used_s
             self._begin_period(self._clock.seconds())
+
+    def charge(self, is_charged: bool) -> None:
+        """Begin or end a stop during which the CPU clock keeps running, as a guest's does. It uses no quota."""
+        now_s = self._clock.seconds()
+        if self._charged_since_s is not None:
+            self._charged_s += now_s - self._charged_since_s
+        self._charged_since_s = now_s if is_charged else None
+
+    def clock_s(self) -> float:
+        """Return the CPU time that the process reads."""
+        return self.used_s + self._charged_s
 
     def queued_s(self) -> float:
         """Return the total time for which the process has waited for the CPU. A pause does not count."""
@@ -64,3 +78,31 @@ class Cpu:
         while self.waiting and self._clock.is_running and (not self._quota or self.used_s < self._allowed_s):
             function, args = self.waiting.popleft()
             function(*args)
+
+
+class TimerSleeper:
+    """The sleeper of a simulated process. Work takes no simulated time, so only stops and quotas delay a timer."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.late_s = 0.0
+        self._clock = clock
+        self._timer: Timer | None = None
+
+    def start(self, delays_s: Iterator[float]) -> None:
+        """Sleep for each of ``delays_s`` in turn, unless the sleeper has already started."""
+        if self._timer is None:
+            self._sleep(delays_s)
+
+    def stop(self) -> None:
+        """Cancel the current sleep."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self.late_s = None, 0.0
+
+    def _sleep(self, delays_s: Iterator[float]) -> None:
+        delay_s = next(delays_s)
+        self._timer = self._clock.callLater(delay_s, self._wake, self._clock.seconds() + delay_s, delays_s)
+
+    def _wake(self, due_s: float, delays_s: Iterator[float]) -> None:
+        self.late_s = self._clock.seconds() - due_s
+        self._sleep(delays_s)

@@ -14,10 +14,14 @@ from txvbcast.sim.node import SimNode
 
 @attrs.frozen
 class Cycle:
-    """A part of a machine that stops for ``stop_s`` seconds and then works for ``run_s``, repeatedly."""
+    """A part of a machine that stops for ``stop_s`` seconds and then works for ``run_s``, repeatedly.
+
+    :ivar is_charged: whether the stops of a CPU count as the process's CPU time, as under a hypervisor's throttle.
+    """
 
     stop_s: float = 0.0
     run_s: float = 0.0
+    is_charged: bool = False
 
 
 @attrs.frozen
@@ -188,6 +192,7 @@ class Machines:
 
     def _stall_cpu(self, node_id: int, is_stopped: bool) -> None:
         node = self._world.nodes[node_id]
+        node.cpu.charge(is_stopped and self.faults[node_id].cpu_stalls.is_charged)
         if self.faults[node_id].process == "running" and node.frozen != is_stopped:
             (node.freeze if is_stopped else node.thaw)()
 

@@ -27,7 +27,7 @@ class StarvedMasters:
         self._situation = situation
         self._machines = Machines(world)
         stop_s = random.uniform(0.01, 0.03) if situation == "mild" else random.uniform(0.11, 0.19)
-        self._throttle = Cycle(round(stop_s, 3), 0.01)
+        self._throttle = Cycle(round(stop_s, 3), 0.01, is_charged=random.random() < 0.5)
 
     def run(self) -> None:
         """Impose the situation, judge the cluster, and end the faults."""
