@@ -8,6 +8,7 @@ import sys
 
 from twisted.trial import unittest
 
+from tests import ROOT
 from tests.blackbox import machine
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError
@@ -22,6 +23,16 @@ def serve(file):
         os.fdatasync(file)
         print(time.monotonic() - began_s, flush=True)
 threading.Thread(target=serve, args=(tempfile.TemporaryFile(),)).start()
+"""
+#: Computes until its CPU clocks show a second more than the kernel has counted.
+GUEST = """
+import time
+from txvbcast.bench import guest_clock
+guest_clock.install()
+print(flush=True)
+while min(time.thread_time(), time.process_time()) < time.clock_gettime(time.CLOCK_PROCESS_CPUTIME_ID) + 1:
+    pass
+print("charged", flush=True)
 """
 
 
@@ -45,6 +56,13 @@ class ThrottleTests(ServerCase):
                 os.waitid(os.P_PID, self.server.pid, os.WSTOPPED)
             raise KeyError
         self.sync_s()
+
+    def test_stops_are_charged_to_the_cpu_clocks_of_a_computing_guest(self) -> None:
+        guest = self.enterContext(subprocess.Popen([sys.executable, "-c", GUEST], stdout=subprocess.PIPE, cwd=ROOT))
+        self.addCleanup(guest.kill)
+        guest.stdout.readline()
+        with slowdowns.throttled([guest.pid]):
+            self.assertEqual(guest.stdout.readline(), b"charged\n")
 
 
 @extended

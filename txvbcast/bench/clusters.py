@@ -15,6 +15,7 @@ import attrs
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import DEFAULT_PORT, Api
 from txvbcast.admin_client.status_fields import read_status
+from txvbcast.bench import guest_clock
 from txvbcast.bench.baselines import BaselineCluster, wait_for_leader
 from txvbcast.bench.conditions import NODES
 from txvbcast.bench.load import LoadSpec
@@ -257,6 +258,7 @@ def local_nodes(
     tls: bool = False,
     settings: str = "",
     quota_bytes: int = QUOTA_BYTES,
+    as_guests: bool = False,
 ) -> Iterator[LocalNodes]:
     """Run a local cluster for the duration of the ``with`` block. Its files are kept only after an error.
 
@@ -266,6 +268,7 @@ def local_nodes(
     :param tls: make the cluster TLS-only.
     :param settings: YAML lines to append to each node's configuration.
     :param quota_bytes: the key-value store's quota, which replaces the one that ``vbcast init`` writes.
+    :param as_guests: give the nodes CPU clocks to which a throttle can charge its stops.
     :raises CommandError: if the cluster does not start, or the block fails.
     """
     try:
@@ -277,6 +280,8 @@ def local_nodes(
                 text = node.config.read_text("utf-8")
                 text = text.replace(f"quota: {format_size(QUOTA_BYTES)}", f"quota: {format_size(quota_bytes)}")
                 node.config.write_text(text + settings, "utf-8")
+                if as_guests:
+                    node.launcher = guest_clock.__name__
             undo.pop_all()
     except OSError as error:
         raise CommandError("unreachable", f"cannot create a local cluster: {error}") from error

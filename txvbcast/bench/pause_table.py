@@ -159,7 +159,7 @@ def report(names: Sequence[str], freeze_s: float, rate_per_s: float, as_json: bo
                 key = (situation if run == ANNOUNCED else attrs.evolve(situation, paused=(), copied=0), paused, run)
                 if key not in found:
                     progress(f"measuring {name}, {paused}, {run}")
-                    with start() as subject:  # a new cluster, because nodes remember earlier pauses
+                    with start(situation) as subject:  # a new cluster, because nodes remember earlier pauses
                         found[key] = _measure(subject, situation, paused, freeze_s, rate_per_s * situation.load)
                 rows.append(PauseRow(name, paused, run, *found[key]))
     missed = list(missed_targets(rows))
@@ -227,15 +227,15 @@ def missed_targets(rows: Sequence[PauseRow]) -> Iterator[str]:
 
 
 @contextmanager
-def _ours(announces: bool) -> Iterator[_Subject]:
-    with local_nodes(tls=True) as nodes:
+def _ours(announces: bool, situation: Situation) -> Iterator[_Subject]:
+    with local_nodes(tls=True, as_guests=situation.slow == "cpu") as nodes:
         nodes.wait_until_settled()
         certs = CertDirectory(nodes.cluster.admin.parent)
         yield _Subject(nodes, certs, partial(_announced, nodes)) if announces else _Subject(nodes, certs)
 
 
 @contextmanager
-def _etcd(program: str, versions: dict[str, str]) -> Iterator[_Subject]:
+def _etcd(program: str, versions: dict[str, str], situation: Situation) -> Iterator[_Subject]:
     with signals_as_interrupt(), tempfile.TemporaryDirectory(prefix="vbcast-bench-") as directory:
         write_cluster(Path(directory), NODES, [DEFAULT_HOST], BASE_PORTS.start, "bench", insecure=False)
         certs = CertDirectory(Path(directory, CERTS))

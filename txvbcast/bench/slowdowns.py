@@ -1,6 +1,6 @@
 """Slow down the disks or the CPUs of running local servers, as a backup or a live migration does.
 
-Neither needs a server's cooperation, so txvbcast and etcd are treated alike.
+txvbcast and etcd are slowed down alike. A node that runs with a guest's CPU clocks is also charged for its stops.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.bench import emulation
+from txvbcast.bench import emulation, guest_clock
 
 #: The time that is added to each sync of a slow disk.
 SYNC_MS: Final = 150
@@ -79,8 +79,14 @@ def throttled(pids: Collection[int]) -> Iterator[None]:
 
 
 def _throttle(pid: int, delay_s: float, over: threading.Event) -> None:
+    clock = guest_clock.find_clock(pid)
     over.wait(delay_s)
     while not over.wait(RUN_S):
+        is_computing, began_s = guest_clock.is_computing(pid), time.monotonic()
         os.kill(pid, signal.SIGSTOP)
-        over.wait(PERIOD_S - RUN_S)
-        os.kill(pid, signal.SIGCONT)
+        try:
+            over.wait(PERIOD_S - RUN_S)
+            if clock is not None and is_computing:
+                guest_clock.charge(clock, time.monotonic() - began_s)
+        finally:
+            os.kill(pid, signal.SIGCONT)

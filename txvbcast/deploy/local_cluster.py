@@ -112,6 +112,7 @@ class LocalNode:
 
     :ivar detached: whether to start the process in its own session, out of reach of Ctrl-C and terminal hangups.
     :ivar program: the directory of another txvbcast version to run, or None to run this one.
+    :ivar launcher: the module that runs Twisted's command line.
     """
 
     node_id: int
@@ -122,6 +123,7 @@ class LocalNode:
     detached: bool = False
     program: Path | None = None
     process: subprocess.Popen[bytes] | None = None
+    launcher: str = "twisted"
 
     @property
     def pid(self) -> int:
@@ -135,7 +137,7 @@ class LocalNode:
 
     def start(self) -> None:
         """Start the node's process, without waiting for it to be ready. See :meth:`LocalCluster.wait_settled`."""
-        command = [sys.executable, "-m", "twisted", "--log-format=text", "vbcast", "--config", str(self.config)]
+        command = [sys.executable, "-m", self.launcher, "--log-format=text", "vbcast", "--config", str(self.config)]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 command,
