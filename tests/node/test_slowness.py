@@ -18,6 +18,10 @@ from txvbcast.sim.cpu import TimerSleeper
 HEALTHY = {"sync_ms": 0, "late_ms": 0, "links": [{"node_id": 2, "round_trip_ms": 0, "retransmissions": 0}]}
 
 
+def always(at_ms: int) -> bool:
+    return True
+
+
 class MonitorCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock, self.writes, self.cpu_s = Clock(), Histogram(()), 0.0
@@ -38,16 +42,17 @@ class MonitorCase(SynchronousTestCase):
         self,
         seconds: float,
         sync_ms: int = 10,
-        runs: Callable[[int], bool] = lambda at_ms: True,
+        runs: Callable[[int], bool] = always,
         round_trip_s: float = 0.05,
         loses_every_ms: int = 0,
         packets: int = 1,
         cpu: float = 0.1,
-        is_own_work: bool = False,
+        machine_runs: Callable[[int], bool] | None = None,
     ) -> None:
         """Run in steps of 10 ms, with continuous writes unless ``sync_ms`` is 0, and ``packets`` in each step.
 
-        :param runs: whether the reactor's timers run in a step. Otherwise the machine stops, unless ``is_own_work``.
+        :param runs: whether the reactor's timers run in a step.
+        :param machine_runs: whether the machine runs in a step, if that differs.
         """
         began_s = self.clock.seconds()
         for at_ms in range(10, round(seconds * 1000) + 1, 10):
@@ -58,10 +63,10 @@ class MonitorCase(SynchronousTestCase):
                 losses = self.link.losses + bool(loses_every_ms and at_ms % loses_every_ms == 0)
                 received, sent = self.link.received + 100 * packets, self.link.sent + packets
                 self.link = LinkSample(received, sent, round_trip_s=round_trip_s, losses=losses)
+            if (machine_runs or runs)(at_ms):
+                self.machine.advance(began_s + at_ms / 1000 - self.machine.seconds())
             if runs(at_ms):
                 self.clock.advance(began_s + at_ms / 1000 - self.clock.seconds())
-            if runs(at_ms) or is_own_work:
-                self.machine.advance(began_s + at_ms / 1000 - self.machine.seconds())
 
     def assert_healthy(self) -> None:
         self.assertEqual((self.monitor.to_json(), self.logged), (HEALTHY, []))
@@ -125,20 +130,20 @@ class TimerTests(MonitorCase):
             self.run_for(11)
 
     def test_timers_that_the_nodes_own_work_delays_are_not_reported(self) -> None:
-        self.run_for(20, runs=lambda at_ms: at_ms % 100 == 0, cpu=0.9, is_own_work=True)
+        self.run_for(20, runs=lambda at_ms: at_ms % 100 == 0, cpu=0.9, machine_runs=always)
         self.assert_healthy()
 
     def test_throttling_that_counts_as_cpu_time_is_reported_until_only_own_work_remains(self) -> None:
         self.run_for(8, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0)
         self.assert_warned("short of CPU")
-        self.run_for(11, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, is_own_work=True)
+        self.run_for(11, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, machine_runs=always)
         self.assertEqual(self.monitor.to_json(), HEALTHY)
 
     def test_one_pause_of_a_busy_node_is_not_slowness(self) -> None:
         for pause_ms in (500, 1900, 5000):
-            self.run_for(3, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, is_own_work=True)
+            self.run_for(3, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, machine_runs=always)
             self.run_for(pause_ms / 1000, runs=lambda at_ms: False, cpu=1.0)
-            self.run_for(11, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, is_own_work=True)
+            self.run_for(11, runs=lambda at_ms: at_ms % 100 == 0, cpu=1.0, machine_runs=always)
         self.assertFalse(any(each.cpu for each in self.reports if each))
 
     def test_sleeper_runs_only_while_timers_are_late(self) -> None:
@@ -183,10 +188,29 @@ class StarvationTests(MonitorCase):
             self.assertEqual(self.reports[-1].starved_ms, 0)
             self.run_for(11)
 
+    def test_throttle_that_stretches_reactor_turns_to_seconds_is_starvation_and_no_pause(self) -> None:
+        for cpu in (0.05, 1.0):
+            self.reports.clear()
+            self.run_for(16, runs=lambda ms: ms % 4000 == 0, cpu=cpu, machine_runs=lambda ms: ms % 200 == 0)
+            self.assertTrue(self.reports[-1].cpu and self.was_starved(), cpu)
+            self.run_for(20)
+
+    def test_reactor_turns_of_seconds_on_a_working_machine_are_no_starvation(self) -> None:
+        for cpu in (0.05, 1.0):
+            self.run_for(16, runs=lambda at_ms: at_ms % 4000 == 0, cpu=cpu, machine_runs=always)
+        self.assertFalse(self.was_starved())
+
+    def test_pause_that_ends_a_throttle_withdraws_the_report_although_the_sleeper_has_not_woken_yet(self) -> None:
+        self.throttle(8, 200, cpu=1.0)
+        self.run_for(1, runs=lambda at_ms: False, cpu=1.0, machine_runs=lambda at_ms: at_ms % 200 == 0)
+        self.cpu_s += 4
+        self.clock.advance(4)
+        self.assertIsNone(self.reports[-1])
+
     def test_slightly_late_timers_rare_stops_and_own_work_are_no_starvation(self) -> None:
         self.throttle(30, 40)
         self.run_for(30, runs=lambda at_ms: at_ms % 1500 >= 350)
-        self.run_for(30, runs=lambda at_ms: at_ms % 200 == 0, cpu=0.9, is_own_work=True)
+        self.run_for(30, runs=lambda at_ms: at_ms % 200 == 0, cpu=0.9, machine_runs=always)
         self.assertFalse(self.was_starved())
 
     def test_pause_between_brief_throttles_is_no_starvation(self) -> None:

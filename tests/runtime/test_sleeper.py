@@ -17,7 +17,7 @@ from tests.tiers import exclusive, extended
 from txvbcast.bench import slowdowns
 from txvbcast.node.slowness import LATE_S_MAX, STARVED_LATE_S
 from txvbcast.runtime import sleeper
-from txvbcast.runtime.sleeper import ThreadSleeper, stopped_s
+from txvbcast.runtime.sleeper import WAKEUPS_MAX, ThreadSleeper, stopped_s
 
 #: Prints the delays of a sleeper in a process that computes.
 BUSY_PROCESS = """
@@ -29,18 +29,12 @@ print(*delays_during(lambda: gil.python(0.01), 9, delay_s=0.05))
 
 def delays_during(work, count, delay_s=0.001):
     """Repeat ``work`` until a sleeper has slept ``count`` times, and return its delays."""
-    measuring, found = ThreadSleeper(), []
-
-    def delays_s():
-        while True:
-            yield delay_s
-            found.append(measuring.late_s)
-
-    measuring.start(delays_s())
-    while len(found) < count:
+    measuring = ThreadSleeper(time.monotonic)
+    measuring.start(itertools.repeat(delay_s))
+    while len(measuring.wakeups) < count:
         work()
     measuring.stop()
-    return found
+    return [each.late_s for each in measuring.wakeups]
 
 
 def sleepers():
@@ -64,7 +58,7 @@ class ThreadTests(SynchronousTestCase):
         self.others = sleepers()
 
     def start(self, started=None):
-        started = started or ThreadSleeper()
+        started = started or ThreadSleeper(time.monotonic)
         self.addCleanup(started.stop)
         started.start(itertools.repeat(3600))
         return started
@@ -81,6 +75,20 @@ class ThreadTests(SynchronousTestCase):
         self.assert_threads(0)
         self.start(first)
         self.assert_threads(1)
+
+    def test_only_the_latest_wakeups_are_kept(self):
+        ticks, done = itertools.count(), threading.Event()
+
+        def delays_s():
+            yield from [0] * (WAKEUPS_MAX + 1)
+            done.set()
+            yield 3600
+
+        kept = ThreadSleeper(lambda: next(ticks))
+        kept.start(delays_s())
+        done.wait()
+        kept.stop()
+        self.assertEqual([each.at_s for each in kept.wakeups], list(range(3, 2 * WAKEUPS_MAX + 2, 2)))
 
     def test_fork_can_stop_and_start_an_inherited_sleeper(self):
         inherited = self.start()

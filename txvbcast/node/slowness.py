@@ -9,7 +9,7 @@ import itertools
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import attrs
@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from txvbcast.core.inputs import Slowness
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.histogram import Histogram
-from txvbcast.runtime.sleeper import Sleeper
+from txvbcast.runtime.sleeper import Sleeper, Wakeup
 from txvbcast.wire.status import LinkSlowness, SlownessStatus
 
 if TYPE_CHECKING:  # the doctor does not load the replica
@@ -44,7 +44,7 @@ LOSS_FRACTION_MAX, PACKET_BYTES = 0.01, 1448
 #: A single retransmission counts only among fewer packets than this. TCP also sends one if a peer is slow to read.
 QUIET_PACKETS: Final = 4
 #: If the process seems to have computed for this part of an interval, its own work may have delayed the timer. A
-#: guest's CPU clock also counts the time that its hypervisor withholds, so the sleeper's delay is sampled instead.
+#: guest's CPU clock also counts the time that its hypervisor withholds, so the sleeper is sampled instead.
 BUSY_FRACTION: Final = 0.35
 #: The time after a pause in which a node catches up, and takes no samples. A pause is a timer that is this late.
 RECOVERY_S: Final = 2.0
@@ -129,29 +129,35 @@ class _Shortage:
     """The latest period in which timers were severely late again and again. A long delay counts only as one timer."""
 
     def __init__(self) -> None:
-        self._samples: deque[tuple[float, float]] = deque()
+        self._samples: deque[Wakeup] = deque()
         self._began_s = self._late_at_s = -math.inf
 
-    def add(self, now_s: float, overdue_s: float, late_s: float) -> int:
-        """Record a timer's delay. Return the median delay in milliseconds if the node is starved, or else 0.
-
-        :param overdue_s: the whole delay.
-        :param late_s: the delay that counts as a lack of CPU.
-        """
-        is_late = late_s > STARVED_LATE_S
-        if now_s - overdue_s - self._late_at_s > STARVED_GAP_S or overdue_s > RECOVERY_S:
+    def add(self, wakeup: Wakeup) -> None:
+        is_late = wakeup.late_s > STARVED_LATE_S
+        if wakeup.at_s - wakeup.overdue_s - self._late_at_s > STARVED_GAP_S or wakeup.overdue_s > RECOVERY_S:
+            self._began_s = wakeup.at_s
             if not is_late:
-                return 0
-            self._began_s = now_s
-        self._samples.append((now_s, late_s))
-        while now_s - self._samples[0][0] > STARVED_AFTER_S:
+                self._samples.clear()
+                return
+        self._samples.append(wakeup)
+        while wakeup.at_s - self._samples[0].at_s > STARVED_AFTER_S:
             self._samples.popleft()
         if is_late:
-            self._late_at_s = now_s
-        if not is_late or now_s - self._began_s < STARVED_AFTER_S:
+            self._late_at_s = wakeup.at_s
+
+    def starved_ms(self, now_s: float) -> int:
+        """Return the median delay in milliseconds if the node is starved, or else 0."""
+        if now_s - self._late_at_s > STARVED_GAP_S or self._late_at_s - self._began_s < STARVED_AFTER_S:
             return 0
-        median_s = statistics.median_low(each for _, each in self._samples)
-        return round(1000 * median_s) if median_s > STARVED_LATE_S else 0
+        median_s = statistics.median_low(each.late_s for each in self._samples)
+        return round(1000 * median_s) if min(median_s, self._samples[-1].late_s) > STARVED_LATE_S else 0
+
+
+def _shows_throttle(sleeps: Sequence[Wakeup], now_s: float) -> bool:
+    """Return whether the sleeper has seen severe stops of the machine up to ``now_s``, but no pause."""
+    if not sleeps or max(now_s - sleeps[-1].at_s, *(each.overdue_s for each in sleeps)) > RECOVERY_S:
+        return False
+    return statistics.median_low(each.late_s for each in sleeps) > STARVED_LATE_S
 
 
 @attrs.define
@@ -200,7 +206,7 @@ class SlownessMonitor:
         self._sample_link = sample_link
         self._clock = clock
         self._cpu_s = cpu_s
-        self._sleeper, self._overdue_at_s = sleeper, -math.inf
+        self._sleeper, self._sleep_until_s = sleeper, -math.inf
         self._report = report
         self._shortage, self._starved_ms = _Shortage(), 0
         self._timer: Timer | None = None
@@ -256,35 +262,42 @@ class SlownessMonitor:
     def _on_tick(self, set_s: float, delay_s: float, cpu_when_set_s: float) -> None:
         now_s = self._clock.seconds()
         elapsed_s = now_s - set_s
-        overdue_s = elapsed_s - delay_s
         was_busy = self._cpu_s() - cpu_when_set_s >= BUSY_FRACTION * elapsed_s
         self._schedule()
         sync_s = self._take_mean_sync_s()
+        overdue_s = elapsed_s - delay_s
+        wakeups = self._take_wakeups(Wakeup(now_s, elapsed_s, overdue_s, 0.0 if was_busy else overdue_s), was_busy)
         if now_s < self._recovered_s:
             return
-        if overdue_s > RECOVERY_S:
-            self._recovered_s = now_s + RECOVERY_S
-        self._run_sleeper_while_late(now_s, overdue_s)
-        late_s = self._sleeper.late_s if was_busy else overdue_s
-        self._lateness.add(now_s, elapsed_s, late_s)
-        was_starved, self._starved_ms = self._starved_ms > 0, self._shortage.add(now_s, overdue_s, late_s)
+        for each in wakeups:
+            if each.overdue_s > RECOVERY_S:
+                self._recovered_s = each.at_s + RECOVERY_S
+            self._lateness.add(each.at_s, each.elapsed_s, each.late_s)
+            self._shortage.add(each)
+        was_starved, self._starved_ms = self._starved_ms > 0, self._shortage.starved_ms(now_s)
         if sync_s is not None:
             self._syncs.add(now_s, max(elapsed_s, sync_s), sync_s)
         self._sample_links(now_s)
         is_due = now_s - self._checked_s >= LOG_AFTER_S
         # If all nodes are throttled at once, the followers must report that before the master counts as starved.
-        if is_due or was_starved or late_s > LATE_S_MAX:
+        if is_due or was_starved or any(each.late_s > LATE_S_MAX for each in wakeups):
             status = self.to_json()
             self._report(self._summary(status) if now_s >= self._recovered_s + REPORT_AFTER_S else None)
             if is_due:
                 self._warn(now_s, status)
 
-    def _run_sleeper_while_late(self, now_s: float, overdue_s: float) -> None:
-        if overdue_s > LATE_S_MAX:
-            self._overdue_at_s = now_s
+    def _take_wakeups(self, tick: Wakeup, was_busy: bool) -> Sequence[Wakeup]:
+        """Return the samples up to ``tick``: itself, or the sleeper's if the reactor's work may have delayed it."""
+        sleeps = [self._sleeper.wakeups.popleft() for _ in range(len(self._sleeper.wakeups))]
+        was_sleeping = tick.at_s - tick.elapsed_s < self._sleep_until_s
+        if tick.overdue_s > LATE_S_MAX:
+            self._sleep_until_s = tick.at_s + WINDOW_S
             self._sleeper.start(_sample_delays_s())
-        elif now_s - self._overdue_at_s > WINDOW_S:
+        elif tick.at_s >= self._sleep_until_s:
             self._sleeper.stop()
+        if tick.overdue_s > RECOVERY_S:  # a throttle can stretch one reactor turn to the length of a pause
+            return sleeps if _shows_throttle(sleeps, tick.at_s) else [tick]
+        return sleeps if was_busy and was_sleeping else [tick]
 
     def _summary(self, status: SlownessStatus) -> Slowness:
         return Slowness(

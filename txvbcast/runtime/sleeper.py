@@ -11,23 +11,40 @@ from __future__ import annotations
 import resource
 import sys
 import threading
-import time
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from txvbcast.runtime.threads import start_thread
 
 #: The GIL explains a whole delay if its waits cover this part. Each wait overruns a little, which adds up.
 GIL_FRACTION: Final = 0.5
+#: A sleeper keeps this many wakeups until they are taken, and drops the oldest.
+WAKEUPS_MAX: Final = 256
+
+
+class Wakeup(NamedTuple):
+    """The end of one sleep or timer.
+
+    :ivar elapsed_s: the time since it began.
+    :ivar overdue_s: the time since it was due.
+    :ivar late_s: the part of ``overdue_s`` that counts as a lack of CPU.
+    """
+
+    at_s: float
+    elapsed_s: float
+    overdue_s: float
+    late_s: float
 
 
 class Sleeper(Protocol):
-    """A timer that a stop of the machine delays, but the work of the process does not."""
+    """A timer that a stop of the machine delays, but the work of the process does not.
 
-    @property
-    def late_s(self) -> float:
-        """The delay of the latest sleep, or 0 if none has ended since :meth:`start`."""
+    :ivar wakeups: the latest wakeups, which the caller takes from the left.
+    """
+
+    wakeups: deque[Wakeup]
 
     def start(self, delays_s: Iterator[float]) -> None:
         """Sleep for each of the endless ``delays_s`` in turn, unless the sleeper has already started."""
@@ -36,14 +53,14 @@ class Sleeper(Protocol):
         """Stop sleeping, if the sleeper has started."""
 
 
-def stopped_s(late_s: float, switches: int) -> float:
+def stopped_s(overdue_s: float, switches: int) -> float:
     """Return the part of a sleep's delay that the GIL does not explain.
 
     :param switches: the thread's voluntary context switches, of which the sleep itself is one. Without any, the
         platform does not count them, and the cause of the delay is unknown.
     """
     gil_s = (switches - 1) * sys.getswitchinterval()
-    return late_s - gil_s if 0 <= gil_s < GIL_FRACTION * late_s else 0.0
+    return overdue_s - gil_s if 0 <= gil_s < GIL_FRACTION * overdue_s else 0.0
 
 
 def _switches() -> int:
@@ -53,8 +70,9 @@ def _switches() -> int:
 class ThreadSleeper:
     """The :class:`Sleeper` of a real machine. Its thread exists only between :meth:`start` and :meth:`stop`."""
 
-    def __init__(self) -> None:
-        self.late_s = 0.0
+    def __init__(self, seconds: Callable[[], float]) -> None:
+        self.wakeups: deque[Wakeup] = deque(maxlen=WAKEUPS_MAX)
+        self._seconds = seconds
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
 
@@ -73,14 +91,14 @@ class ThreadSleeper:
         if self._thread is not None and self._thread.is_alive():
             self._stopping.set()
             self._thread.join()
-        self._thread, self.late_s = None, 0.0
+        self._thread = None
 
     def _run(self, delays_s: Iterator[float]) -> None:
         for delay_s in delays_s:
             # The switches are counted around the clock readings, so that they include every wait between those.
-            switches = _switches()
-            due_s = time.monotonic() + delay_s
+            switches, began_s = _switches(), self._seconds()
             if self._stopping.wait(delay_s):
                 return
-            late_s = time.monotonic() - due_s
-            self.late_s = stopped_s(late_s, _switches() - switches)
+            now_s = self._seconds()
+            overdue_s = now_s - began_s - delay_s
+            self.wakeups.append(Wakeup(now_s, now_s - began_s, overdue_s, stopped_s(overdue_s, _switches() - switches)))

@@ -223,7 +223,7 @@ def make_node(
         stored=stored,
         data_dir=config.data_dir,
         network=network,
-        sleeper=ThreadSleeper(),
+        sleeper=ThreadSleeper(components.clock.seconds),
         threads=Threads(start_thread, components.reactor.callFromThread),
         timeouts=components.timeouts,
         periodic=components.periodic,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.runtime.sleeper import WAKEUPS_MAX, Wakeup
 from txvbcast.sim.clock import Call, NodeClock
 
 #: The CPU time of one step of the protocol, and of sending one message.
@@ -84,7 +85,7 @@ class TimerSleeper:
     """The sleeper of a simulated process. Work takes no simulated time, so only stops and quotas delay a timer."""
 
     def __init__(self, clock: Clock) -> None:
-        self.late_s = 0.0
+        self.wakeups: deque[Wakeup] = deque(maxlen=WAKEUPS_MAX)
         self._clock = clock
         self._timer: Timer | None = None
 
@@ -97,12 +98,14 @@ class TimerSleeper:
         """Cancel the current sleep."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self.late_s = None, 0.0
+        self._timer = None
 
     def _sleep(self, delays_s: Iterator[float]) -> None:
         delay_s = next(delays_s)
-        self._timer = self._clock.callLater(delay_s, self._wake, self._clock.seconds() + delay_s, delays_s)
+        self._timer = self._clock.callLater(delay_s, self._wake, self._clock.seconds(), delay_s, delays_s)
 
-    def _wake(self, due_s: float, delays_s: Iterator[float]) -> None:
-        self.late_s = self._clock.seconds() - due_s
+    def _wake(self, began_s: float, delay_s: float, delays_s: Iterator[float]) -> None:
+        now_s = self._clock.seconds()
+        overdue_s = now_s - began_s - delay_s
+        self.wakeups.append(Wakeup(now_s, now_s - began_s, overdue_s, overdue_s))
         self._sleep(delays_s)
