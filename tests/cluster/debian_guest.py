@@ -143,7 +143,7 @@ class DebianGuest:
     def migrate(self) -> None:
         """Migrate the guest through a file to a new QEMU process with the same command line."""
         self.qmp("stop")  # the emulated guest's kernel has hung after a migration during which it ran
-        self._request("qmp", "migrate", {"uri": "exec:cat >migration"})
+        self.qmp("migrate", {"uri": "exec:cat >migration"})
         while (status := self.qmp("query-migrate")["status"]) != "completed":
             assert status != "failed", "the migration has failed"
             time.sleep(0.2)
@@ -173,9 +173,9 @@ class DebianGuest:
                 self._channels[name] = link.makefile("rw")
         self.qmp("qmp_capabilities")
 
-    def qmp(self, command: str) -> Any:
+    def qmp(self, command: str, arguments: dict[str, Any] | None = None) -> Any:
         """Run a command of QEMU's monitor."""
-        return self._request("qmp", command)
+        return self._request("qmp", command, arguments)
 
     def monitor(self, line: str) -> None:
         """Run a command of QEMU's human monitor that prints nothing if it succeeds, such as ``savevm NAME``."""
@@ -212,7 +212,7 @@ class DebianGuest:
             time.sleep(0.2)
         raise AssertionError(f"cannot connect to {address!r}; see {self._folder / 'console.log'}")
 
-    def _request(self, name: str, command: str, arguments: dict[str, str] | None = None) -> Any:
+    def _request(self, name: str, command: str, arguments: dict[str, Any] | None = None) -> Any:
         channel = self._channels[name]
         print(json.dumps({"execute": command, "arguments": arguments or {}}), file=channel, flush=True)
         for response in map(json.loads, channel):  # the monitor also sends a greeting and events

@@ -123,14 +123,18 @@ def events() -> list[str]:
     return re.findall("(?m)^event: (.*)$", request(2, "GET", "/v1/events?from=1&follow=0")[1])
 
 
-def back_up(guest: DebianGuest, folder: Path) -> dict[str, object]:
+def form_cluster(guest: DebianGuest, folder: Path, heartbeat: str = "{preset: wan}") -> None:
+    """Start node 1 in the guest, and add two nodes. An emulated CPU is too slow for the default ``heartbeat``."""
     guest.wait_for_boot()
     log("the guest has booted")
     log(guest.run(f"vbcast create --host {ADDRESS} --setup-platform --no-start"))
-    # An emulated CPU is too slow for the default heartbeat timeout.
-    guest.run("echo 'heartbeat: {preset: wan}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
+    guest.run(f"echo 'heartbeat: {heartbeat}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
     for node in (2, 3):
         join(guest, folder, node)
+
+
+def back_up(guest: DebianGuest, folder: Path) -> dict[str, object]:
+    form_cluster(guest, folder)
     before_backup = json.loads(guest.run("vbcast platform --json"))
     guest.run(f"systemd-run python3 -c {shlex.quote(_HOLDER)}")
     wait("the guest holds its lease", lambda: request(2, "GET", f"/v1/leases/{GUEST_LEASE}")[0] == 200)

@@ -2,40 +2,17 @@
 
 from __future__ import annotations
 
-import json
-import os
-import shutil
-import subprocess
-import sys
-from pathlib import Path
-
-from twisted.trial import unittest
-
-from tests import ROOT
-from tests.blackbox import machine
 from tests.cluster import debian_guest
+from tests.cluster.guest_case import GuestCase
 from tests.cluster.guest_rollback import WRITES
 from tests.tiers import sensitive, thorough
 
 
 @thorough
 @sensitive
-class GuestBackupTests(unittest.TestCase):
-    timeout = 1800
-
+class GuestBackupTests(GuestCase):
     def test_backup_is_one_announced_absence_and_a_rollback_loses_no_write(self) -> None:
-        if os.geteuid() != 0 or not all(map(shutil.which, debian_guest.PROGRAMS)):
-            raise unittest.SkipTest(f"needs root and {', '.join(debian_guest.PROGRAMS)}")
-        folder = Path(self.mktemp()).absolute()
-        built = subprocess.run([ROOT / "scripts/deb", folder], capture_output=True, text=True)
-        self.assertEqual(built.returncode, 0, built.stderr)
-        debian_guest.build_image(folder, Path(built.stdout.splitlines()[-1]))
-        command = machine.isolated(sys.executable, "-m", "tests.cluster.guest_rollback", str(folder))
-        with (folder / "steps.log").open("w") as log:
-            done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True)
-        self.assertEqual(done.returncode, 0, (folder / "steps.log").read_text())
-        (folder / "observed.json").write_text(done.stdout)
-        observed = json.loads(done.stdout)
+        observed = self.observe("tests.cluster.guest_rollback")
 
         self.assertEqual(observed["failures"], [])
         self.assertEqual(observed["frozen"], 1)

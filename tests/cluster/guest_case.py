@@ -1,0 +1,36 @@
+"""The base of the tests that run the Debian package in a real QEMU guest."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.blackbox import machine
+from tests.cluster import debian_guest
+
+
+class GuestCase(unittest.TestCase):
+    timeout = 1800
+
+    def observe(self, module: str) -> Any:
+        """Build a guest, run ``module`` with it in private namespaces, and return the JSON that it prints."""
+        if os.geteuid() != 0 or not all(map(shutil.which, debian_guest.PROGRAMS)):
+            raise unittest.SkipTest(f"needs root and {', '.join(debian_guest.PROGRAMS)}")
+        folder = Path(self.mktemp()).absolute()
+        built = subprocess.run([ROOT / "scripts/deb", folder], capture_output=True, text=True)
+        self.assertEqual(built.returncode, 0, built.stderr)
+        debian_guest.build_image(folder, Path(built.stdout.splitlines()[-1]))
+        command = machine.isolated(sys.executable, "-m", module, str(folder))
+        with (folder / "steps.log").open("w") as log:
+            done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True)
+        self.assertEqual(done.returncode, 0, (folder / "steps.log").read_text())
+        (folder / "observed.json").write_text(done.stdout)
+        return json.loads(done.stdout)
