@@ -8,20 +8,15 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 from twisted.trial import unittest
 
 from tests.store.samples import SYNCS
+from txvbcast.bench.slowdowns import tracers_of
 from txvbcast.deploy.local_cluster import LocalNode
 
 #: Longer than any test takes.
 FOREVER_US = 600_000_000
-
-
-def _is_traced(pid: int) -> bool:
-    tasks = Path(f"/proc/{pid}/task").iterdir()
-    return all("TracerPid:\t0\n" not in (task / "status").read_text() for task in tasks)
 
 
 @contextlib.contextmanager
@@ -33,7 +28,7 @@ def stalled_disk(node: LocalNode) -> Iterator[None]:
     command = ["strace", "-f", "-qq", "-o", os.devnull, f"-etrace={SYNCS}", delay, "-p", str(node.pid)]
     tracer = subprocess.Popen(command, stderr=subprocess.DEVNULL)
     try:
-        while not _is_traced(node.pid):
+        while 0 in tracers_of(node.pid):
             if tracer.poll() is not None:
                 raise unittest.SkipTest("strace is not permitted to attach to processes here")
             time.sleep(0.01)
