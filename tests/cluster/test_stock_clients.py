@@ -24,9 +24,10 @@ from typing import Any
 from tests import ROOT
 from tests.api.etcd.servers import etcd_address
 from tests.cluster.running import ClusterCase
+from tests.cluster.throttle import throttled
 from tests.tiers import extended, thorough
 from tests.tools import path_with, tool
-from txvbcast.api.etcd.proto.messages import WatchRequest, WatchResponse
+from txvbcast.api.etcd.proto.messages import PutRequest, PutResponse, WatchRequest, WatchResponse
 from txvbcast.bench.apiserver import NAMESPACE, ApiServer
 from txvbcast.bench.grpc_load import GrpcLoad, open_channel
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
@@ -111,11 +112,11 @@ class GrpcTests(StockClientCase):
 
         self.wait_until(f"all calls are answered by nodes {members}", is_reached, 60)
 
-    def status_of(self, path: str) -> int:
-        """Return the status of a GET request to node 1's etcd port."""
+    def status_of(self, path: str, node_id: int = 1) -> int:
+        """Return the status of a GET request to a node's etcd port."""
         context = self.cluster.credentials.context
         with contextlib.closing(
-            http.client.HTTPSConnection(self.addresses[0], context=context, timeout=60)
+            http.client.HTTPSConnection(self.addresses[node_id - 1], context=context, timeout=60)
         ) as connection:
             connection.request("GET", path)
             return connection.getresponse().status
@@ -150,6 +151,33 @@ class GrpcTests(StockClientCase):
         self.wait_for_members(others, {1, 2, 3})
         self.wait_for_members(alone, {1})
         self.assertEqual(self.status_of("/readyz"), 200)
+
+    def test_starved_node_sends_calls_away_but_keeps_streams_and_single_endpoint_clients(self) -> None:
+        self.start_nodes()
+        self.add_user("alone")
+        channel = self.enterContext(open_channel(self.addresses, self.certs.files(ADMIN)))
+        others = self.enterContext(GrpcLoad(channel, 10, PATIENCE_S))
+        single = self.enterContext(open_channel(self.addresses[2:], self.certs.files("alone")))
+        watch = channel.stream_stream(
+            "/etcdserverpb.Watch/Watch", WatchRequest.SerializeToString, WatchResponse.FromString
+        )
+        watches = {}
+
+        def watch_on_node_3() -> bool:
+            responses = watch(iter([WatchRequest(create_request={"key": b"watched"})]), 2 * PATIENCE_S)
+            self.addCleanup(responses.cancel)
+            watches[next(responses).header.member_id] = responses
+            return 3 in watches
+
+        self.wait_until("node 3 serves a watch", watch_on_node_3)
+        with throttled(self.cluster[3]):
+            self.wait_for_members(others, {1, 2})
+            put = single.unary_unary("/etcdserverpb.KV/Put", PutRequest.SerializeToString, PutResponse.FromString)
+            self.assertEqual(put(PutRequest(key=b"watched", value=b"v"), PATIENCE_S).header.member_id, 3)
+            self.assertEqual([event.kv.value for event in next(watches[3]).events], [b"v"])
+            self.wait_until("node 3 is ready", lambda: self.status_of("/readyz", 3) == 200)
+        with self.absent(3):
+            self.assertEqual(watches[3].details(), "etcdserver: server stopped")
 
     def test_no_call_fails_in_a_freeze_announced_by_a_proxy_or_in_a_shutdown(self) -> None:
         self.start_nodes()

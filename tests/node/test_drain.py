@@ -7,6 +7,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec import UNSET, structs
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -15,9 +16,17 @@ from txvbcast.config import EtcdConfig
 from txvbcast.core.standing import OwnStanding
 from txvbcast.core.states import OwnState
 from txvbcast.core.view import ReplicaView
-from txvbcast.node.absence.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, RECONNECT_S, Drain
+from txvbcast.node.absence.drain import (
+    MISSED_POLLS_MAX,
+    POLL_INTERVAL_S,
+    RECONNECT_S,
+    STARVED_POLL_INTERVAL_S,
+    Drain,
+    Extent,
+)
+from txvbcast.node.absence.shedding import BACKOFF_S_MAX, BACKOFF_S_MIN, RECOVERED_AFTER_S, SEVERE_SAMPLES
 from txvbcast.node.event_log import EventLog
-from txvbcast.wire.messages import OPERATIONS_LEVEL, Clients, DrainMessage, Standing
+from txvbcast.wire.messages import OPERATIONS_LEVEL, Clients, Draining, DrainMessage, Standing
 
 IDS = (1, 2, 3)
 #: The fingerprints of a client that is connected to all nodes, and of one that knows only node 1.
@@ -34,6 +43,8 @@ class FakePort:
         self.must_leave: Callable[[int], bool] = lambda client: False
         self.on_closed: Callable[[], None] = lambda: None
         self.idle_closings = 0
+        self.has_sent_away = False
+        self.extent: Extent | None = None
 
     @property
     def is_draining(self) -> bool:
@@ -45,23 +56,25 @@ class FakePort:
     def serve_surplus(self, elsewhere: Callable[[int], float]) -> None:
         self.elsewhere = elsewhere
 
-    def drain(self, must_leave: Callable[[int], bool]) -> None:
-        self.must_leave = must_leave
-        self.leaving |= set(filter(must_leave, self.served))
-        self.served -= self.leaving
+    def drain(self, must_leave: Callable[[int], bool], extent: Extent) -> None:
+        self.must_leave, self.extent = must_leave, extent
+        self.has_sent_away |= any(map(must_leave, self.served))
+        if extent is not Extent.CALLS:  # otherwise the client keeps its streams, and its next connection is held
+            self.leaving |= set(filter(must_leave, self.served))
+            self.served -= self.leaving
 
     def close_idle_http_1(self) -> None:
         self.idle_closings += 1
 
     def resume(self) -> None:
-        self.must_leave = lambda client: False
+        self.must_leave, self.extent, self.has_sent_away = lambda client: False, None, False
 
     def close(self) -> None:
         self.leaving.clear()
         self.on_closed()
 
 
-class DrainTests(SynchronousTestCase):
+class DrainCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock, self.settings = Clock(), EtcdConfig()
         self.silent: set[int] = set()
@@ -110,6 +123,8 @@ class DrainTests(SynchronousTestCase):
         self.enter("leaving")
         return drained
 
+
+class DrainTests(DrainCase):
     def test_only_clients_of_other_members_are_drained_and_awaited(self) -> None:
         drained = self.announce()
         self.assertEqual((self.port.leaving, self.port.served), ({MOBILE}, {FIXED}))
@@ -216,7 +231,7 @@ class DrainTests(SynchronousTestCase):
         self.assertEqual(self.port.leaving, set())
         self.settings = EtcdConfig(drain="always")
         self.clock.advance(POLL_INTERVAL_S)
-        self.assertEqual(self.port.leaving, {MOBILE, FIXED})
+        self.assertEqual((self.port.leaving, self.port.extent), ({MOBILE, FIXED}, Extent.EVERYTHING))
 
     def assert_drain_begins_after(self, delay_s: float, drained: Any) -> None:
         self.clock.pump([0.0, *[0.25] * (int(delay_s * 4) - 1)])
@@ -290,4 +305,170 @@ class DrainTests(SynchronousTestCase):
         self.assertEqual(self.port.leaving, {MOBILE, FIXED})
         self.drains[1].stop()
         self.successResultOf(drained)
+        self.assertEqual(self.clock.getDelayedCalls(), [])
+
+
+class StarvedTests(DrainCase):
+    """Every node takes four samples per second. Those of a starved node carry the monitor's verdict."""
+
+    def setUp(self) -> None:
+        self.earlier: set[int] = set()  # the members of version 0.6
+        self.requests: list[Draining] = []
+        super().setUp()
+        self.run_for(1)
+
+    def sender(self, sender: int) -> Callable[[int, DrainMessage], None]:
+        send = super().sender(sender)
+
+        def send_as_version(to: int, message: DrainMessage) -> None:
+            if isinstance(message, Draining):
+                self.requests.append(message)
+            elif sender in self.earlier:
+                message = structs.replace(message, has_cpu=UNSET, is_late=UNSET)
+            send(to, message)
+
+        return send_as_version
+
+    def run_for(self, seconds: float, *starved: int, late: tuple[int, ...] = ()) -> None:
+        for _ in range(round(4 * seconds)):
+            for k, drain in self.drains.items():
+                drain.on_sample(0.05 if k in (*starved, *late) else 0.0, k in starved)
+            self.clock.pump([0.0, 0.125, 0.125])
+
+    def shedding(self) -> set[int]:
+        return {k for k, port in self.ports.items() if port.must_leave(MOBILE)}
+
+    def test_starved_node_moves_only_the_calls_of_clients_that_have_another_member(self) -> None:
+        self.run_for(0.25, 1)
+        self.assertEqual((self.shedding(), self.port.extent, self.port.must_leave(FIXED)), ({1}, Extent.CALLS, False))
+        self.assertEqual(set(self.requests), {Draining(is_done=False)})
+
+    def test_recovered_node_serves_everyone_and_stops_asking(self) -> None:
+        self.run_for(1, 1)
+        self.run_for(RECOVERED_AFTER_S - 1)
+        self.assertEqual(self.shedding(), {1})
+        self.run_for(1)
+        self.assertEqual((self.shedding(), self.clock.getDelayedCalls()), (set(), []))
+
+    def test_severe_delays_in_a_row_count_before_the_monitor_has_a_verdict(self) -> None:
+        for late_s in [*[30.0] * (SEVERE_SAMPLES - 1), 0.0, *[0.3] * SEVERE_SAMPLES]:
+            self.assertEqual(self.shedding(), set())
+            self.drains[1].on_sample(late_s, False)
+            self.clock.advance(0)
+        self.assertEqual(self.shedding(), {1})
+
+    def test_node_keeps_shedding_while_its_stops_make_it_catch_up(self) -> None:
+        for state in ("returning", "catching_up", "normal"):
+            self.enter(state)
+            self.run_for(1, 1)
+            self.assertEqual(self.shedding(), {1}, state)
+
+    def test_other_modes_shed_nothing(self) -> None:
+        self.run_for(1, 1)
+        for mode in ("always", "never"):
+            self.settings = EtcdConfig(drain=mode)
+            self.run_for(1, 1)
+            self.assertEqual((self.port.extent, self.clock.getDelayedCalls()), (None, []), mode)
+
+    def test_delay_for_load_balancers_does_not_apply(self) -> None:
+        self.settings = EtcdConfig(drain_delay_s=30.0)
+        self.run_for(1, 1)
+        self.assertEqual((self.shedding(), self.port.idle_closings), ({1}, 0))
+
+    def test_two_starved_nodes_shed_only_clients_of_the_third(self) -> None:
+        self.ports[2].served.add(FIXED)
+        self.run_for(3, 1, 2)
+        self.assertEqual((self.shedding(), [self.ports[k].must_leave(FIXED) for k in (1, 2)]), ({1, 2}, [False] * 2))
+
+    def test_everyone_is_served_once_the_last_member_is_starved_too(self) -> None:
+        self.run_for(3, 1, 2)
+        self.run_for(0.25, *IDS)
+        self.assertEqual(self.shedding(), set())
+
+    def test_nodes_that_are_throttled_together_never_shed(self) -> None:
+        self.run_for(1, late=IDS)
+        for starved in ((1,), (1, 2), IDS):
+            self.run_for(3, *starved, late=IDS)
+            self.assertEqual([port.has_sent_away for port in self.ports.values()], [False] * 3)
+
+    def test_late_timers_of_the_other_members_do_not_end_a_drain(self) -> None:
+        self.run_for(3, 1)
+        self.run_for(3, 1, late=IDS)
+        self.assertEqual(self.shedding(), {1})
+
+    def test_everyone_is_served_once_the_other_members_fall_silent(self) -> None:
+        self.run_for(3, 1)
+        self.silent = {2, 3}
+        self.run_for(3, 1)
+        self.assertEqual(self.shedding(), set())
+
+    def test_member_that_cannot_say_whether_it_is_starved_gets_no_clients(self) -> None:
+        self.earlier = {2, 3}
+        self.run_for(3, 1)
+        self.assertEqual(self.shedding(), set())
+        self.earlier = {2}
+        self.run_for(3, 1)
+        self.assertEqual(self.shedding(), {1})
+
+    def test_node_asks_rarely_while_no_client_can_move(self) -> None:
+        self.port.served = {FIXED}
+        self.run_for(5 * STARVED_POLL_INTERVAL_S - 1, 1)
+        self.assertEqual(len(self.requests), 5 * 2)
+
+    def wait_for_next_drain(self) -> float:
+        """End node 1's drain, because the others briefly cannot serve. Return the time until its next drain."""
+        self.run_for(3, 1)
+        for refusing in ("no quorum", ""):
+            self.replicas[2].coordinator.refusing = self.replicas[3].coordinator.refusing = refusing
+            self.run_for(0.25, 1)
+            self.assertEqual(self.shedding(), set())
+        began_s = self.clock.seconds()
+        while not self.shedding() and self.clock.seconds() - began_s < 2 * BACKOFF_S_MAX:
+            self.run_for(1, 1)
+        return self.clock.seconds() - began_s
+
+    def test_wait_before_the_next_drain_doubles_up_to_a_limit_and_is_reset_by_a_quiet_period(self) -> None:
+        self.assertEqual([self.wait_for_next_drain() for _ in range(8)], [10, 20, 40, 80, 160, 320, 600, 600])
+        self.clock.advance(RECOVERED_AFTER_S)
+        self.run_for(1)
+        self.clock.advance(2 * BACKOFF_S_MAX)
+        self.assertEqual(self.wait_for_next_drain(), BACKOFF_S_MIN)
+
+    def test_shortage_that_ends_with_each_drain_also_waits_longer_each_time(self) -> None:
+        """The node's own clients starve it."""
+        drains = 0
+        for _ in range(600):
+            was_shedding = self.shedding()
+            self.run_for(1, *(() if was_shedding else (1,)))
+            drains += bool(self.shedding() - was_shedding)
+        self.assertEqual(drains, 6)
+
+    def test_starved_node_that_announces_drains_streams_too_and_sheds_again_afterwards(self) -> None:
+        self.run_for(3, 1)
+        drained = self.announce()
+        self.assertEqual((self.port.leaving, self.port.extent), ({MOBILE}, Extent.RESUMABLE))
+        self.assertNoResult(drained)
+        self.port.close()
+        self.successResultOf(drained)
+        self.enter("normal")
+        self.assertEqual((self.shedding(), self.port.extent), ({1}, Extent.CALLS))
+
+    def test_announcement_moves_clients_to_starved_members_which_serve_them_first(self) -> None:
+        self.run_for(3, 2, 3)
+        self.assertEqual(self.shedding(), {2, 3})
+        drained = self.announce()
+        self.assertEqual((self.shedding(), self.port.leaving), ({1}, {MOBILE}))
+        self.port.close()
+        self.successResultOf(drained)
+
+    def test_announcement_drains_although_all_are_starved_and_waiting(self) -> None:
+        self.run_for(3, 1)
+        self.run_for(1, *IDS)
+        self.assertNoResult(self.announce())
+        self.assertEqual(self.port.leaving, {MOBILE})
+
+    def test_samples_after_the_stop_start_no_timer(self) -> None:
+        self.run_for(1, 1)
+        self.drains[1].stop()
+        self.run_for(1, 1)
         self.assertEqual(self.clock.getDelayedCalls(), [])

@@ -198,6 +198,8 @@ class SlownessMonitor:
         self._checked_s = 0.0
         self._present: set[tuple[SymptomKind, int | None]] = set()
         self._logged_s: dict[tuple[SymptomKind, int | None], float] = {}
+        #: Called with each timer's delay for lack of CPU, and with whether the node is starved.
+        self.on_sample: Callable[[float, bool], None] = lambda late_s, is_starved: None
 
     def start(self) -> None:
         """Start sampling, after the same delay as after a pause."""
@@ -255,6 +257,7 @@ class SlownessMonitor:
         if sync_s is not None:
             self._syncs.add(now_s, max(elapsed_s, sync_s), sync_s)
         self._sample_links(now_s)
+        self.on_sample(late_s, self._starved_ms > 0)
         is_due = now_s - self._checked_s >= LOG_AFTER_S
         # If all nodes are throttled at once, the followers must report that before the master counts as starved.
         if is_due or was_starved or late_s > LATE_S_MAX:

@@ -24,6 +24,7 @@ from txvbcast.api.etcd.proto.messages import (
 )
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import frames
+from txvbcast.node.absence.drain import Extent
 
 STOPPED = (14, "etcdserver: server stopped")
 
@@ -163,6 +164,13 @@ class ConnectionTests(SynchronousTestCase):
         self.side.connect()
         self.assertNotIn(b"Connection:", self.side.feed(request("/v3/kv/put", b"{}")))
 
+    def test_starved_node_does_not_ask_http_1_clients_to_close(self) -> None:
+        self.connections.drain(lambda client: True, Extent.CALLS)
+        self.side.connect()
+        response = self.side.feed(request("/v3/kv/put", b"{}"))
+        self.assertTrue(response.startswith(b"HTTP/1.1 200 "), response)
+        self.assertNotIn(b"Connection:", response)
+
     def test_ipv4_client_has_the_same_fingerprint_on_an_ipv6_socket(self) -> None:
         self.side.connect("::ffff:192.0.2.9")
         self.assertEqual(fingerprint(self.side.transport), self.first)
@@ -203,9 +211,11 @@ class LibraryTests(SynchronousTestCase):
 
     GO, JAVA, RUST = "grpc-go/1.59.0", "grpc-java-netty/1.60.0", "tonic/0.13.1"
     PYTHON, NODE = "grpc-python/1.86.1 grpc-c/50.0.0 (linux; chttp2)", "grpc-node-js/1.14.7"
+    CPP = "grpc-c++/1.73.0 grpc-c/48.0.0 (linux; chttp2)"
 
     def setUp(self) -> None:
         self.absent, self.other = Side(), Side()
+        self.extent = Extent.RESUMABLE
 
     def connect(self, side: Side, user_agent: str | None = None, authority: str = "") -> MovingClient:
         """Open a connection, and make one call if there is a user agent."""
@@ -219,7 +229,7 @@ class LibraryTests(SynchronousTestCase):
         return client
 
     def drain(self) -> None:
-        self.absent.port.connections.drain(self.other.port.connections.clients().__contains__)
+        self.absent.port.connections.drain(self.other.port.connections.clients().__contains__, self.extent)
 
     def is_drained(self, user_agent: str, other_authority: str | None) -> bool:
         self.setUp()
@@ -290,6 +300,28 @@ class LibraryTests(SynchronousTestCase):
             main.pump()
             self.assertEqual((main.has_settings, bool(main.goaways)), (is_renewed, is_renewed))
 
+    def test_cpp_client_is_not_drained_although_its_channel_spans_both_nodes(self) -> None:
+        for other_authority in ("one", None):
+            self.assertFalse(self.is_drained(self.CPP, other_authority))
+            self.assertFalse(self.absent.port.connections.is_draining)
+
+    def test_cpp_client_is_not_reported_so_that_version_0_6_would_drain_it(self) -> None:
+        """That version takes it for any client of gRPC's core."""
+        self.connect(self.absent, self.PYTHON, "one")
+        self.connect(self.other, self.CPP, "one")
+        self.connect(self.other)
+        self.drain()
+        self.assertFalse(self.absent.port.connections.has_sent_away)
+
+    def test_starved_node_serves_a_new_single_endpoint_client_that_looks_like_a_drained_one(self) -> None:
+        self.is_drained(self.PYTHON, "one")
+        self.extent = Extent.CALLS
+        main = self.held()
+        self.poll(RENEW_POLLS)
+        single = self.held()
+        self.poll(SETTLE_POLLS)
+        self.assertEqual((main.is_held, single.is_held), (True, False))
+
     def test_channel_per_endpoint_is_served(self) -> None:
         for user_agent in (self.PYTHON, self.NODE, self.RUST):
             self.assertFalse(self.is_drained(user_agent, "two"), user_agent)
@@ -329,9 +361,21 @@ class StreamTests(SynchronousTestCase):
         self.side = StoredSide()
         self.client = MovingClient(self.side)
 
-    def drain(self) -> None:
-        self.side.port.connections.drain(lambda client: True)
+    def drain(self, extent: Extent = Extent.RESUMABLE) -> None:
+        self.side.port.connections.drain(lambda client: True, extent)
         self.client.pump()
+
+    def keep_alive(self, user_agent: str) -> int:
+        """Open a keep-alive stream as a library does."""
+        stream = self.client.h2.get_next_available_stream_id()
+        pseudo = [(":method", "POST"), (":scheme", "http"), (":path", KEEP_ALIVE), (":authority", "one")]
+        self.client.h2.send_headers(stream, [*pseudo, ("content-type", "application/grpc"), ("user-agent", user_agent)])
+        self.client.pump()
+        return stream
+
+    def endless_streams(self) -> list[int]:
+        streams = [self.client.begin(path) for path in (WATCH, KEEP_ALIVE)]
+        return [*streams, self.client.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e"))]
 
     def watch(self, stream: int, **options: Any) -> None:
         message = WatchRequest(create_request={"key": b"quiet", **options})
@@ -343,11 +387,61 @@ class StreamTests(SynchronousTestCase):
         return [(each.watch_id, each.header.revision) for each in responses if not each.created]
 
     def test_endless_streams_end_as_unavailable(self) -> None:
-        streams = [self.client.begin(path) for path in (WATCH, KEEP_ALIVE)]
-        streams.append(self.client.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e")))
+        streams = self.endless_streams()
         self.drain()
         self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED] * 3)
         self.assertTrue(self.side.transport.ended)
+
+    def test_starved_node_sends_goaway_once_and_ends_no_stream(self) -> None:
+        path = "/grpc.health.v1.Health/Watch"
+        streams = [*self.endless_streams(), self.client.call(path, HealthCheckRequest())]
+        self.watch(streams[0])
+        self.drain(Extent.CALLS)
+        self.drain(Extent.CALLS)
+        self.client.ask(PUT, key=b"quiet")
+        self.assertEqual([self.client.status(stream) for stream in streams], [None] * 4)
+        self.assertEqual((self.client.goaways, self.side.transport.ended), ([frames.STREAM_ID_MAX], False))
+        self.assertEqual([len(each.events) for each in self.client.take_responses(WATCH, streams[0])], [0, 1])
+        statuses = [each.status for each in self.client.take_responses(path, streams[3])]
+        self.assertEqual(statuses, [HealthCheckResponse.SERVING])
+
+    def test_lingering_connection_is_reported_without_a_count_and_closes_with_its_last_stream(self) -> None:
+        connections, stream = self.side.port.connections, self.client.begin(KEEP_ALIVE)
+        reported = dict.fromkeys(connections.clients(), 0)
+        self.drain(Extent.CALLS)
+        self.assertEqual((dict(connections.clients()), connections.is_draining), (reported, False))
+        self.client.send(stream, b"")
+        self.assertTrue(self.side.transport.ended)
+        self.side.protocol.connectionLost()
+        self.assertEqual(dict(connections.clients()), {})
+
+    def test_announcement_ends_and_awaits_the_streams_that_a_starved_node_has_kept(self) -> None:
+        streams = self.endless_streams()
+        self.drain(Extent.CALLS)
+        self.side.port.connections.resume()
+        self.drain()
+        self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED] * 3)
+        self.assertEqual((self.side.port.connections.is_draining, self.side.transport.ended), (True, True))
+
+    def test_rust_client_is_sent_goaway_but_keeps_its_stream_and_is_not_awaited(self) -> None:
+        stream = self.keep_alive(LibraryTests.RUST)
+        self.drain()
+        self.assertEqual((self.client.goaways, self.client.status(stream)), ([frames.STREAM_ID_MAX], None))
+        self.assertFalse(self.side.port.connections.is_draining)
+
+    def test_first_stream_of_a_cpp_client_is_kept_although_it_crosses_the_goaway(self) -> None:
+        self.client.reads = False
+        self.drain()
+        stream = self.keep_alive(LibraryTests.CPP)
+        self.client.read_on()
+        self.assertEqual((self.client.status(stream), self.side.port.connections.is_draining), (None, False))
+
+    def test_streams_of_all_libraries_end_if_everything_must_leave(self) -> None:
+        for user_agent in (LibraryTests.CPP, LibraryTests.RUST):
+            self.setUp()
+            stream = self.keep_alive(user_agent)
+            self.drain(Extent.EVERYTHING)
+            self.assertEqual(self.client.status(stream), STOPPED, user_agent)
 
     def test_health_watch_reports_not_serving_and_ends(self) -> None:
         path = "/grpc.health.v1.Health/Watch"

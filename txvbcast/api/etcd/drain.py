@@ -10,6 +10,7 @@ from txvbcast.api.etcd.fingerprints import Client, IsReported
 from txvbcast.api.grpc.gateway_http1 import JsonChannel
 from txvbcast.api.http2.connection import CONNECTION_WORK, Http2Connection
 from txvbcast.api.http2.headers import RequestHeaders
+from txvbcast.node.absence.drain import Extent
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.pacer import VISIT_WORK, Job, Pacer
 
@@ -34,13 +35,17 @@ class Connections:
     over many connections takes several reactor turns.
 
     :param loopback_scope: see :func:`txvbcast.api.etcd.fingerprints.loopback_scope`.
+    :ivar has_sent_away: whether a connection has been drained or held off since the last :meth:`resume`.
     """
 
     def __init__(self, clock: Clock, loopback_scope: bytes = b"") -> None:
         self.on_closed: Callable[[], None] = lambda: None
+        self.has_sent_away = False
         self._loopback_scope = loopback_scope
         self._clients: dict[Http2Connection, Client] = {}
-        self._draining: set[Http2Connection] = set()
+        self._draining: set[Http2Connection] = set()  # drained with their streams, and about to close
+        self._lingering: set[Http2Connection] = set()  # drained, but open for as long as their streams
+        self._lingering_clients: Counter[int] = Counter()
         self._served: Counter[int] = Counter()  # the other connections, by fingerprint
         self._unused: set[Http2Connection] = set()  # those without a request so far
         self._drained: dict[int, Client] = {}  # by origin, to recognize a new connection before its first request
@@ -48,18 +53,19 @@ class Connections:
         self._on_trial: set[Http2Connection] = set()  # those that are served until their first request
         self._http_1: set[JsonChannel] = set()
         self._is_reported: IsReported | None = None
+        self._extent = Extent.RESUMABLE
         self._pacer = Pacer(clock)
         self._sweeps = 0  # at most one in progress, and one that follows it
         self._is_counting = False
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the node wants its clients to use other nodes."""
-        return self._is_reported is not None
+        """Whether the node is about to be paused or stopped, and wants all of its clients to use other nodes."""
+        return self._is_reported is not None and self._extent is not Extent.CALLS
 
     @property
     def is_draining(self) -> bool:
-        """Whether a client that was asked to leave is still connected, or some have yet to be asked."""
+        """Whether a connection whose streams were ended is still open, or some have yet to be drained."""
         return bool(self._draining or self._sweeps)
 
     def add(self, connection: Http2Connection | JsonChannel, transport: Any) -> None:
@@ -71,7 +77,8 @@ class Connections:
         client = self._clients[connection] = self._drained.get(client.origin, client)
         self._count(connection, 1)
         self._unused.add(connection)
-        if self._is_reported is not None and client.can_move(self._is_reported):
+        if self._is_reported is not None and self._must_move(client):
+            self.has_sent_away = True
             connection.hold(None if client.can_wait(self._is_reported) else HOLD_S_MAX)
 
     def on_request(self, connection: Http2Connection, headers: RequestHeaders) -> None:
@@ -83,6 +90,8 @@ class Connections:
             self._count(connection, -1)
             self._clients[connection] = self._clients[connection].identified(user_agent, headers.host)
             self._count(connection, 1)
+            if not self._must_end_streams(self._clients[connection]):  # the request may have crossed a GOAWAY
+                self._finish_drain(connection)
 
     def remove(self, connection: Http2Connection | JsonChannel) -> None:
         """Unregister a connection that has closed."""
@@ -91,29 +100,51 @@ class Connections:
             return
         self._count(connection, -1)
         self._draining.discard(connection)
+        self._lingering.discard(connection)
         del self._clients[connection], self._polls[connection]
         self._on_trial.discard(connection)
         self._unused.discard(connection)
         self.on_closed()
 
     def clients(self) -> Counter[int]:
-        """Count the connections that are served or held off, by the fingerprints of their clients."""
-        return self._served.copy()
+        """Count the connections that are served or held off, by the fingerprints of their clients.
+
+        A client that only keeps streams on a drained connection is listed with a count of 0.
+        """
+        return Counter(dict.fromkeys(self._lingering_clients, 0) | self._served)
 
     def _count(self, connection: Http2Connection, change: int) -> None:
+        counts = self._lingering_clients if connection in self._lingering else self._served
         for each in () if connection in self._draining else self._clients[connection].fingerprints:
-            self._served[each] += change
-            if not self._served[each]:
-                del self._served[each]
+            counts[each] += change
+            if not counts[each]:
+                del counts[each]
 
-    def _note_draining(self, connection: Http2Connection) -> None:
-        if connection.is_draining and connection in self._clients:
-            self._count(connection, -1)
-            self._draining.add(connection)
+    def _must_move(self, client: Client) -> bool:
+        if self._is_reported is None:
+            return False
+        return self._extent is Extent.EVERYTHING or client.can_move(self._is_reported)
 
-    def drain(self, is_reported: IsReported) -> None:
+    def _must_end_streams(self, client: Client) -> bool:
+        return self.is_leaving and (self._extent is Extent.EVERYTHING or client.resumes_streams)
+
+    def _finish_drain(self, connection: Http2Connection) -> None:
+        """End the streams of a connection that has been sent GOAWAY, or let it linger."""
+        if not connection.is_draining or connection not in self._clients:
+            return
+        must_end = self._must_end_streams(self._clients[connection])
+        self._count(connection, -1)
+        (self._lingering if must_end else self._draining).discard(connection)
+        (self._draining if must_end else self._lingering).add(connection)
+        self._count(connection, 1)
+        if must_end:
+            connection.end_streams()
+        else:
+            connection.keep_streams()
+
+    def drain(self, is_reported: IsReported, extent: Extent = Extent.RESUMABLE) -> None:
         """Drain and hold off the clients that can move to a member that has reported them, and serve all others."""
-        self._is_reported = is_reported
+        self._is_reported, self._extent = is_reported, extent
         self._sweep()
 
     def _sweep(self) -> None:
@@ -137,24 +168,27 @@ class Connections:
         client = self._clients.get(connection)
         if client is None:
             return 1
-        if self._is_reported is None or not client.can_move(self._is_reported):
+        if not self._must_move(client):
             work = CONNECTION_WORK if connection.is_held else VISIT_WORK
             connection.release()
             return work
         if connection not in self._unused and len(self._drained) < DRAINED_MAX:
             self._drained[client.origin] = client
-        if connection in self._on_trial or connection.is_held or connection.is_draining:
+        if connection in self._on_trial or connection.is_held or connection in self._draining:
             return VISIT_WORK
-        work = connection.ending_work
+        if connection in self._lingering and not self._must_end_streams(client):
+            return VISIT_WORK
+        work, self.has_sent_away = connection.ending_work, True
         connection.drain()
-        self._note_draining(connection)
+        self._finish_drain(connection)
         return work
 
     def serve_surplus(self, elsewhere: Callable[[int], float]) -> None:
         """Serve a balancing client's latest connections once, if more are held than it has to another member.
 
         Go's client opens a channel to one endpoint for calls such as Status. Before its first request, only the count
-        tells it from the main channel. Call this once per poll.
+        tells it from the main channel. A starved node counts the connections of all libraries, because a new client
+        with a drained client's address and certificate could otherwise wait indefinitely. Call this once per poll.
 
         :param elsewhere: returns the most connections with a fingerprint that another member has.
         """
@@ -169,9 +203,10 @@ class Connections:
         polls.update(self._on_trial)
         self._on_trial = {each for each in self._on_trial if polls[each] < SETTLE_POLLS}
         settled: defaultdict[int, list[tuple[Http2Connection, int]]] = defaultdict(list)
+        counts_all = self._extent is Extent.CALLS
         for connection in tuple(self._clients):
             client = self._clients.get(connection)
-            if client is not None and connection.is_held and client.may_balance(is_reported):
+            if client is not None and connection.is_held and (counts_all or client.may_balance(is_reported)):
                 polls[connection] += 1
                 if polls[connection] >= SETTLE_POLLS:
                     settled[client.origin].append((connection, polls[connection]))
@@ -180,14 +215,14 @@ class Connections:
             has_surplus = len(connections) > elsewhere(origin)
             recent = connections[-1][1] + TOGETHER_POLLS
             for connection, held_polls in connections:
-                is_held = self.is_leaving and connection in self._clients and connection.is_held
+                is_held = self._is_reported is not None and connection in self._clients and connection.is_held
                 if is_held and has_surplus and held_polls <= recent:
                     del polls[connection]
                     self._on_trial.add(connection)
                     connection.release()
-                elif is_held and held_polls >= RENEW_POLLS:
+                elif is_held and held_polls >= RENEW_POLLS and self._clients[connection].may_balance(is_reported):
                     connection.renew()
-                    self._note_draining(connection)
+                    self._finish_drain(connection)
                 yield 1 if connection.is_held else CONNECTION_WORK
 
     def close_idle_http_1(self) -> None:
@@ -200,8 +235,8 @@ class Connections:
 
     def resume(self) -> None:
         """Serve all clients again."""
-        if self.is_leaving:
-            self._is_reported = None
+        if self._is_reported is not None:
+            self._is_reported, self.has_sent_away = None, False
             self._drained.clear()
             self._on_trial.clear()
             self._sweep()

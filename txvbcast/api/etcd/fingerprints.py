@@ -33,15 +33,18 @@ class Library(enum.Enum):
     BALANCING = enum.auto()  # one channel for all, although the authority may differ between them
     EITHER = enum.auto()
     PER_ENDPOINT = enum.auto()  # a channel for each, unless the authority shows otherwise
+    TONIC = enum.auto()  # like PER_ENDPOINT, but Rust's etcd-client does not reopen a stream that has ended
+    CPP = enum.auto()  # etcd-cpp-apiv3 does not either, and does not report that it has lost its lock
 
 
 #: The libraries by the text that they add to ``user-agent``. ``grpc-c`` is the core of Python's, Ruby's and C++'s gRPC.
 _LIBRARIES: Final = {
+    "grpc-c++/": Library.CPP,  # first, because its user agent also names the core
     "grpc-go/": Library.BALANCING,
     "grpc-java": Library.BALANCING,
     "grpc-c/": Library.EITHER,
     "grpc-node-js/": Library.PER_ENDPOINT,
-    "tonic/": Library.PER_ENDPOINT,
+    "tonic/": Library.TONIC,
 }
 #: The names of the fingerprints that only some libraries' connections have.
 _REPORTED: Final = {
@@ -49,6 +52,8 @@ _REPORTED: Final = {
     Library.BALANCING: ("client", "balancing"),
     Library.EITHER: ("client", "channels", "channel"),
     Library.PER_ENDPOINT: ("channel",),
+    Library.TONIC: ("channel",),
+    Library.CPP: ("channels",),  # without ``channel``, this keeps earlier versions from draining the client
 }
 
 
@@ -124,11 +129,18 @@ class Client:
         library = next((library for text, library in _LIBRARIES.items() if text in user_agent), Library.UNKNOWN)
         return Client(self.origin, self.scope, library, authority)
 
+    @property
+    def resumes_streams(self) -> bool:
+        """Whether the client is expected to reopen a watch or keep-alive stream that the server has ended."""
+        return self.library not in (Library.TONIC, Library.CPP)
+
     def can_move(self, is_reported: IsReported) -> bool:
-        """Return whether the client would send this connection's calls to another member."""
+        """Return whether this connection's calls should go to another member, and the client would send them there."""
+        if self.library is Library.CPP:
+            return False
         if not is_reported(self._derived["detailed"]):
             return is_reported(self.origin)
-        needs_channel = self.library is Library.PER_ENDPOINT or (
+        needs_channel = self.library in (Library.PER_ENDPOINT, Library.TONIC) or (
             self.library is Library.EITHER and is_reported(self._derived["channels"])
         )
         return is_reported(self._derived["channel" if needs_channel else "client"])

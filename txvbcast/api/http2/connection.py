@@ -32,7 +32,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 #: The work of writing to a connection or closing it, for :class:`txvbcast.runtime.pacer.Pacer`.
 CONNECTION_WORK: Final = 4 * SEND_WORK
 
-_LEAVING: Final = "the node is about to be paused or stopped; use another one"
+_LEAVING: Final = "the node is about to be paused or stopped, or is short of CPU; use another one"
 
 
 @attrs.frozen
@@ -63,6 +63,7 @@ class Http2Connection(Protocol):
         self._frames = FrameReader()
         self._is_closing = False  # further input is ignored
         self._is_held = False  # the server's preface is to be withheld
+        self._is_draining = False
         self._hold_limit: IDelayedCall | None = None
         self._pings = 0
         self._deadline: IDelayedCall | None = None
@@ -118,7 +119,7 @@ class Http2Connection(Protocol):
             self.release()
         elif not self._is_closing:
             self._context.limiter.mark_idle(self)
-            if self._streams.is_draining:
+            if self._is_draining:
                 self._send_ping()
 
     # --- draining ---
@@ -126,7 +127,7 @@ class Http2Connection(Protocol):
     @property
     def is_draining(self) -> bool:
         """Whether the client has been asked to leave."""
-        return self._streams.is_draining
+        return self._is_draining
 
     @property
     def is_held(self) -> bool:
@@ -161,7 +162,7 @@ class Http2Connection(Protocol):
             self._writer.flush()
 
     def drain(self) -> None:
-        """Ask the client to open no more streams, and close the connection when its calls have finished.
+        """Ask the client to open no more streams, and close the connection when its calls and streams have ended.
 
         The first GOAWAY allows any stream ID, because requests may be on their way (RFC 9113, section 6.8). A
         connection that is held has no calls, and stays as it is.
@@ -169,6 +170,14 @@ class Http2Connection(Protocol):
         if self._is_closing or self._writer.is_held or self.is_draining:
             return
         self._ask_to_leave()
+
+    def end_streams(self) -> None:
+        """End the streams that would keep a drained connection open, including those that are opened later."""
+        self._streams.drain()
+
+    def keep_streams(self) -> None:
+        """Leave the streams that are opened from now on alone, despite an earlier :meth:`end_streams`."""
+        self._streams.is_draining = False
 
     def renew(self) -> None:
         """Make the client replace a held connection without backing off, by sending SETTINGS together with GOAWAY."""
@@ -178,7 +187,7 @@ class Http2Connection(Protocol):
     def _ask_to_leave(self) -> None:
         self._writer.write(frames.goaway(frames.STREAM_ID_MAX, ErrorCode.NO_ERROR, _LEAVING))
         self._send_ping()
-        self._streams.drain()
+        self._is_draining = True
 
     def _send_ping(self) -> None:
         self._pings += 1

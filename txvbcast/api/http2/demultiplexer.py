@@ -47,7 +47,7 @@ class Demultiplexer:
     :param on_busy: called with True when the first stream opens, and with False when the last one closes.
     :param on_pong: called with the payload of each PING acknowledgement.
     :ivar last_id: the highest stream ID that the client has opened.
-    :ivar is_draining: whether :meth:`drain` has been called.
+    :ivar is_draining: whether new streams are drained too, as they are after :meth:`drain`.
     """
 
     def __init__(

@@ -1,0 +1,82 @@
+"""Decide when a node that is starved of CPU may send its etcd clients' calls to other members.
+
+The clients' own load may cause the shortage, which would then follow them from node to node. A node therefore counts as
+starved for a while after the last evidence, and waits ever longer between its drains.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from math import inf
+from typing import Final
+
+from twisted.logger import Logger
+
+from txvbcast.node.slowness import STARVED_LATE_S
+from txvbcast.runtime.clock import Clock
+
+log = Logger()
+
+#: A node also counts as starved once this many timers in a row have been this late. With so little CPU, each reactor
+#: turn is longer than the one before. Within seconds, the monitor takes them for pauses, and a drain takes too long.
+SEVERE_SAMPLES, SEVERE_LATE_S = 3, 0.1
+#: A node stays starved for this long after the last evidence. One punctual timer interrupts the monitor's verdict, and
+#: after one long stop, the monitor needs about 7 s for a new one.
+RECOVERED_AFTER_S: Final = 10.0
+#: The wait after a drain, which doubles with each further one. It is reset after twice the maximum without a drain.
+BACKOFF_S_MIN, BACKOFF_S_MAX = 10.0, 600.0
+
+
+class Shedding:
+    """A node's lack of CPU, and the wait between the drains that it causes."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._delays_s: deque[float] = deque(maxlen=SEVERE_SAMPLES)
+        self._is_starved = False
+        self._starved_at_s = -inf
+        self._has_begun = False
+        self._ended_s = -inf
+        self._backoff_s = 0.0
+
+    @property
+    def has_cpu(self) -> bool:
+        """Whether this node is known not to be starved. That is unknown just after its start."""
+        return bool(self._delays_s) and not self._is_starved
+
+    @property
+    def is_late(self) -> bool:
+        """Whether most of the latest timers were as late as a starved node's."""
+        return statistics.median_low(self._delays_s or [0.0]) > STARVED_LATE_S
+
+    @property
+    def is_due(self) -> bool:
+        """Whether this node is starved, and has waited long enough since its last drain."""
+        return self._is_starved and self._clock.seconds() >= self._ended_s + self._backoff_s
+
+    def on_sample(self, late_s: float, is_starved: bool) -> None:
+        """Take a timer's delay, and the slowness monitor's verdict."""
+        now_s = self._clock.seconds()
+        self._delays_s.append(late_s)
+        if is_starved or (len(self._delays_s) == SEVERE_SAMPLES and min(self._delays_s) > SEVERE_LATE_S):
+            self._starved_at_s = now_s
+        self._is_starved = now_s - self._starved_at_s < RECOVERED_AFTER_S
+
+    def begin(self) -> None:
+        """Record that a client has been sent away, unless a drain is already in progress."""
+        if not self._has_begun:
+            self._has_begun = True
+            log.warn("sending the calls of etcd clients to other members: this node is starved of CPU")
+
+    def end(self) -> None:
+        """Record that all clients are served again. If some were sent away, the next drain has to wait."""
+        if not self._has_begun:
+            return
+        now_s = self._clock.seconds()
+        is_repeated = now_s - self._ended_s < 2 * BACKOFF_S_MAX
+        self._backoff_s = min(2 * self._backoff_s, BACKOFF_S_MAX) if is_repeated else BACKOFF_S_MIN
+        self._has_begun, self._ended_s = False, now_s
+        log.info(
+            "serving all etcd clients again; a lack of CPU sends none away for {wait_s:.0f} s", wait_s=self._backoff_s
+        )
