@@ -20,7 +20,7 @@ from txvbcast.node.absence.drain import (
     MISSED_POLLS_MAX,
     POLL_INTERVAL_S,
     RECONNECT_S,
-    STARVED_POLL_INTERVAL_S,
+    STARVED_POLL_INTERVAL_S_MAX,
     Drain,
     Extent,
 )
@@ -407,12 +407,14 @@ class StarvedTests(DrainCase):
         self.run_for(3, 1)
         self.assertEqual(self.shedding(), set())
         self.earlier = {2}
-        self.run_for(3, 1)
+        self.run_for(STARVED_POLL_INTERVAL_S_MAX, 1)
         self.assertEqual(self.shedding(), {1})
 
     def test_node_asks_rarely_while_no_client_can_move(self) -> None:
         self.port.served = {FIXED}
-        self.run_for(5 * STARVED_POLL_INTERVAL_S - 1, 1)
+        self.run_for(2 * STARVED_POLL_INTERVAL_S_MAX, 1)
+        self.requests.clear()
+        self.run_for(5 * STARVED_POLL_INTERVAL_S_MAX, 1)
         self.assertEqual(len(self.requests), 5 * 2)
 
     def wait_for_next_drain(self) -> float:
