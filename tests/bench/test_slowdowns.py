@@ -28,9 +28,10 @@ threading.Thread(target=serve, args=(tempfile.TemporaryFile(),)).start()
 GUEST = """
 import time
 from txvbcast.bench import guest_clock
+from txvbcast.runtime.cpu_clocks import cpu_clocks
 guest_clock.install()
 print(flush=True)
-while min(time.thread_time(), time.process_time()) < time.clock_gettime(time.CLOCK_PROCESS_CPUTIME_ID) + 1:
+while min(cpu_clocks().thread_s(), cpu_clocks().process_s()) < time.clock_gettime(time.CLOCK_PROCESS_CPUTIME_ID) + 1:
     pass
 print("charged", flush=True)
 """

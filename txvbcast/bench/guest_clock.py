@@ -16,18 +16,24 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from txvbcast.runtime.cpu_clocks import CpuClocks, install_cpu_clocks
+
 _MEMORY_NAME: Final = "txvbcast-charged"
 _SECONDS: Final = struct.Struct("d")
 
 
 def install() -> None:
-    """Replace the CPU clocks of this process and of its main thread."""
+    """Give this process's node CPU clocks to which :func:`charge` adds, for the process and for its main thread."""
     memory = os.memfd_create(_MEMORY_NAME)
     os.ftruncate(memory, _SECONDS.size)
     charged = memoryview(mmap.mmap(memory, _SECONDS.size)).cast("d")
-    process_time, thread_time, main = time.process_time, time.thread_time, threading.get_ident()
-    time.process_time = lambda: process_time() + charged[0]
-    time.thread_time = lambda: thread_time() + (charged[0] if threading.get_ident() == main else 0.0)
+    main = threading.get_ident()
+    install_cpu_clocks(
+        CpuClocks(
+            thread_s=lambda: time.thread_time() + (charged[0] if threading.get_ident() == main else 0.0),
+            process_s=lambda: time.process_time() + charged[0],
+        )
+    )
 
 
 def is_computing(pid: int) -> bool:

@@ -280,7 +280,8 @@ class SlownessMonitor:
         if sync_s is not None:
             self._syncs.add(now_s, max(elapsed_s, sync_s), sync_s)
         self._sample_links(now_s)
-        self.on_sample(late_s, self._starved_ms > 0)
+        for each in wakeups:
+            self.on_sample(each.late_s, self._starved_ms > 0)
         is_due = now_s - self._checked_s >= LOG_AFTER_S
         # If all nodes are throttled at once, the followers must report that before the master counts as starved.
         if is_due or was_starved or any(each.late_s > LATE_S_MAX for each in wakeups):

@@ -26,6 +26,7 @@ from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
 from txvbcast.node.session_keys import SessionKeyPublisher
 from txvbcast.node.slowness import SlownessMonitor
+from txvbcast.runtime.cpu_clocks import cpu_clocks
 from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.runtime.sleeper import ThreadSleeper
 from txvbcast.runtime.threads import start_thread
@@ -229,8 +230,8 @@ def make_node(
         threads=Threads(start_thread, components.reactor.callFromThread),
         timeouts=components.timeouts,
         periodic=components.periodic,
-        cpu_s=time.thread_time,
-        process_cpu_s=time.process_time,
+        cpu_s=cpu_clocks().thread_s,
+        process_cpu_s=cpu_clocks().process_s,
         queued_s=run_queue_s,
     )
     assembled = assemble_node(
