@@ -20,6 +20,8 @@ _SYNC_MS: Final = 150
 _LONG_S: Final = 180
 #: The time for which a throttled master may stay, which allows for two failed attempts.
 _STARVED_S: Final = 40
+#: The reasons for which a starved master stays if earlier episodes have left no member healthy.
+_EARLIER_FAULTS: Final = ("repeated_pauses", "failed_takeover")
 
 
 class SlowMachines(SoleFault):
@@ -47,7 +49,7 @@ class SlowMachines(SoleFault):
 
 
 class StarveMaster(SoleFault):
-    """The master is throttled without notice. It must hand over, unless the other nodes report slowness too."""
+    """The master is throttled without notice. It must hand over, unless the other nodes are unhealthy too."""
 
     @classmethod
     def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
@@ -79,7 +81,8 @@ class StarveMaster(SoleFault):
             try:
                 lab.wait("the throttled master is replaced", has_moved, _STARVED_S)
             except TimeoutError:
-                if was_alone:
+                codes = {each["code"] for each in master.await_status().get("master_reasons", ())}
+                if was_alone and codes.isdisjoint(_EARLIER_FAULTS):
                     raise Violation(f"node {master.node_id} stays master, although it alone is throttled") from None
                 return True
         await_commits(lab, "after the throttled master was replaced")

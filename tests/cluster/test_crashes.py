@@ -153,11 +153,13 @@ class WholeClusterTests(ClusterCase):
             self.shut_down(1)
             load.wait_committed(100)
         self.assert_all_committed(load)
-        self.assertIn("giving up mastership: handing over to node 2: stopping", cluster[1].log.read_text())
+        successor = self.events(2, "master_changed")[0]["master"]  # on a busy machine, node 3 may be the healthier one
+        self.assertIn(f"giving up mastership: handing over to node {successor}: stopping", cluster[1].log.read_text())
         for node_id in (2, 3):
             changes = self.events(node_id, "master_changed", "node_failed", "quorum_lost")
-            self.assertEqual((changes[0]["kind"], changes[0]["master"]), ("master_changed", 2))
-            self.assertEqual([event["kind"] for event in changes[1:]], ["node_failed"][: len(changes) - 1])
+            self.assertEqual((changes[0]["kind"], changes[0]["master"]), ("master_changed", successor))
+            later = [event["kind"] for event in changes[1:] if (successor, event.get("master")) != (3, 2)]  # a handback
+            self.assertEqual(later, ["node_failed"][: len(later)])
         self.shut_down(2, 3)
         self.run_cluster()
         self.assertEqual(sorted(path.name for path in cluster.directory.glob("twistd*")), [])

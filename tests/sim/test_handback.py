@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from itertools import pairwise
 
 from twisted.trial import unittest
 
@@ -47,11 +47,9 @@ class HandbackTests(unittest.SynchronousTestCase):
         world.run_until(lambda: world.master() == 1 and world.quiet(), 30.0, "node 1 is master")
         away_and_back(world)
         world.disk_factor[1] = SLOW
-        began_s = world.clock.seconds()
         world.run(300.0)
-        minutes = Counter(int((at_s - began_s) // 60) for at_s in attempts(world))
-        self.assertGreater(minutes[0], 2 * minutes[4] + 1, minutes)
-        self.assertLess(minutes[4], 4, minutes)
+        gaps_s = [later_s - earlier_s for earlier_s, later_s in pairwise(attempts(world))]
+        self.assertEqual([10 * round(each / 10) for each in gaps_s], [0, 30, 60, 120], gaps_s)
         world.disk_factor[1] = 1.0
         world.run_until(lambda: world.master() == 1, 300.0, "node 1 takes mastership")
         away_and_back(world)
@@ -94,7 +92,7 @@ class RepeatedPauseTests(unittest.SynchronousTestCase):
 
     def test_handback_backs_off_from_the_second_link_fault(self):
         self.start()
-        self.assertEqual([self.link_fault() or self.handback_s() for _ in range(3)], [1, 31, 61])
+        self.assertEqual([self.link_fault() or self.handback_s() for _ in range(3)], [1, 30, 60])
         self.assertNotIn("node_failed", [event["kind"] for _, _, event in self.world.events])
 
     def test_configured_delay_holds_even_if_it_equals_the_default(self):
@@ -122,6 +120,6 @@ class RepeatedPauseTests(unittest.SynchronousTestCase):
 
         for _ in range(50):
             pause(0.0)
-        self.assertEqual([backoff.delays_handback(now_s) for now_s in (599.0, 600.0)], [True, False])
+        self.assertEqual([backoff.is_recurring(now_s) for now_s in (599.0, 600.0)], [True, False])
         pause(601.0)
-        self.assertFalse(backoff.delays_handback(601.0))
+        self.assertFalse(backoff.is_recurring(601.0))

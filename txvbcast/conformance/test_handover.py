@@ -184,6 +184,15 @@ class HandbackTests(ConformanceCase):
 
         lowest.expect_none(Handoff, quiet_s=3 * _HANDBACK_DELAY_S)
 
+    @checks("HAND-8")
+    def test_successor_of_a_starved_master_does_not_hand_back_after_its_probation(self) -> None:
+        cluster = self.start_follower(node_id=2, config=_handback(enabled=True))
+        lowest = cluster.master
+
+        lowest.expect(Start, epoch=lowest.hand_over(sticky=True, probation_ms=1))
+
+        lowest.expect_none(Handoff, quiet_s=3 * _HANDBACK_DELAY_S)
+
     @checks("HAND-1", "HAND-8")
     def test_master_without_handback_hands_over_only_when_it_shuts_down(self) -> None:
         cluster = self.start_follower(node_id=2, config=_handback(enabled=False))

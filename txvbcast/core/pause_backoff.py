@@ -6,14 +6,8 @@ from math import inf
 
 import attrs
 
+from txvbcast.core.backoff import next_backoff_s
 from txvbcast.wire.messages import Standing, StandingEntry
-
-#: A pause counts as repeated if it ends within this time of the previous one.
-REPEATED_WITHIN_S = 600.0
-#: The handback delay after the first repeated pause, and the limit up to which it doubles with each further one.
-DELAY_S_FIRST = 30.0
-DELAY_S_MAX = 600.0
-_PAUSES_MAX = 16
 
 
 @attrs.define(eq=False)
@@ -27,15 +21,15 @@ class PauseBackoff:
     :ivar standing: the member's standing in the latest entry about it.
     :ivar incarnation: its incarnation in that entry.
     :ivar has_failed: whether it has failed while it was normal, and has not returned yet.
-    :ivar pauses: the number of pauses in the current series.
-    :ivar returned_s: when the latest of them ended.
+    :ivar backoff_s: for how long its latest pause counts; 0 for the first of a series.
+    :ivar returned_s: when that pause ended.
     :ivar applies: whether the member has neither restarted nor announced an absence since then.
     """
 
     standing: Standing = Standing.NORMAL
     incarnation: int = 0
     has_failed: bool = False
-    pauses: int = 0
+    backoff_s: float = 0.0
     returned_s: float = -inf
     applies: bool = False
 
@@ -57,11 +51,9 @@ class PauseBackoff:
     def on_returned(self, now_s: float) -> None:
         """Count the member's failure, if it had one, because it is back."""
         if self.has_failed:
-            earlier = self.pauses if now_s - self.returned_s <= REPEATED_WITHIN_S else 0
-            self.pauses, self.returned_s = min(earlier + 1, _PAUSES_MAX), now_s
+            self.backoff_s, self.returned_s = next_backoff_s(self.backoff_s, now_s - self.returned_s), now_s
             self.has_failed, self.applies = False, True
 
-    def delays_handback(self, now_s: float) -> bool:
-        """Return whether a handback to the member must still wait."""
-        delay_s = min(DELAY_S_FIRST * 2.0 ** (self.pauses - 2), DELAY_S_MAX)
-        return self.applies and self.pauses > 1 and now_s < self.returned_s + delay_s
+    def is_recurring(self, now_s: float) -> bool:
+        """Return whether another pause must be expected, so that the member counts as unhealthy."""
+        return self.applies and now_s < self.returned_s + self.backoff_s

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import attrs
 
-from txvbcast.core.pace import StoreDelay
 from txvbcast.core.roll_call import RollCall
 from txvbcast.wire.messages import HandoverWhy, Resumed, SnapshotChecksum
 
@@ -53,18 +52,6 @@ class HandoverPlan:
     until_s: float
     extra_s: float = 0.0
     roll_call: RollCall | None = None
-
-
-@attrs.define(eq=False)
-class Handback:
-    """The wait before mastership returns to a member with a lower ID.
-
-    :ivar all_back_since_s: since when no member has been absent.
-    :ivar target: the check of that member's disk.
-    """
-
-    all_back_since_s: float
-    target: StoreDelay = attrs.field(factory=StoreDelay)
 
 
 @attrs.frozen

@@ -6,16 +6,16 @@ WRONG = (
     WrongNode(
         name="hands_back_before_the_delay",
         case="test_handback_to_the_lowest_member_waits_for_all_members_and_then_for_the_delay",
-        module="txvbcast.core.election",
-        old="self.context.config.master.handback_delay_s + backoff_s",
-        new="backoff_s",
+        module="txvbcast.core.handback",
+        old="self.context.config.master.handback_delay_s",
+        new="0",
     ),
     WrongNode(
         name="hands_back_while_a_member_is_absent",
         case="test_handback_to_the_lowest_member_waits_for_all_members_and_then_for_the_delay",
-        module="txvbcast.core.election",
-        old="lower = self._returned_lower()",
-        new="lower = self.successor()",
+        module="txvbcast.core.handback",
+        old="away := self._away(term)",
+        new="away := set()",
     ),
     WrongNode(
         name="hands_over_before_the_successor_has_the_log",

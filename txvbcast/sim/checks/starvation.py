@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 
 from txvbcast.core import epochs
 from txvbcast.core.effects import Notify
@@ -13,14 +14,21 @@ from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import STARVATION_LEVEL, Handoff, HandoverWhy, Role, Standing
 
+#: The probation of a starved master's successor, which doubles with each further such handover, and its limit.
+PROBATION_S_FIRST, PROBATION_S_MAX = 15.0, 600.0
+
 
 class StarvationCheck(Check):
-    """Rejects such a handover by a master that was chosen, or while a voter is away. It does not trust ``sticky``."""
+    """Rejects such a handover by an operator's choice, during a probation, or while a voter is away.
+
+    It does not trust the conditions in HANDOFF.
+    """
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._offered: set[int] = set()  # the epochs that an operator or a starved master has handed over
-        self._accepted: set[int] = set()
+        # The time and the probation of each epoch that an operator or a starved master has handed over.
+        self._offered: dict[int, tuple[float, float]] = {}
+        self._accepted: dict[int, tuple[float, float]] = {}
 
     def input_handlers(self) -> Mapping[type, StepHandler]:
         return {Handoff: self._on_handoff}
@@ -31,19 +39,23 @@ class StarvationCheck(Check):
     def _on_handoff(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Handoff)
         if event.message.epoch == node.driver.view.promised and event.message.epoch in self._offered:
-            self._accepted.add(event.message.epoch)
+            self._accepted[event.message.epoch] = self._offered[event.message.epoch]
 
     def _on_event(self, node: SimNode, effect: Notify) -> None:
         view, term, event = node.driver.view, node.driver.replica.term, effect.event
         if event["kind"] != "mastership" or event.get("role") != "handing_over" or term is None or term.plan is None:
             return
-        if term.plan.why in (HandoverWhy.OPERATOR, HandoverWhy.STARVED):
-            self._offered.add(view.promised)
+        now_s = self.world.clock.seconds()
+        if term.plan.why is HandoverWhy.OPERATOR:
+            self._offered[view.promised] = now_s, inf
         if term.plan.why is not HandoverWhy.STARVED:
             return
+        chosen_s, probation_s = self._accepted.get(term.epoch, (now_s, 0.0))
+        self._offered[view.promised] = now_s, min(2 * probation_s or PROBATION_S_FIRST, PROBATION_S_MAX)
         leaves = f"invariant 49: node {node.node_id} hands over for lack of CPU"
-        if term.epoch in self._accepted:
-            raise Violation(f"{leaves}, although it was chosen for epoch {epochs.text(term.epoch)}")
+        if now_s < chosen_s + probation_s:
+            epoch = epochs.text(term.epoch)
+            raise Violation(f"{leaves}, although it was chosen for epoch {epoch} only {now_s - chosen_s:.1f} s ago")
         if view.table.level < STARVATION_LEVEL:
             raise Violation(f"{leaves} at feature level {view.table.level}")
         for member in (view.table[node_id] for node_id in view.member_ids):
