@@ -16,6 +16,7 @@ from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.scarcity import Resources, Scarcity
 from txvbcast.sim.starved_masters import MOVING, STAYING
 from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.unhealthy_members import OCCASIONS
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SLOW_CPU, SLOW_DISK, SLOW_LINK, STARVATION_LEVEL, Handoff, HeartbeatReply
@@ -43,8 +44,8 @@ class StarvationCase(unittest.SynchronousTestCase):
         self.world.nodes[node_id].sink.begin("snapshot", {"expected_s": 900}, "job", False)
 
 
-class RuleTests(StarvationCase):
-    """The decision, with given measurements."""
+class MeasuredCase(StarvationCase):
+    """A cluster whose nodes use the measurements that the test gives them."""
 
     def start(self, nodes=3, **options):
         super().start(nodes, **options)
@@ -63,6 +64,10 @@ class RuleTests(StarvationCase):
             node.driver, "received", lambda peer, message: type(message) is kind or receive(peer, message)
         )
 
+
+class RuleTests(MeasuredCase):
+    """The decision, with given measurements."""
+
     def test_replies_report_each_kind_of_slowness_except_on_the_link_to_the_master(self):
         self.start()
         for measured, flags in (
@@ -74,7 +79,7 @@ class RuleTests(StarvationCase):
             self.measure(2, measured)
             self.assertEqual(self.world.nodes[1].driver.replica.term.reports.slow[2][0], flags)
 
-    def test_successor_neither_leaves_nor_hands_back_until_it_is_absent(self):
+    def test_successor_on_probation_neither_leaves_nor_hands_back_until_it_is_absent(self):
         self.start()
         self.measure(1, STARVED)
         self.measure(1, Slowness())
@@ -144,13 +149,16 @@ class RuleTests(StarvationCase):
         self.assert_moves(3)
         self.assertEqual([k for _, k, event in self.world.events if event.get("role") == "claiming"], [3])
 
-    def test_handback_has_precedence(self):
+    def test_starved_master_does_not_wait_for_a_handback_after_which_its_load_would_cause_a_second_move(self):
         self.start()
         self.announce(1)
         self.world.run(0.5)
         self.measure(2, STARVED)
         self.world.nodes[1].sink.end("job", "done")
-        self.assert_moves(within_s=2)
+        self.assert_moves(1)
+        self.measure(2, Slowness())
+        self.measure(1, STARVED)
+        self.assert_moves(1, within_s=2)
         self.assertEqual(self.world.master(), 1)
 
     def test_setting_turns_the_rule_off_until_it_is_reloaded(self):
@@ -183,8 +191,8 @@ class RuleTests(StarvationCase):
         for _ in range(45):
             self.measure(1, STARVED)
             self.world.run(0.85)
-        self.assert_moves(2, 3, 2, 3)
-        self.assertEqual([round(later[0] - earlier[0]) for earlier, later in pairwise(self.moves())], [5, 10, 20])
+        self.assert_moves(2, 2, 3, 2)
+        self.assertEqual([round(later[0] - earlier[0]) for earlier, later in pairwise(self.moves())], [1, 1, 29])
 
 
 class ThrottleTests(StarvationCase):
@@ -208,7 +216,7 @@ class ThrottleTests(StarvationCase):
 @extended
 class RandomRunTests(unittest.SynchronousTestCase):
     def test_master_moves_only_in_the_situations_that_call_for_it(self):
-        for seed, situation in enumerate((*MOVING, *STAYING)):
+        for seed, situation in enumerate((*MOVING, *STAYING, *OCCASIONS)):
             Swarm(seed, QUIET.with_starved_master(situation)).run()
 
     def test_mutants_of_the_rule_are_found(self):

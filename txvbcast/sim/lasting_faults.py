@@ -16,6 +16,7 @@ from txvbcast.config import QueueConfig
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.checks.catch_up import INTERRUPTED, NormalIsCurrent, OneSnapshot
+from txvbcast.sim.checks.successors import SuccessorCheck
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.machines import Cycle, MachineFaults, Machines
@@ -71,6 +72,7 @@ class LastingFaults:
         """Run rounds until the virtual time ``seconds``, and then end all faults."""
         world, allowances = self._world, self._verdict.allowances
         self._watch(NormalIsCurrent(allowances), OneSnapshot(self._machines, allowances))
+        self._watch(SuccessorCheck(self._machines, self._scarcity.scarce_nodes))
         world.run_until(self._has_started, seconds, "the start of the cluster", every_s=0.05)
         if self._scarcity.bytes_per_s:
             self._run_round([self._migrate])

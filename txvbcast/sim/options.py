@@ -27,6 +27,7 @@ from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.scarcity import Scarcity
 from txvbcast.sim.starved_masters import MOVING, STAYING
+from txvbcast.sim.unhealthy_members import OCCASIONS
 from txvbcast.wire.messages import Mode
 
 #: The faults that add and remove members. ``Options.comings`` enables them independently of the other faults.
@@ -56,8 +57,8 @@ MEMBER_REVERTS_SHARE = 0.6
 #: The share of runs with overlapping operations of a platform, and of the other runs whose absences have traits.
 PLATFORM_SHARE = 0.1
 TRAITS_SHARE = 0.4
-#: The fraction of the remaining runs in which the master is throttled.
-STARVED_SHARE = 0.08
+#: The fraction of the remaining runs in which the master is throttled, or its usual successor is slow.
+STARVED_SHARE = 0.12
 #: The fraction of runs whose clients also compact the key-value store and defragment their nodes.
 COMPACTIONS_SHARE = 0.2
 #: The fraction of runs with clients of the key-value store, and of those with passing faults that also aim some.
@@ -115,7 +116,8 @@ class Options:
     :ivar scarcity: the CPU quota, the bandwidth and the steady load.
     :ivar replayed: whether the lasting faults are replayed without announcements, to compare the gaps between commits.
     :ivar hold_max_s: the longest time for which absences suspend a lease.
-    :ivar starved: the situation of :mod:`~txvbcast.sim.starved_masters` that takes the place of ``faults``, if any.
+    :ivar starved: the situation of :mod:`~txvbcast.sim.starved_masters` or :mod:`~txvbcast.sim.unhealthy_members`
+        that takes the place of ``faults``, if any.
     :ivar bookings: the options of :mod:`~txvbcast.sim.bookings`, if its workload and faults are added to ``faults``.
     :ivar checkpoint_ms: the interval between the checkpoints of a lease, if it is shortened.
     :ivar pin_s: for how long the log stays pinned for a silent member, if that is shortened.
@@ -229,7 +231,7 @@ class Options:
         if not soak and (platforms := Random(f"platforms {seed}")).random() < PLATFORM_SHARE:
             return options.with_platform_operations(rolls_back=platforms.random() < 0.2)
         if not soak and (starved := Random(f"starved masters {seed}")).random() < STARVED_SHARE:
-            situation = starved.choice(starved.choice([MOVING, STAYING]))
+            situation = starved.choice(starved.choice([MOVING, STAYING, OCCASIONS]))
             return options.with_starved_master(situation, nodes=starved.choice([3, 3, 4, 5]))
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
             options = options.with_scarcity(Scarcity.draw(scarce, nodes))

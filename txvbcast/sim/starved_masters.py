@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from random import Random
 
+from txvbcast.sim.checks.starvation import PROBATION_S_FIRST
+from txvbcast.sim.checks.successors import SuccessorCheck
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.violations import Violation
 
-#: The situations in which mastership must move once. In ``role``, the throttle follows it, as the master's load does.
-MOVING = ("alone", "role", "one slow disk")
+#: The situations in which mastership must move. In ``role``, the throttle follows it, as the master's load does. In
+#: ``rolling``, it reaches the successor after its probation, so that mastership must move twice.
+MOVING = ("alone", "role", "one slow disk", "rolling")
 #: The situations in which it must stay.
 STAYING = ("all", "two", "mild", "brief", "chosen", "slow disks", "slow links", "failed voter", "absent voter")
 #: The earliest and the latest time of the move, and the time for which a second one is awaited.
@@ -31,7 +34,9 @@ class StarvedMasters:
 
     def run(self) -> None:
         """Impose the situation, judge the cluster, and end the faults."""
-        world = self._world
+        world, check = self._world, SuccessorCheck(self._machines)
+        world.watchers.add(check)
+        check.on_world(world)
         world.run_until(lambda: world.settled() and world.master() == 1, 30.0, "the start of the cluster", 0.05)
         unfit = self._prepare()
         world.run(PREPARATION_S + self._random.random())
@@ -43,7 +48,13 @@ class StarvedMasters:
         if self._situation == "brief":
             world.clock.post(self._random.uniform(1.0, 4.0), self._machines.repair, master)
         if self._situation in MOVING:
-            master = self._expect_move(master, unfit)
+            first, master = master, self._expect_move(master, unfit)
+        if self._situation == "role":
+            self._move_throttle(first, master, 0.0)
+            self._expect_to_stay(master, PROBATION_S_FIRST)
+        elif self._situation == "rolling":
+            self._move_throttle(first, master, PROBATION_S_FIRST + 1)
+            master = self._expect_move(master, set())
         self._expect_to_stay(master, WATCHED_S)
         for node_id in world.nodes:
             self._machines.repair(node_id)
@@ -75,10 +86,12 @@ class StarvedMasters:
         successor = self._next_master(master, LATEST_S - EARLIEST_S)
         if successor in (master, *unfit):
             raise self._violation(f"node {successor} is the master, although a healthy voter could be")
-        if self._situation == "role":
-            self._machines.repair(master)
-            self._machines.change(successor, cpu_stalls=self._throttle)
         return successor
+
+    def _move_throttle(self, master: int, successor: int, after_s: float) -> None:
+        self._machines.repair(master)
+        self._expect_to_stay(successor, after_s)
+        self._machines.change(successor, cpu_stalls=self._throttle)
 
     def _expect_to_stay(self, master: int, seconds: float) -> None:
         if (successor := self._next_master(master, seconds)) != master:

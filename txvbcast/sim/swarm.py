@@ -36,6 +36,7 @@ from txvbcast.sim.scarcity import Resources
 from txvbcast.sim.short_timers import ShortTimers
 from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.starved_masters import StarvedMasters
+from txvbcast.sim.unhealthy_members import OCCASIONS, UnhealthyMembers
 from txvbcast.sim.verdict import Exemption
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
@@ -166,7 +167,8 @@ class Swarm:
         elif self.options.platforms:
             PlatformOperations(self._injector).run(self.options.seconds)
         elif self.options.starved and not self.options.faults:
-            StarvedMasters(self.world, self._injector.random, self.options.starved).run()
+            runner = UnhealthyMembers if self.options.starved in OCCASIONS else StarvedMasters
+            runner(self.world, self._injector.random, self.options.starved).run()
         elif self.bookings:
             if self.options.faults:
                 self.world.clock.post(1.5, self._inject)
