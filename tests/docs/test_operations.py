@@ -6,8 +6,11 @@ from twisted.trial import unittest
 
 from tests.docs.pages import DOCS, rows
 from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.cli.cluster.master import USUAL_REASONS
 from txvbcast.config import LOG_PARTS, HookConfig
 from txvbcast.config.validation import HOOKS_MAX
+from txvbcast.core.health import Concern
+from txvbcast.core.reasons import Reason
 from txvbcast.node.processes import command_process, hooks
 
 
@@ -27,6 +30,20 @@ class HookTests(unittest.SynchronousTestCase):
             f"by default `{HookConfig((), ()).timeout_s:g}s`",
         ):
             self.assertIn(phrase, page)
+
+
+class TroubleshootingTests(unittest.SynchronousTestCase):
+    """``docs/operations/troubleshooting.md``."""
+
+    def test_table_of_reasons_lists_exactly_the_codes(self) -> None:
+        table = rows((DOCS / "operations/troubleshooting.md").read_text(), "## Why is this node not the master?")
+        self.assertEqual(sorted(row[0].strip("`") for row in table), sorted(each.code for each in Reason))
+        self.assertEqual(tuple(row[0].strip("`") for row in table[:3]), USUAL_REASONS)
+
+    def test_concerns_are_listed_from_the_worst_to_the_mildest(self) -> None:
+        table = rows((DOCS / "design/elections.md").read_text(), "## Health")
+        listed = [code.strip("`") for row in table for code in row[0].split(", ")]
+        self.assertEqual(listed, [each.reason.code for each in sorted(Concern, reverse=True)])
 
 
 class LogTests(unittest.SynchronousTestCase):
