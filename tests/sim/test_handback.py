@@ -49,7 +49,8 @@ class HandbackTests(unittest.SynchronousTestCase):
         world.disk_factor[1] = SLOW
         world.run(300.0)
         gaps_s = [later_s - earlier_s for earlier_s, later_s in pairwise(attempts(world))]
-        self.assertEqual([10 * round(each / 10) for each in gaps_s], [0, 30, 60, 120], gaps_s)
+        for gap_s, backoff_s in zip(gaps_s, (0, 30, 60, 120), strict=True):
+            self.assertTrue(backoff_s <= gap_s < backoff_s + 30, gaps_s)  # the member's lag adds to the backoff
         world.disk_factor[1] = 1.0
         world.run_until(lambda: world.master() == 1, 300.0, "node 1 takes mastership")
         away_and_back(world)
