@@ -23,7 +23,7 @@ from txvbcast.net.datagrams import Datagrams, ErrorCounter
 from txvbcast.net.network import Network
 from txvbcast.net.resolver import resolve
 from txvbcast.wire.datagram import encode_datagram
-from txvbcast.wire.messages import Inactive, Message, Read
+from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Inactive, Message, Read, Standing
 
 Listed = tuple[MemberConfig, ...]
 
@@ -89,6 +89,19 @@ class SendingTests(NetCase):
         first.send_datagram(2, announcement(1))
         await self.until(lambda: bool(notes.got))
         self.assertEqual(first.links(), {2: False, 3: False})
+
+    async def test_round_trips_count_skipped_heartbeats_but_not_lost_ones(self) -> None:
+        (first, second), notes, _ = await self.pair()
+        await self.until(lambda: all(note.link_events for note in notes))
+        lost, *arriving = (Heartbeat(1, beat, 0, 0, 0, Standing.NORMAL, 1, 0, "") for beat in range(1, 5))
+        first.traffic.on_heartbeat(2, lost, is_linked=True)
+        for heartbeat in arriving:
+            first.send_datagram(2, heartbeat)
+        await self.until(lambda: len(notes[1].got) == 3)
+        second.send_datagram(1, HeartbeatReply(1, 4, 1, 0, 0, Standing.NORMAL, 1, "d2"))
+        await self.until(lambda: bool(notes[0].got))
+        counters = first.traffic.peers[2]
+        self.assertEqual((counters.round_trips.count, list(counters.unanswered)), (3, [(1, 1)]))
 
     async def test_large_datagram_arrives_complete(self) -> None:
         (first, _), (_, notes), _ = await self.pair()

@@ -15,7 +15,7 @@ from txvbcast.wire.messages import Claim, ClaimWhy
 
 def beat(number: int) -> Any:
     """Return the fields that identify a heartbeat or its reply."""
-    return SimpleNamespace(epoch=1, beat=number)
+    return SimpleNamespace(epoch=1, beat=number, skipped=0)
 
 
 class FailoverTests(SynchronousTestCase):

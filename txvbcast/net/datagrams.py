@@ -26,7 +26,7 @@ from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime.callbacks import periodic
 from txvbcast.security.sealing import UnknownKey
 from txvbcast.wire.datagram import decode_datagram, encode_datagram
-from txvbcast.wire.messages import HeartbeatReply, MemberLine, Message
+from txvbcast.wire.messages import Heartbeat, HeartbeatReply, MemberLine, Message
 
 #: Host names are resolved again this often.
 RESOLVE_INTERVAL_S: Final = 30.0
@@ -243,6 +243,8 @@ class Datagrams:
         self.traffic.peers[sender].received_bytes += len(data)
         if type(message) is HeartbeatReply:
             self.traffic.on_reply(sender, message)
+        elif type(message) is Heartbeat:
+            self.traffic.on_heartbeat_received(sender, message)
         if self._received is not None:
             self._received(sender, message)
 

@@ -25,7 +25,7 @@ from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.files import encode_certificates
 from txvbcast.wire.hello import difference
-from txvbcast.wire.messages import Heartbeat, MemberLine, Message
+from txvbcast.wire.messages import Heartbeat, HeartbeatReply, MemberLine, Message
 from txvbcast.wire.status import SettingsStatus
 
 #: The errors for an address or address family that this machine lacks. They are tolerated if another address of the
@@ -191,6 +191,8 @@ class Network:
         """
         if type(message) is Heartbeat:
             self.traffic.on_heartbeat(to, message, self._links.is_linked(to))
+        elif type(message) is HeartbeatReply:
+            message = self.traffic.with_skipped(to, message)
         self._datagrams.send(to, message)
 
     def use(self, credentials: Credentials) -> None:

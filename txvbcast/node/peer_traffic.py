@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 import attrs
+import msgspec
 
 from txvbcast.runtime.histogram import Histogram, doubling
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply
@@ -23,6 +24,7 @@ class PeerCounters:
 
     :ivar unlinked_heartbeats: the number of heartbeats that were due while there was no link to the peer.
     :ivar unanswered: the time at which each recent heartbeat was sent, by its epoch and number.
+    :ivar unreplied: the first heartbeat that has arrived from the peer since this node's last reply.
     """
 
     sent_bytes: int = 0
@@ -30,6 +32,7 @@ class PeerCounters:
     unlinked_heartbeats: int = 0
     round_trips: Histogram = attrs.field(factory=lambda: Histogram(_BOUNDS_S))
     unanswered: dict[tuple[int, int], float] = attrs.field(factory=dict)
+    unreplied: Heartbeat | None = None
 
 
 class PeerTraffic:
@@ -58,8 +61,23 @@ class PeerTraffic:
                 del counters.unanswered[next(iter(counters.unanswered))]
 
     def on_reply(self, peer: int, reply: HeartbeatReply) -> None:
-        """Record the round-trip time of the heartbeat that ``reply`` responds to."""
+        """Record the round-trip times of the heartbeats that ``reply`` responds to."""
         counters = self.peers[peer]
-        sent_s = counters.unanswered.pop((reply.epoch, reply.beat), None)
-        if sent_s is not None:
-            counters.round_trips.observe(self._seconds() - sent_s)
+        for beat in range(reply.beat - min(reply.skipped or 0, UNANSWERED_MAX), reply.beat + 1):
+            sent_s = counters.unanswered.pop((reply.epoch, beat), None)
+            if sent_s is not None:
+                counters.round_trips.observe(self._seconds() - sent_s)
+
+    def on_heartbeat_received(self, peer: int, heartbeat: Heartbeat) -> None:
+        """Note a heartbeat that has arrived from ``peer``."""
+        counters = self.peers[peer]
+        if counters.unreplied is None or counters.unreplied.epoch != heartbeat.epoch:
+            counters.unreplied = heartbeat
+
+    def with_skipped(self, peer: int, reply: HeartbeatReply) -> HeartbeatReply:
+        """Return ``reply`` with the number of heartbeats that it also answers, whose delay the master must count."""
+        counters = self.peers[peer]
+        first, counters.unreplied = counters.unreplied, None
+        if first is None or first.epoch != reply.epoch or first.beat >= reply.beat:
+            return reply
+        return msgspec.structs.replace(reply, skipped=reply.beat - first.beat)

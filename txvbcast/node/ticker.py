@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 import attrs
@@ -40,9 +41,13 @@ class Ticker:
     _timer: Timer | None = None
     _step_s: float = 0.0  # when the current step began
     _omitted_due_s: float | None = None
+    _late_after_s: float = inf  # the next tick is late after this time
+    _late_s: float = -inf  # when a tick last came late
 
     def schedule(self, delay_s: float) -> None:
         """Check the links, and set the timer for the next tick that may have work."""
+        if self._step_s > self._late_after_s:
+            self._late_s = self._step_s
         saved_s = delay_s if self.replica.may_omit_tick else 0.0
         self._omitted_due_s = self._step_s + saved_s if saved_s else None
         self.link_monitor.on_tick(self.clock.seconds(), saved_s)
@@ -58,6 +63,11 @@ class Ticker:
     def has_lost_timer(self) -> bool:
         """Whether the ticks have ended without a call to :meth:`stop`. This is valid only between steps."""
         return self._timer is not None and not self._timer.active()
+
+    def was_recently_late(self) -> bool:
+        """Return whether the next tick is overdue, or one was within the heartbeat timeout. Input may have piled up."""
+        now_s = self.clock.seconds()
+        return now_s > self._late_after_s or now_s - self._late_s < self.view.config.heartbeat.timeout_s
 
     def before_step(self, now_s: float, event: Input) -> bool:
         """Account for an omitted tick before the replica receives ``event``.
@@ -85,5 +95,6 @@ class Ticker:
 
     def _start(self, clock: Clock, delay_s: float) -> None:
         self.work.expect(self._step_s, delay_s)
+        self._late_after_s = self._step_s + delay_s + self.view.tick_s
         self.stop()
         self._timer = clock.callLater(delay_s, self.step, _TICK_FIRED)

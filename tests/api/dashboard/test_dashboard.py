@@ -183,6 +183,40 @@ class StreamTests(DashboardCase):
         self.assertFalse(self.api._dashboard.live._next_sample.active())
 
 
+class UnwatchedTests(DashboardCase):
+    """A dashboard without viewers."""
+
+    def count_calls(self, name: str) -> list[None]:
+        calls: list[None] = []
+        method = getattr(self.node, name)
+        self.patch(self.node, name, lambda: calls.append(None) or method())
+        return calls
+
+    async def test_pauses_cause_no_status_lookup_and_the_next_viewer_sees_them(self) -> None:
+        lookups = self.count_calls("status")
+        for _ in range(5):
+            self.node.events.add("own_standing", 1)
+            self.let_pass_a_second()
+        self.assertEqual(lookups, [])
+        events = dict(parse_events((await self.watch()).got))["whole"]["events"]
+        self.assertEqual([each["summary"] for each in events], ["detected an unannounced pause"] * 5)
+
+    async def test_changes_build_no_update_and_the_next_viewer_sees_them_once(self) -> None:
+        updates = self.count_calls("recent_pauses")
+        for master in (3, 1):
+            self.node.master = master
+            self.node.events.add("master_changed", master)
+            self.let_pass_a_second()
+        self.assertEqual(updates, [])
+        client = await self.watch()
+        whole = dict(parse_events(client.got))["whole"]
+        terms = [(each["member"], each["since_ms"]) for each in whole["periods"] if each["is_master"]]
+        self.assertEqual((terms, len(whole["samples"])), ([(1, 0), (3, 250), (1, 1250)], 9))
+        self.let_pass_a_second()
+        (update,) = await self.updates(client)
+        self.assertGreater(update["samples"][0][0], whole["now_ms"])
+
+
 class ViewerLimitTests(DashboardCase):
     """The limit on the number of viewers."""
 

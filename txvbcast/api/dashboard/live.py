@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
-from txvbcast.events import Event
+from txvbcast.events import STANDING_KINDS, Event
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.runtime.clock import PeriodicClock, Timer
 from txvbcast.runtime.version import VERSION
@@ -35,6 +35,11 @@ _VERSIONS: Final = {"txvbcast": VERSION, "python": platform.python_version()}
 #: The node states in which the node applies entries as they commit, so that its throughput reflects the cluster's.
 _IN_STEP: Final = ("normal", "leaving")
 
+#: The kinds of event that may change a member's lane in the timeline.
+_LANE_KINDS: Final = frozenset(
+    (*STANDING_KINDS, "member_removed", "node_disk", "log_diverged", "master_changed", "quorum_lost", "quorum_regained")
+)
+
 #: Receives each update as a function that encodes it, with or without the names of keys.
 Listener = Callable[[Callable[[bool], bytes]], None]
 
@@ -48,8 +53,15 @@ def _frame_for(kind: str, view: dict[str, Any], with_keys: bool) -> bytes:
     return frame(kind, view if with_keys else {**view, "leases": without_keys(view["leases"])})
 
 
+def _may_change_timeline(event: Event) -> bool:
+    """Return whether an event may change the timeline. The report of a pause, which may recur all the time, cannot."""
+    return event["kind"] in _LANE_KINDS or "state" in event or "role" in event
+
+
 class LiveFeed:
     """Records a node's recent activity and publishes updates to dashboard viewers.
+
+    Without viewers, it only records the history for the next one, and builds no update.
 
     :param wall_s: returns the wall-clock time in seconds, for the table of absences.
     """
@@ -92,6 +104,8 @@ class LiveFeed:
 
     def subscribe(self, listener: Listener) -> Callable[[], None]:
         """Call ``listener`` with each update.  Return a function that unsubscribes."""
+        if not self._listeners:
+            self._work.take()  # the full state has these samples
         self._listeners[listener] = None
         return lambda: self._forget(listener)
 
@@ -100,8 +114,8 @@ class LiveFeed:
 
     def full_state(self, with_keys: bool) -> bytes:
         """Encode the full recorded state, for a new or lagging viewer."""
-        now_ms, view = self._observe()
-        whole = {**view, "samples": list(self._work.samples), "periods": self._standings.all(now_ms)}
+        view = self._cluster_view(self._observe())
+        whole = {**view, "samples": list(self._work.samples), "periods": self._standings.all(view["now_ms"])}
         return _frame_for("whole", whole, with_keys)
 
     # --- internals ---
@@ -115,7 +129,7 @@ class LiveFeed:
 
     def _on_event(self, event: Event) -> None:
         self._events.add(event)
-        if self._soon is None:
+        if self._soon is None and (self._listeners or _may_change_timeline(event)):
             wait_s = max(SOON_S, self._published_s + PAUSE_S - self._clock.seconds())
             self._soon = self._clock.callLater(wait_s, self._publish)
 
@@ -124,8 +138,10 @@ class LiveFeed:
             self._soon.cancel()
         self._soon = None
         self._published_s = self._clock.seconds()
-        _, view = self._observe()
-        update = {**view, "samples": self._work.take(), "periods": self._standings.take()}
+        status, periods = self._observe(), self._standings.take()
+        if not self._listeners:
+            return
+        update = {**self._cluster_view(status), "samples": self._work.take(), "periods": periods}
         encode = cache(partial(_frame_for, "more", update))
         for listener in tuple(self._listeners):
             listener(encode)
@@ -133,14 +149,17 @@ class LiveFeed:
     def _now_ms(self) -> int:
         return round(self._clock.seconds() * 1000)
 
-    def _observe(self) -> tuple[int, dict[str, Any]]:
-        """Record the current standings, and return the time and the dashboard's view of the cluster."""
-        status, now_ms = self._node.status(), self._now_ms()
+    def _observe(self) -> NodeStatus:
+        """Record the current standings, and return the node's status."""
+        status = self._node.status()
         self._takes_part = status["state"] in _IN_STEP
         self._knows_others = self._knows_others or status["master"] is not None
         if self._knows_others:  # standings are unknown until a master has been seen
-            self._standings.observe(status, now_ms, self._wall_s())
-        return now_ms, {"now_ms": now_ms, **_view(status), **self._absences(), "events": list(self._events.latest)}
+            self._standings.observe(status, self._now_ms(), self._wall_s())
+        return status
+
+    def _cluster_view(self, status: NodeStatus) -> dict[str, Any]:
+        return {"now_ms": self._now_ms(), **_view(status), **self._absences(), "events": self._events.to_json()}
 
     def _absences(self) -> dict[str, Any]:
         """Return the absences that the dashboard lists: completed ones, newest first, and ongoing ones.

@@ -16,18 +16,23 @@ _OMITTED: Final = "mastership"
 
 
 class RecentEvents:
-    """The last ``EVENTS_MAX`` events.
-
-    :ivar latest: the events, newest first.
-    """
+    """The last ``EVENTS_MAX`` events."""
 
     def __init__(self) -> None:
-        self.latest: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
+        self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
 
     def add(self, event: Event) -> None:
-        """Record an event, with the summary that it also has in the log."""
+        """Record an event."""
         if event["kind"] != _OMITTED:
-            summary, _ = describe(event)
-            # All viewers get the same events, and the reason of this kind names keys.
-            reason = "" if event["kind"] == "lease_held" else event["reason"][:REASON_CHARS_MAX]
-            self.latest.appendleft({"time_s": event["time_s"], "summary": summary, "reason": reason})
+            self._events.appendleft(event)
+
+    def to_json(self) -> list[dict[str, Any]]:
+        """Return the events, newest first, with the summaries that they also have in the log."""
+        return [_worded(event) for event in self._events]
+
+
+def _worded(event: Event) -> dict[str, Any]:
+    summary, _ = describe(event)
+    # All viewers get the same events, and the reason of this kind names keys.
+    reason = "" if event["kind"] == "lease_held" else event["reason"][:REASON_CHARS_MAX]
+    return {"time_s": event["time_s"], "summary": summary, "reason": reason}
