@@ -9,7 +9,17 @@ from txvbcast.core.effects import Effect, Send
 from txvbcast.core.follower import RETRY_S
 from txvbcast.core.inputs import Identity, Input, PeerUp, Received, Restored, SnapshotChunkStored
 from txvbcast.core.replica import Replica
-from txvbcast.wire.messages import Fetch, FetchRefused, FetchSnapshot, Run, SnapshotChunk, Start
+from txvbcast.wire.messages import (
+    Entries,
+    Fetch,
+    FetchRefused,
+    FetchSnapshot,
+    Order,
+    Propose,
+    Run,
+    SnapshotChunk,
+    Start,
+)
 
 START = Received(1, Start(E1_1, 0, (Run(1, E1_1),), 20))
 
@@ -41,6 +51,27 @@ class SourceTests(unittest.SynchronousTestCase):
         self.replica.context.now_s = now_s
         self.replica.follower.on_tick(0.4)
         return asked(self.replica.context.take_effects())
+
+    def wait(self, seconds: float, peer: int = 1, kind: type | None = None) -> list[int]:
+        """Let time pass in which a message of ``peer`` is arriving, and return the members that are asked."""
+        members = []
+        for _ in range(round(seconds / 0.05)):
+            self.replica.follower.on_arriving(peer, kind)
+            members += self.tick(self.replica.context.now_s + 0.05)
+        return members
+
+    def test_fetch_is_overdue_only_once_its_response_has_stopped_arriving(self) -> None:
+        self.assertEqual(self.wait(60, kind=Entries), [])
+        self.assertEqual(self.wait(0.5), [1])
+
+    def test_other_traffic_does_not_keep_a_node_with_a_stalled_source(self) -> None:
+        for peer, kind in ((1, Order), (1, Propose), (1, None), (2, SnapshotChunk)):
+            self.setUp()
+            self.assertIn(2, self.wait(4.6, peer, kind))
+
+    def test_own_pause_counts_as_one_timeout_of_the_source(self) -> None:
+        self.assertEqual(self.tick(41.0), [1])
+        self.assertLess(self.replica.follower.transfer.silent_s, 1.0)
 
     def test_corrupt_snapshot_is_requested_from_another_member(self) -> None:
         self.assertEqual(self.receive_corrupt(1), [2])

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from twisted.trial import unittest
 
 from txvbcast.config import ProtocolConfig
-from txvbcast.core.inputs import LinkRecovered, LinkStalled
+from txvbcast.core.inputs import Arriving, LinkRecovered, LinkStalled
 from txvbcast.node.link_monitor import LinkMonitor, LinkSample
-from txvbcast.wire.messages import LEVEL, Standing
+from txvbcast.wire.messages import LEVEL, Entries, Standing
 
 
 class LinkMonitorTests(unittest.SynchronousTestCase):
@@ -25,6 +25,7 @@ class LinkMonitorTests(unittest.SynchronousTestCase):
             links={2: None},
             stalled_links=set(),
             term=None,
+            awaits_data=True,
             timeout_of=lambda peer: 0.4,
             standing_of=lambda peer: self.standing,
         )
@@ -47,6 +48,18 @@ class LinkMonitorTests(unittest.SynchronousTestCase):
             self.monitor.heard.update(heard)
             self.monitor.on_tick(self.now_s)
         return set(self.calls)
+
+    def test_only_an_incomplete_message_that_grows_is_reported(self):
+        for sample, reported in (
+            (LinkSample(3000, read_bytes=2000), []),  # small messages with the overhead of TLS
+            (LinkSample(9000, read_bytes=2020), [Arriving(2, None)]),
+            (LinkSample(9001, read_bytes=8000, begun=Entries), [Arriving(2, Entries)]),
+            (LinkSample(9001, read_bytes=8000, begun=Entries), []),
+        ):
+            self.sample = sample
+            self.inputs.clear()
+            self.monitor.report_arrivals()
+            self.assertEqual(self.inputs, reported)
 
     def test_link_is_probed_unless_data_flows_both_ways(self):
         self.assertEqual(self.advance(5, received=1, sent=1), set())

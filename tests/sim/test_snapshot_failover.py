@@ -5,7 +5,8 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.core.catchup import SOURCE_PAUSE_S
+from txvbcast.core.catchup import Transfer
+from txvbcast.core.fetch_sources import SOURCE_PAUSE_S
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.world import World
 
@@ -69,9 +70,9 @@ class FailoverTests(unittest.SynchronousTestCase):
 
     def test_source_of_a_long_transfer_is_also_awaited_for_the_following_entries(self) -> None:
         world = self.begin(3, bytes_per_s=200_000)
-        sources = world.nodes[3].driver.replica.follower.sources
-        world.run_until(lambda: sources.latest == 1, 30.0, "the snapshot is complete")
-        self.assertGreater(sources.retries * world.config.heartbeat.timeout_s, SOURCE_PAUSE_S)
+        world.run_until(lambda: self.source_of(3) == 0, 30.0, "the snapshot is complete")
+        waiting = Transfer(1, 1, 1, 0, 1, 0, silent_s=SOURCE_PAUSE_S + 1, is_tied=True)
+        self.assertTrue(world.nodes[3].driver.replica.follower.sources.is_awaited(waiting, 0.4))
 
     def test_long_transfer_survives_a_short_pause_of_the_master(self) -> None:
         world = self.begin(3, bytes_per_s=100_000)

@@ -12,6 +12,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.epochs import master_of
 from txvbcast.core.fetch_sources import SPARED_ENTRIES
 from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
+from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
@@ -80,7 +81,7 @@ class StreamCase(unittest.SynchronousTestCase):
         world.network.clogged[2, 3] = world.clock.seconds() + 1.5 * world.config.heartbeat.timeout_s
         world.network.bytes_per_s[1] = 200_000  # the second transfer outlasts the stall
         world.run(ROUND_TRIP_S)
-        follower.transfer.retries = 0  # a longer stall would reopen the link, which discards the chunks
+        follower.on_source_lost(2)  # a longer stall would reopen the link, which discards the chunks
         world.run_until(self.is_back, 20.0, "node 3 is back")
         return follower.context.reached
 
@@ -169,6 +170,55 @@ class SlowLinkTests(StreamCase):
 
     def test_snapshot_does_not_hold_up_heartbeats_and_orders(self) -> None:
         self.assert_others_go_first(compacted=True)
+
+
+class LargeWriteTests(unittest.SynchronousTestCase):
+    """One write takes 15 heartbeat timeouts to reach node 3."""
+
+    SIZE, RATE = 1_500_000, 250_000
+
+    def begin(self, nodes: int) -> World:
+        world = World(1, nodes)
+        world.run_until(world.quiet, 10.0, "the cluster has a master", 0.05)
+        world.network.inbound_bytes_per_s[3] = self.RATE
+        return world
+
+    def crossings(self, world: World) -> int:
+        world.run(0.1)
+        busy_s = world.run_until(lambda: world.network.queued_bytes(3) < 1000, 100.0, "the link is idle", 0.1)
+        world.run_until(world.quiet, 5.0, "the write is applied", 0.05)
+        return round(busy_s * self.RATE / self.SIZE)
+
+    def test_write_crosses_once(self) -> None:
+        for nodes, coordinator in ((3, 1), (5, 2)):
+            world = self.begin(nodes)
+            world.submit(coordinator, b"k=" + bytes(self.SIZE))
+            self.assertEqual(self.crossings(world), 1)
+
+    def test_missed_write_is_fetched_once(self) -> None:
+        world = self.begin(3)
+        world.crash(3)
+        world.submit(1, b"k=" + bytes(self.SIZE))
+        world.run(0.1)
+        world.restart(3)
+        world.run(0.1)
+        self.assertEqual(self.crossings(world), 1)
+
+    def test_receiver_that_keeps_asking_gets_one_copy_from_each_member(self) -> None:
+        """Version 0.6.0 does not know which messages are arriving."""
+        self.patch(LinkMonitor, "report_arrivals", lambda monitor: None)
+        world = self.begin(3)
+        world.submit(1, b"k=" + bytes(self.SIZE))
+        self.assertEqual(self.crossings(world), 3)
+
+    def test_payload_of_a_coordinator_that_stops_sending_is_fetched_from_the_master(self) -> None:
+        world = self.begin(3)
+        world.submit(2, b"k=" + bytes(self.SIZE))
+        world.run(1.0)
+        follower = world.nodes[3].driver.replica.follower
+        self.assertIsNone(follower.transfer)
+        world.network.drop_flow(2, 3)
+        world.run_until(lambda: follower.transfer is not None, world.config.heartbeat.timeout_s, "node 3 fetches")
 
 
 class ElectionTests(StreamCase):

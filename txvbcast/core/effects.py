@@ -76,6 +76,13 @@ class DropDatagrams(msgspec.Struct, frozen=True):
     """Discard the datagrams queued in the UDP socket, because they arrived while this node was paused and are stale."""
 
 
+class ConfirmDelivery(msgspec.Struct, frozen=True):
+    """Probe a link, and report ``Delivered`` when the peer responds. The probe overtakes no earlier message."""
+
+    peer: int
+    sent_s: float
+
+
 class ResetLinks(msgspec.Struct, frozen=True):
     """Close and reopen links, for example after a long pause, when TCP retransmissions have backed off.
 
@@ -402,6 +409,7 @@ class Notify(msgspec.Struct, frozen=True):
 
 Effect = Union[
     Persist, Send, SendDatagram, SetTimer, DropDatagrams, ResetLinks, MembersKnown, ReadLog, TakeSnapshot,
+    ConfirmDelivery,
     StopForRepair, ReadSnapshot, ReceiveSnapshotChunk,
     RetainSnapshot, Install, Prepare, Release, Apply, LevelReached, LeaseMessageReceived,
     ReplyCommitted, ReplyForwarded, ReplyAborted, ReplyUnknown, ReplyOverloaded, SubmitForwarded, ForgetResults,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from txvbcast.core.catchup import WINDOW_ENTRIES, source_retries
+from txvbcast.core.catchup import WINDOW_ENTRIES, Transfer
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.inputs import SnapshotChunkStored
 from txvbcast.errors import StoreError
@@ -12,6 +12,10 @@ from txvbcast.wire.messages import Lag
 
 #: A follower that lacks more entries than this fetches them from another follower, to spare the master.
 SPARED_ENTRIES = 4 * WINDOW_ENTRIES
+#: A silent follower is awaited for at least this long if another source would cost a snapshot.
+SOURCE_PAUSE_S = 2.5
+#: The source of a snapshot that has taken longer is awaited for as long again, up to this many heartbeat timeouts.
+SPENT_TIMEOUTS_MAX = 10
 
 
 @attrs.define(eq=False)
@@ -22,9 +26,8 @@ class FetchSources:
     :ivar avoided: members that have rejected a request or sent a corrupt snapshot since the last complete transfer.
     :ivar unusable: members that have sent a snapshot that this node cannot use, since the last complete transfer.
     :ivar latest: the member that has served this catch-up so far, and therefore retains the following entries, or 0.
-    :ivar retries: how many more requests to that member may time out before another member's snapshot is accepted.
-    :ivar serving_master: the latest member that has served this catch-up while it was master, or 0.
-    :ivar snapshot_retries: the retries that this catch-up's snapshot had at its last chunk, or 0.
+    :ivar was_master: whether that member has served it as master.
+    :ivar spent_s: the time that its snapshot has taken.
     """
 
     context: ReplicaContext
@@ -32,9 +35,8 @@ class FetchSources:
     avoided: set[int] = attrs.field(factory=set)
     unusable: set[int] = attrs.field(factory=set)
     latest: int = 0
-    retries: int = 0
-    serving_master: int = 0
-    snapshot_retries: int = 0
+    was_master: bool = False
+    spent_s: float = 0.0
 
     def choose(self, master: int, missing: int) -> int:
         """Return the member from which to fetch ``missing`` entries: for many, a follower that is current.
@@ -70,17 +72,30 @@ class FetchSources:
             if self.unusable.issuperset(self.context.others):
                 raise StoreError(f"{event.unusable}; no other member has a usable snapshot")
 
-    def on_response(self, source: int, master: int) -> None:
-        """Record that member ``source`` has sent entries or a snapshot chunk."""
-        if source == master:
-            self.serving_master = source
+    def on_served(self, source: int, master: int, snapshot_s: float | None = None) -> None:
+        """Rely on member ``source``, which has delivered entries or a snapshot chunk.
 
-    def on_served(self, source: int) -> None:
-        """Record that member ``source`` has delivered entries or a whole snapshot."""
-        self.latest = source
-        self.retries = max(1, self.snapshot_retries) if source == self.serving_master else source_retries(self.context)
+        :param snapshot_s: for a chunk, the time that its snapshot has taken so far.
+        """
+        if source != self.latest:
+            self.latest, self.was_master, self.spent_s = source, False, 0.0
+        self.was_master |= source == master
+        if snapshot_s is not None:
+            self.spent_s = snapshot_s
+        elif not self.was_master:
+            self.spent_s = 0.0  # the pause that a follower is always allowed suffices for its entries
+
+    def is_awaited(self, transfer: Transfer, timeout_s: float) -> bool:
+        """Return whether the source of ``transfer`` is worth a snapshot, and its silence is within the deadline.
+
+        After the first timeout, it may be silent for as long as starting over would take. A silent master or former
+        master gets no ``SOURCE_PAUSE_S``, which would delay the next master's commits.
+        """
+        least_s = timeout_s if self.was_master and not transfer.was_refused else max(timeout_s, SOURCE_PAUSE_S)
+        deadline_s = timeout_s + max(least_s, min(self.spent_s, SPENT_TIMEOUTS_MAX * timeout_s))
+        return transfer.is_tied and transfer.source == self.latest and transfer.silent_s <= deadline_s
 
     def release(self, source: int) -> None:
-        """Stop relying on member ``source`` for the entries that the others have dropped."""
+        """Stop relying on member ``source`` for its snapshot, or for the entries that the others have dropped."""
         if source == self.latest:
-            self.latest = self.retries = self.serving_master = self.snapshot_retries = 0
+            self.latest = 0

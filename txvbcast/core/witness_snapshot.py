@@ -79,6 +79,11 @@ class WitnessSnapshots:
         request = FetchSnapshot(journal.promised, journal.log_epoch, self.name, stored_bytes, window_bytes)
         self.context.send(self.source, request)
 
+    def on_arriving(self, peer: int, kind: type | None) -> None:
+        """Keep waiting for the source while its next chunk is arriving."""
+        if self.is_wanted and peer == self.source and kind is SnapshotChunk:
+            self.asked_s = max(self.asked_s, self.context.now_s)
+
     def on_chunk(self, peer: int, chunk: SnapshotChunk) -> bool:
         """Handle a snapshot chunk. Return False if it does not belong to this download."""
         if not self.is_wanted or self._is_busy:

@@ -226,10 +226,10 @@ class Network:
         link = self._links.link_to(peer)
         return None if link is None else link.sample()
 
-    def probe_link(self, peer: int, full_size: bool = False) -> None:
-        """Send STILL_THERE to ``peer``. With ``full_size``, it fills a packet."""
+    def probe_link(self, peer: int, full_size: bool = False, answered: Callable[[], None] | None = None) -> None:
+        """Send STILL_THERE to ``peer``, and call ``answered`` on its response. ``full_size`` fills a packet."""
         if link := self._links.link_to(peer):
-            link.probe(full_size=full_size)
+            link.probe(answered, full_size)
 
     def test_link(self, peer: int, passed: Callable[[], None]) -> None:
         """Send a STILL_THERE that fills a packet, and call ``passed`` if its response arrives over the same link."""

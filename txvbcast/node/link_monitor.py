@@ -3,6 +3,8 @@
 A firewall that has forgotten a connection drops its packets silently, and after a pause that lost packets TCP backs off
 for as long as the pause lasted. Heartbeats show neither, because they are datagrams. Progress is counted in bytes, so
 that a large message on a slow link is no fault. See ``docs/design/links.md``.
+
+The replica also learns which messages are still arriving, so that it neither requests nor sends them again.
 """
 
 from __future__ import annotations
@@ -13,7 +15,8 @@ from typing import Final, NamedTuple, Protocol
 
 import attrs
 
-from txvbcast.core.inputs import Input, LinkRecovered, LinkStalled
+from txvbcast.core.effects import ConfirmDelivery
+from txvbcast.core.inputs import Arriving, Delivered, Input, LinkRecovered, LinkStalled
 from txvbcast.core.view import ReplicaView
 from txvbcast.wire.messages import Standing
 
@@ -47,6 +50,8 @@ class LinkSample(NamedTuple):
     :ivar awaits_ack: whether an acknowledgement is outstanding, or None if the operating system does not report that.
     :ivar round_trip_s: a high estimate of the round-trip time.
     :ivar losses: the number of packets that were retransmitted, or arrived after a lost one.
+    :ivar read_bytes: the bytes that this node has read. TLS holds back an incomplete record.
+    :ivar begun: the class of the message of which this node has read only a part, if any.
     """
 
     received: int = 0
@@ -55,6 +60,18 @@ class LinkSample(NamedTuple):
     awaits_ack: bool | None = False
     round_trip_s: float = 0.0
     losses: int = 0
+    read_bytes: int = 0
+    begun: type | None = None
+
+    def is_receiving(self, before: LinkSample) -> bool:
+        """Return whether an incomplete message has grown since ``before``: a begun one, or one that is unreadable yet.
+
+        TLS adds less than a message's own size to it, so complete messages do not count.
+        """
+        received = self.received - before.received
+        if self.begun is not None:
+            return received > 0
+        return received >= BACKLOG_BYTES_MIN + 2 * (self.read_bytes - before.read_bytes)
 
 
 class MonitoredLinks(Protocol):
@@ -63,8 +80,8 @@ class MonitoredLinks(Protocol):
     def sample_link(self, peer: int) -> LinkSample | None:
         """Return the counters of the link to ``peer``, or None if there is no link."""
 
-    def probe_link(self, peer: int, full_size: bool = False) -> None:
-        """Send STILL_THERE to ``peer``. With ``full_size``, it fills a packet."""
+    def probe_link(self, peer: int, full_size: bool = False, answered: Callable[[], None] | None = None) -> None:
+        """Send STILL_THERE to ``peer``, and call ``answered`` on its response. ``full_size`` fills a packet."""
 
     def test_link(self, peer: int, passed: Callable[[], None]) -> None:
         """Send a STILL_THERE that fills a packet, and call ``passed`` if its response arrives over the same link."""
@@ -85,6 +102,7 @@ class LinkProgress:
     :ivar unacknowledged_s: how long an acknowledgement has been outstanding without any arriving.
     :ivar quiet_polls: the number of polls since the last probe, or since data flowed in both directions.
     :ivar congested_polls: the number of polls for which the link still counts as congested.
+    :ivar latest: the latest sample, which may have been taken between two polls.
     """
 
     sample: LinkSample = LinkSample()
@@ -93,10 +111,11 @@ class LinkProgress:
     unacknowledged_s: float = 0.0
     quiet_polls: int = 0
     congested_polls: int = 0
+    latest: LinkSample = LinkSample()
 
     def update(self, sample: LinkSample, elapsed_s: float, is_heard: bool) -> None:
         """Account for the time since the previous sample."""
-        before, self.sample = self.sample, sample
+        before, self.sample, self.latest = self.sample, sample, sample
         received, acknowledged = sample.received - before.received, sample.acknowledged - before.acknowledged
         overflows = sample.losses - before.losses > 1 and sample.round_trip_s >= CONGESTED_ROUND_TRIP_S
         is_congested = overflows and max(received, acknowledged) >= BACKLOG_BYTES_MIN
@@ -152,6 +171,20 @@ class LinkMonitor:
         progress = self._progress.pop(peer, None)
         if progress is not None and self._stall_reason(peer, progress, self._response_s(peer, progress) / 3):
             self._step(LinkStalled(peer))
+
+    def report_arrivals(self) -> None:
+        """Report the incomplete messages that have grown, if the replica awaits data. Call this before each tick."""
+        if not self._view.awaits_data:
+            return
+        for peer, progress in tuple(self._progress.items()):
+            if (sample := self._links.sample_link(peer)) is not None:
+                before, progress.latest = progress.latest, sample
+                if sample.is_receiving(before):
+                    self._step(Arriving(peer, sample.begun))
+
+    def confirm_delivery(self, effect: ConfirmDelivery) -> None:
+        """Report to the replica when a peer has handled all that was sent to it so far."""
+        self._links.probe_link(effect.peer, answered=partial(self._step, Delivered(effect.peer, effect.sent_s)))
 
     def _check_own_network(self) -> None:
         """Send a full-size probe over all links of a master that has lost the link to a running member.

@@ -97,4 +97,8 @@ class Ticker:
         self.work.expect(self._step_s, delay_s)
         self._late_after_s = self._step_s + delay_s + self.view.tick_s
         self.stop()
-        self._timer = clock.callLater(delay_s, self.step, _TICK_FIRED)
+        self._timer = clock.callLater(delay_s, self._fire)
+
+    def _fire(self) -> None:
+        self.link_monitor.report_arrivals()
+        self.step(_TICK_FIRED)

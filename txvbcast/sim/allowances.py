@@ -122,9 +122,7 @@ class Allowances:
             )
         if scarcity.bytes_per_s:
             size_bytes = log_bytes(world, tail) + world.network.queued_bytes(node_id)
-            for waiting_bytes in (_waiting_bytes(other) for other in world.alive if other is not node):
-                may_time_out = waiting_bytes > scarcity.bytes_per_s * self._timeout_s  # as one flight
-                size_bytes += waiting_bytes * (len(world.nodes) if may_time_out else 1)
+            size_bytes += sum(_waiting_bytes(other) for other in world.alive if other is not node)
             if any(disk.begin > tail for disk in world.disks.values()):
                 size_bytes += scarcity.ballast_bytes + sum(len(each.payload) for each in world.outcomes)
             work_s += size_bytes / scarcity.bytes_per_s

@@ -30,6 +30,8 @@ RETRANSMIT_S = 0.2
 RETRANSMIT_S_MAX = 120.0
 #: The longest turn of one connection on a link with a limited inbound bandwidth.
 TURN_S = 0.01
+#: The size of a full TLS record. A process can read nothing of a record until all of it has arrived.
+RECORD_BYTES = 16384
 
 _DIGEST_HEADER = struct.Struct("<dHH?")
 
@@ -120,6 +122,7 @@ class Flow:
     :ivar last_arrival_s: when the last message is due.
     :ivar transmitted_s: when it will have passed the sender's bandwidth limit.
     :ivar lost: the size, handler and arguments of the messages that await retransmission or that limit.
+    :ivar pending: the size, class and due time of the messages that have not arrived. A probe has no class.
     :ivar is_dropped: whether a firewall has forgotten the connection, and drops these packets.
     :ivar is_closed: whether the receiver has closed the connection, but its reset was lost.
     """
@@ -134,6 +137,7 @@ class Flow:
     last_arrival_s: float = 0.0
     transmitted_s: float = 0.0
     lost: deque[tuple[int, Callable[..., None], tuple[Any, ...]]] = attrs.field(factory=deque)
+    pending: deque[tuple[int, type | None, float]] = attrs.field(factory=deque)
     is_dropped: bool = False
     is_closed: bool = False
 
@@ -294,7 +298,14 @@ class SimNetwork:
         return link if link is not None and link.up and not link.flows[node_id].is_closed else None
 
     def _transmit(
-        self, link: SimLink, flow: Flow, size_bytes: int, handle: Callable[..., None], *args: Any, jitter: bool = True
+        self,
+        link: SimLink,
+        flow: Flow,
+        size_bytes: int,
+        handle: Callable[..., None],
+        *args: Any,
+        jitter: bool = True,
+        kind: type | None = None,
     ) -> None:
         """Schedule an in-order delivery on a link. The delivery is dropped if the link breaks first."""
         now_s, delay_s = self.clock.seconds(), self._delay() if jitter else self.conditions.delay_min_s
@@ -302,6 +313,7 @@ class SimNetwork:
         flow.sent += size_bytes
         flow.transmitted_s = self._busy_until_s.get(flow.sender, 0.0)
         flow.last_arrival_s = max(now_s + transit_s, flow.last_arrival_s)
+        flow.pending.append((size_bytes, kind, flow.last_arrival_s))
         self.clock.post(flow.last_arrival_s - now_s, self._arrive, link, flow, size_bytes, handle, args)
 
     def _arrive(
@@ -330,6 +342,7 @@ class SimNetwork:
                 self._take_turn(link, flow)
                 return
             flow.lost.popleft()
+            flow.pending.popleft()
             flow.arrived += size_bytes
             host.deliver(handle, *args)
 
@@ -362,7 +375,7 @@ class SimNetwork:
             return
         data, flow = encode_frame(message), link.flows[to]
         self.note(sender, to, True, data)
-        self._transmit(link, flow, len(data), self._receive, flow, self.clock.seconds(), data)
+        self._transmit(link, flow, len(data), self._receive, flow, self.clock.seconds(), data, kind=type(message))
 
     def _receive(self, flow: Flow, sent_s: float, data: bytes) -> None:
         for message in flow.decoder.feed(data):
@@ -395,7 +408,25 @@ class SimNetwork:
         acknowledged = 0 if incoming.is_dropped else self._progress(outgoing)
         round_trip_s = self.slow_s.get((node_id, peer), 0.0) + self.slow_s.get((peer, node_id), 0.0)
         awaits_ack = incoming.is_dropped or outgoing.arrived < outgoing.sent
-        return LinkSample(self._progress(incoming), outgoing.sent, acknowledged, awaits_ack, round_trip_s)
+        readable = self._begun_bytes(incoming) // RECORD_BYTES * RECORD_BYTES
+        return LinkSample(
+            self._progress(incoming),
+            outgoing.sent,
+            acknowledged,
+            awaits_ack,
+            round_trip_s,
+            read_bytes=incoming.arrived + readable,
+            begun=incoming.pending[0][1] if readable else None,
+        )
+
+    def _begun_bytes(self, flow: Flow) -> int:
+        """Return how much of a flow's next message has passed the bandwidth limits."""
+        if not flow.pending:
+            return 0
+        size_bytes, _, due_s = flow.pending[0]
+        if flow.lost or flow.sender not in self.bytes_per_s:
+            return max(0, min(flow.admitted - flow.arrived, size_bytes))
+        return max(0, size_bytes - round((due_s - self.clock.seconds()) * self.bytes_per_s[flow.sender]))
 
     def _progress(self, flow: Flow) -> int:
         """Return the bytes that have arrived, plus a number that rises while a message passes a bandwidth limit."""

@@ -97,6 +97,13 @@ class FrameDecoder(Generic[M]):
             return HEADER_BYTES if left else 0
         return HEADER_BYTES + int(_LENGTH.unpack_from(self._buffer, self._start)[0])
 
+    @property
+    def begun_type(self) -> type | None:
+        """The message class of the partially received frame, or None if no header of one has arrived."""
+        if self.buffered_bytes < HEADER_BYTES:
+            return None
+        return self._family.classes.get(_HEADER.unpack_from(self._buffer, self._start)[2])
+
     def feed(self, data: bytes) -> Iterator[M]:
         """Buffer ``data``, and return an iterator over the messages that are now complete.
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from txvbcast.core import epochs
-from txvbcast.core.catchup import SOURCE_PAUSE_S
 from txvbcast.core.compaction import SERVED_TIMES
 from txvbcast.core.effects import Effect, Persist, ReceiveSnapshotChunk
+from txvbcast.core.fetch_sources import SOURCE_PAUSE_S
 from txvbcast.core.inputs import Input
 from txvbcast.sim.allowances import Allowances, log_bytes
 from txvbcast.sim.machines import Machines
@@ -91,7 +91,8 @@ class OneSnapshot(Watcher):
             return True  # no other member could replace the master
         source = int(chunk.name.partition(":")[0])
         began_s, latest_s = self._times_s[node.node_id]
-        is_short = latest_s - began_s < SOURCE_PAUSE_S and source == replica.follower.sources.serving_master
+        sources = replica.follower.sources
+        is_short = latest_s - began_s < SOURCE_PAUSE_S and source == sources.latest and sources.was_master
         return replica.journal.tail >= len(self.world.applied) or (is_short and self.world.nodes[source].frozen)
 
     def _can_transfer(self, ignores_scarcity: bool) -> bool:

@@ -198,7 +198,7 @@ class ReplayNode:
     def sample_link(self, peer: int) -> None:
         """Report no counters, so that the driver neither probes nor reopens a link."""
 
-    def probe_link(self, peer: int, full_size: bool = False) -> None:
+    def probe_link(self, peer: int, full_size: bool = False, answered: Callable[[], None] | None = None) -> None:
         raise AssertionError("a link without counters is not probed")
 
     def test_link(self, peer: int, passed: Callable[[], None]) -> None:
