@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import Any
 
+from h2.settings import SettingCodes
 from twisted.internet.defer import succeed
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -126,6 +128,37 @@ class BudgetTests(SynchronousTestCase):
         self.assertEqual((self.client.reset_code(first), self.client.status(second)), (11, (0, "")))
         self.assert_released()
 
+    def largest_turn_bytes(self, begin: Any) -> int:
+        """Call ``begin``, and return the most that is written to a client with room for everything in one turn."""
+        clock, transport, written = self.side.clock, self.side.transport, [0]
+        later = clock.callLater
+
+        def in_new_turn(call: Any, *args: Any) -> None:
+            written.append(0)
+            call(*args)
+
+        def count(write: Any, data: Any) -> None:
+            written[-1] += len(data if isinstance(data, bytes) else b"".join(data))
+            write(data)
+
+        self.patch(clock, "callLater", lambda delay_s, call, *args: later(delay_s, in_new_turn, call, *args))
+        for name in ("write", "writeSequence"):
+            self.patch(transport, name, partial(count, getattr(transport, name)))
+        begin()
+        self.assertGreater(sum(written), LISTING_BYTES)
+        return max(written)
+
+    def test_listing_is_sent_in_bounded_steps(self) -> None:
+        self.read()
+        self.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1 << 24})
+        self.assertLess(self.largest_turn_bytes(self.list), LISTING_BYTES / 4)
+
+    def test_json_listing_is_sent_in_bounded_steps(self) -> None:
+        self.side.connect()
+        body = json_codec.encode(RangeRequest(**ALL))
+        request = b"POST /v3/kv/range HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+        self.assertLess(self.largest_turn_bytes(lambda: self.side.feed(request)), LISTING_BYTES / 4)
+
     def test_cancelled_calls_release_their_memory(self) -> None:
         for stream in reversed([self.list() for _ in range(3)]):
             self.client.h2.reset_stream(stream)
@@ -141,5 +174,6 @@ class BudgetTests(SynchronousTestCase):
         self.patch(transport, "writeSequence", write)
         self.assertGreater(self.budget.used_bytes, LISTING_BYTES)
         transport.producer.resumeProducing()
+        self.side.clock.advance(0)
         lines = (received + self.side.drain()).partition(b"\r\n\r\n")[2].split(b"\r\n")
         self.assertEqual((len(json.loads(b"".join(lines[1::2]))["kvs"]), self.budget.used_bytes), (KEYS, 0))

@@ -68,14 +68,19 @@ def _write_in_steps(message: Any, output: list[bytes]) -> Steps[None]:
 
 def merged(chunks: Sequence[bytes]) -> bytes:
     """Merge the JSON-encoded chunks of a :class:`~txvbcast.api.grpc.calls.ChunkedResponse` into one JSON object."""
+    return b"".join(merged_parts(chunks))
+
+
+def merged_parts(chunks: Sequence[bytes]) -> list[bytes | memoryview]:
+    """Return the consecutive parts of :func:`merged`, without copying the lists."""
     lists, rest = [chunk for chunk in chunks[:-1] if chunk != b"{}"], chunks[-1]
     if not lists:
-        return rest
+        return [rest]
     begin = lists[0].index(b"[") + 1
     output: list[bytes | memoryview] = [lists[0][:begin]]
     for chunk in lists:
         output += memoryview(chunk)[begin:-2], b","
-    return b"".join([*output[:-1], b"],", rest[1:]])
+    return [*output[:-1], b"],", memoryview(rest)[1:]]
 
 
 class _ItemCount:
