@@ -39,6 +39,7 @@ class SourceTests(unittest.SynchronousTestCase):
             self.step(PeerUp(peer, Identity(1, f"disk-{peer}")))
         self.step(START)
         self.replica.follower._fetch_missing()
+        self.replica.context.take_effects()
 
     def step(self, event: Input) -> list[Effect]:
         return self.replica.step(0.0, event)

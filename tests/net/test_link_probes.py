@@ -12,7 +12,7 @@ from txvbcast.config import Address
 from txvbcast.net.dialler import Dialler
 from txvbcast.net.link import PADDING_BYTES_MAX
 from txvbcast.wire.codec import encode_frame
-from txvbcast.wire.messages import StillThere
+from txvbcast.wire.messages import Entries, StillThere
 
 
 class RealLinkTests(NetCase):
@@ -29,6 +29,19 @@ class RealLinkTests(NetCase):
         self.assertEqual(after.received - before.received, 3 + 1)  # the bytes and their packet
         self.assertEqual(after.acknowledged - before.acknowledged, len(encode_frame(peer.got[-1])) + 1)
         self.assertEqual((after.sent - before.sent, after.awaits_ack), (1, False))
+
+    async def test_sample_names_a_message_only_while_it_is_incomplete(self):
+        network, notes, address, listed = await self.node()
+        peer = await self.linked(address, hello(2, listed))
+        await self.until(lambda: notes.ups(2) == 1)
+        frame, before = encode_frame(Entries(1, 1, ())), network.sample_link(2)
+        peer.tcp.write(frame[:-1])
+        while (after := network.sample_link(2)).read_bytes == before.read_bytes:
+            await self.turn()
+        self.assertEqual((after.begun, after.is_receiving(before)), (Entries, True))
+        peer.tcp.write(frame[-1:])
+        await self.until(lambda: bool(notes.got))
+        self.assertFalse(network.sample_link(2).is_receiving(after))
 
     async def test_links_that_keep_failing_their_test_are_logged_once(self):
         network, notes, address, listed = await self.node()
