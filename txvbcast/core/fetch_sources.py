@@ -27,7 +27,7 @@ class FetchSources:
     :ivar unusable: members that have sent a snapshot that this node cannot use, since the last complete transfer.
     :ivar latest: the member that has served this catch-up so far, and therefore retains the following entries, or 0.
     :ivar was_master: whether that member has served it as master.
-    :ivar spent_s: the time that its snapshot has taken.
+    :ivar spent_s: the time that its snapshot has taken, rounded down to heartbeat timeouts.
     """
 
     context: ReplicaContext
@@ -81,7 +81,8 @@ class FetchSources:
             self.latest, self.was_master, self.spent_s = source, False, 0.0
         self.was_master |= source == master
         if snapshot_s is not None:
-            self.spent_s = snapshot_s
+            timeout_s = self.context.config.heartbeat.timeout_s
+            self.spent_s = snapshot_s // timeout_s * timeout_s
         elif not self.was_master:
             self.spent_s = 0.0  # the pause that a follower is always allowed suffices for its entries
 

@@ -39,7 +39,19 @@ FAR_S = 10_000.0
 OLD_S = -1_000.0
 
 #: Fields that hold durations rather than points in time.
-_DURATIONS = frozenset({"leeway_s", "timeout_s", "previous_s", "_excused_s", "job_step_s", "longest_step_s", "extra_s"})
+_DURATIONS = frozenset(
+    {
+        "leeway_s",
+        "timeout_s",
+        "previous_s",
+        "_excused_s",
+        "job_step_s",
+        "longest_step_s",
+        "extra_s",
+        "silent_s",
+        "spent_s",
+    }
+)
 #: Times that must not be rounded, because they appear in a message or accumulate over several silences.
 _EXACT = frozenset({"masterless_since_s", "ends_s", "quiet_since_s", "promised_s", "written_s"})
 #: Fields that never change during a replica's lifetime.
