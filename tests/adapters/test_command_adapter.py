@@ -226,6 +226,14 @@ if not os.path.exists(sys.argv[1]):
         self.assertIn("exited with code 0", sink.of("lost")[0][0])
 
     @inlineCallbacks
+    def test_blank_lines_are_ignored_and_the_last_line_needs_no_newline(self) -> Any:
+        end = {"event": "end", "id": BEGIN["id"]}
+        program = f"print(); say(**{BEGIN!r}); print(' \\r'); sys.stdout.write(json.dumps({end!r}))"
+        sink = self.make(program, events_per_s=4)
+        yield sink.until_called("lost")
+        self.assertEqual(sink.names("connected"), ["begin", "end", "lost"])
+
+    @inlineCallbacks
     def test_flood_is_rate_limited_without_losing_lines(self) -> Any:
         printed = Path(self.mktemp())
         sink = self.make(

@@ -157,7 +157,9 @@ class CommandAdapter(RelayingAdapter):
             self._sink.connected(f"the program {self._argv[0]}")
 
     def on_line(self, line: bytes) -> None:
-        """Process one line of the program's output."""
+        """Process one line of the program's output. A blank line is ignored."""
+        if not line.strip():
+            return
         try:
             self._apply(_events.decode(line))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -262,7 +264,8 @@ class _Process:
             if len(line) > LINE_BYTES_MAX:
                 self._fail(f"killed because it printed a line of more than {LINE_BYTES_MAX} bytes")
                 return
-            if not newline:
+            is_last = bool(line) and self._exit is not None
+            if not newline and not is_last:
                 break
             self._buffer = rest
             self._left -= 1
@@ -293,7 +296,7 @@ class _Process:
         self._process_lines()
 
     def _finish_if_over(self) -> None:
-        """Report the exit, if the program has exited. Call this only when all complete lines have been processed."""
+        """Report the exit, if the program has exited. Call this only when all lines have been processed."""
         if self._exit is not None and not self._is_stopped:
             self._cancel_timers()
             self._adapter.on_end(self._problem or str(self._exit))
