@@ -193,6 +193,17 @@ class EventsTests(GceCase):
         await self.sink.until_called("begin")
         self.assertGreater(self.begun()[0][2], 3800.0)
 
+    async def test_ongoing_termination_is_announced_at_once_although_its_window_is_days_ahead(self) -> None:
+        opens = datetime.fromtimestamp(time.time() + 5 * 86400.0, UTC).isoformat(timespec="seconds")
+        self.pages.upcoming = {"maintenance_status": "PENDING", "window_start_time": opens}
+        await self.running()
+        await self.set(TERMINATE)
+        self.assertEqual(self.begun(), [])
+        self.pages.upcoming = {**self.pages.upcoming, "maintenance_status": "ONGOING"}
+        self.pages.wake()
+        await self.sink.until_called("begin")
+        self.assertLess(self.begun()[0][2], 86400.0)
+
     async def test_invalid_upcoming_maintenance_is_ignored(self) -> None:
         await self.running()
         for upcoming in ("NONE", {"error": "no notifications have been received yet, try again later"}, [3]):

@@ -61,9 +61,11 @@ class UpcomingMaintenance(msgspec.Struct, frozen=True):
     """The content of the ``upcoming-maintenance`` metadata key, which only some machine types provide.
 
     :ivar window_start_time: the earliest time at which the maintenance can start.
+    :ivar maintenance_status: ``PENDING``, or ``ONGOING`` once it has started, which can be long before its window.
     """
 
     window_start_time: str = ""
+    maintenance_status: str = ""
 
 
 @attrs.frozen
@@ -198,6 +200,7 @@ class GceAdapter(PlatformAdapter):
         self._source_id = ""
         self._noticed_s = 0.0
         self._window_s = 0.0
+        self._is_ongoing = False
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
@@ -237,19 +240,21 @@ class GceAdapter(PlatformAdapter):
         if value != NONE and value not in KINDS:
             raise response.invalid_error("the 'maintenance-event' key has an unknown value")
         is_termination = value != NONE and KINDS[value] == "redeploy"
-        self._window_s = await self._fetch_window() if is_termination else 0.0
+        upcoming = await self._fetch_upcoming() if is_termination else UpcomingMaintenance()
+        opens_s = parse_time(upcoming.window_start_time)
+        self._window_s = 0.0 if opens_s is None else self._reactor.seconds() + opens_s - time.time()
+        self._is_ongoing = upcoming.maintenance_status == "ONGOING"
         if value != self._value:
             self._on_value(value, etag)
         self._announce()
 
-    async def _fetch_window(self) -> float:
-        """Return the reactor time at which the upcoming maintenance window opens, or 0 if it is unknown."""
+    async def _fetch_upcoming(self) -> UpcomingMaintenance:
+        """Return the upcoming maintenance, with empty fields if it is unknown."""
         try:
             response = await self._metadata.request("GET", UPCOMING_PATH, _HEADERS, {"alt": "json"})
-            opens_s = parse_time(response.decode_json(UpcomingMaintenance).window_start_time)
+            return response.decode_json(UpcomingMaintenance)
         except PlatformUnreachable:  # most machine types do not have this value
-            return 0.0
-        return 0.0 if opens_s is None else self._reactor.seconds() + opens_s - time.time()
+            return UpcomingMaintenance()
 
     def _on_value(self, value: str, etag: str) -> None:
         """Handle a change in the ``maintenance-event`` metadata value, and end any maintenance in progress.
@@ -271,12 +276,14 @@ class GceAdapter(PlatformAdapter):
             return
         timing = self._settings.timings[KINDS[self._value]]
         due_s = max(self._noticed_s + timing.wait_s, self._window_s - self._settings.lead_s)
-        self._timers.schedule("begin", due_s - self._reactor.seconds(), self._begin)
+        self._timers.schedule("begin", 0.0 if self._is_ongoing else due_s - self._reactor.seconds(), self._begin)
 
     def _begin(self) -> None:
         kind = KINDS[self._value]
         timing = self._settings.timings[kind]
-        starts_s = max(self._noticed_s + timing.notice_s, self._window_s)
+        starts_s = self._noticed_s + timing.notice_s
+        if not self._is_ongoing:
+            starts_s = max(starts_s, self._window_s)
         expected_s = round(max(0.0, starts_s - self._reactor.seconds()) + timing.length_s, 1)
         self._sink.begin(kind, {"expected_s": expected_s, "maintenance_event": self._value}, self._source_id, False)
 
