@@ -142,6 +142,9 @@ class OptionsTests(unittest.TestCase):
         self.assertEqual(self.parsed(pidfile="a", logfile="b"), {"pidfile": "a", "logfile": "b"})
         self.assertEqual(self.parsed(syslog=1)["logfile"], None)
 
+    def test_chroot_raises_usage_error(self) -> None:
+        self.assertIn("--chroot is not supported", str(self.assertRaises(usage.UsageError, self.parsed, chroot="/srv")))
+
     def test_options_of_twist_are_unchanged(self) -> None:
         options = Options()
         options.parent = {"reactor": None}

@@ -44,12 +44,18 @@ class Options(usage.Options):
     def postOptions(self) -> None:
         """Require ``--config``, and give each node its own default PID file and log file.
 
-        :raises twisted.python.usage.UsageError: ``--config`` is missing. twistd prints the error and exits with status
-            1.
+        :raises twisted.python.usage.UsageError: ``--config`` is missing, or twistd has ``--chroot``. twistd prints the
+            error and exits with status 1.
         """
         if not self["config"]:
             raise usage.UsageError("--config is missing: specify this node's YAML file, as in --config node1.yaml")
-        self._set_default_files(self.parent)
+        twistd: Any = self.parent
+        if twistd.get("chroot") and Path(twistd["chroot"]).resolve() != Path("/"):
+            raise usage.UsageError(
+                "--chroot is not supported, because a node loads modules and reads /proc while it runs; remove it, and "
+                "confine the node with a container or with systemd"
+            )
+        self._set_default_files(twistd)
 
     def _set_default_files(self, twistd: Any) -> None:
         # Twisted's defaults are fixed names in the current directory. A second node started there would find the first

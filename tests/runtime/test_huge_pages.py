@@ -37,6 +37,7 @@ class HeapPagesTests(unittest.SynchronousTestCase):
         root = Path(self.mktemp())
         defaults = {
             f"{SETTINGS}/enabled": "always [madvise] never\n",
+            f"{SETTINGS}/defrag": "always defer defer+madvise [madvise] never\n",
             f"{SETTINGS}/hpage_pmd_size": f"{PAGE_BYTES}\n",
             "proc/self/status": "Name:\ttwistd\nTHP_enabled:\t1\n",
             "proc/self/smaps": mapping(2, 4, 2),
@@ -66,6 +67,7 @@ class HeapPagesTests(unittest.SynchronousTestCase):
         self.assertEqual(self.pages_mib({of_size: "always [inherit] madvise never\n"}), [2])
         for name, text in (
             (f"{SETTINGS}/enabled", "always madvise [never]\n"),
+            (f"{SETTINGS}/defrag", "always defer defer+madvise madvise [never]\n"),
             (of_size, "always inherit madvise [never]\n"),
             ("proc/self/status", "THP_enabled:\t0\n"),
             (f"{SETTINGS}/hpage_pmd_size", f"{512 * MIB}\n"),

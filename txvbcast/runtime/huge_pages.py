@@ -73,9 +73,9 @@ def wait_for_spare_cpu(now_s: Callable[[], float] = time.monotonic, sleep: Calla
 
 
 def _is_enabled(root: Path) -> bool:
-    """Return whether the operator allows huge pages. MADV_COLLAPSE itself ignores the system's settings."""
+    """Return whether the operator allows huge pages, and compaction for them. MADV_COLLAPSE ignores both settings."""
     settings = root / "sys/kernel/mm/transparent_hugepage"
-    modes = (settings / "enabled").read_text()
+    modes = (settings / "enabled").read_text() + (settings / "defrag").read_text()  # it may reclaim and compact
     with suppress(FileNotFoundError):  # older kernels have no setting for each size
         modes += (settings / f"hugepages-{PAGE_BYTES >> 10}kB/enabled").read_text()
     return (
