@@ -17,6 +17,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Collection, Iterable, Iterator
+from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -67,6 +68,11 @@ FIRST_PORT: Final = DEFAULT_PORT + PORTS_PER_NODE
 
 #: This directory exists if systemd is the init system.
 _SYSTEMD: Final = Path("/run/systemd/system")
+
+_HOW_TO_REPLACE: Final = (
+    "To replace that node, first take it out of its cluster with 'vbcast members remove', or the cluster may lose its "
+    "quorum. Once it is no longer needed, set it aside with 'vbcast reset'"
+)
 
 PORT: Final = click.IntRange(1, 65535 - 3)
 
@@ -212,10 +218,31 @@ class Host:
     def check_no_node(self) -> None:
         """Check that the host has no node yet."""
         for path in self._config_files():
-            raise ConfigError(
-                f"this host already has a node, {path}; if its cluster no longer needs it, set it aside with "
-                "'vbcast reset'"
-            )
+            raise ConfigError(f"this host already has a node, {path}. {_HOW_TO_REPLACE}")
+
+    def record_token(self, node: NodeSpec, secret: bytes) -> None:
+        """Record the token with which ``node`` is joining, for :meth:`check_not_joined`."""
+        with atomic_write(str(self.token_record(node.name))) as file:
+            file.write(_token_digest(secret))
+
+    def token_record(self, name: str) -> Path:
+        """Return the path of the file that identifies the token with which node ``name`` has joined."""
+        return self.home / f"{name}.joined"
+
+    def check_not_joined(self, secret: bytes) -> None:
+        """Check that the host's node has not joined with this token. Otherwise, say how to finish that join.
+
+        The CA and the node ID would not identify the node, because a restored cluster can have both again.
+        """
+        for path in self._config_files():
+            record = self.token_record(path.stem)
+            if record.exists() and record.read_bytes() == _token_digest(secret):
+                config = load(path)
+                raise ConfigError(
+                    f"this host has already joined cluster {config.cluster_name} as node {config.node_id}, and "
+                    f"nothing was changed. Unless the node is running, start it with '{self._start_command(config)}'. "
+                    f"To set up its platform, run 'vbcast platform setup --config {shlex.quote(str(path))}'"
+                )
 
     def existing_node(self, address: str | None, port: int | None, listen: str) -> Config | None:
         """Return the configuration of the host's node, or None if there is none.
@@ -368,12 +395,15 @@ class Host:
         click.echo(f"{summary}\nConfiguration: {printable(str(config.file))}")
         if is_started:
             click.echo(f"Started the service {_unit(config)}.")
-        elif self.is_packaged:
-            click.echo(f"Start the node with:\n  systemctl enable --now {_unit(config)}")
         else:
-            click.echo(f"Start the node with:\n  twistd vbcast --config {shlex.quote(str(config.file))}")
+            click.echo(f"Start the node with:\n  {self._start_command(config)}")
         of_new_node(config, setup_platform, click.echo)
         click.echo(next_step)
+
+    def _start_command(self, config: Config) -> str:
+        if self.is_packaged:
+            return f"systemctl enable --now {_unit(config)}"
+        return f"twistd vbcast --config {shlex.quote(str(config.file))}"
 
     def stop(self, config: Config) -> None:
         """Stop and disable the node if it is a service."""
@@ -384,9 +414,12 @@ class Host:
 def other_node(config: Config, difference: str) -> ConfigError:
     """Return the error for ``--if-missing`` on a host whose node is not the requested one."""
     return ConfigError(
-        f"this host already has a node, {config.file}, but {difference}; correct the command, or set the node aside "
-        "with 'vbcast reset'"
+        f"this host already has a node, {config.file}, but {difference}; correct the command. {_HOW_TO_REPLACE}"
     )
+
+
+def _token_digest(secret: bytes) -> bytes:
+    return f"{sha256(secret).hexdigest()}\n".encode()
 
 
 def report_existing(config: Config, setup_platform: bool, as_json: bool) -> None:
