@@ -135,6 +135,11 @@ class NodeTests(DoctorCase):
         self.change_status(master=None)
         self.assertIn("re-admission", (await self.findings(1))["node 2"].detail)
 
+    async def test_other_generation_is_a_warning_that_names_the_side_to_reset(self) -> None:
+        for generation, older in ((3, "that"), (9, "this")):
+            self.change_status(generation=7, other_generations=[{"node_id": 5, "host": "h", "generation": generation}])
+            await self.expect("warning", "generations", "node 5 at h", f"'vbcast reset' on each host of {older} node's")
+
     async def test_missing_master_is_a_problem(self) -> None:
         self.node.master = None
         await self.expect(PROBLEM, "master", "cannot commit", "majority of the voters")

@@ -5,7 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import attrs
+import msgspec
 from msgspec.structs import replace
+from twisted.internet.task import Clock
 from twisted.trial import unittest
 
 from tests.net.samples import (
@@ -27,8 +29,10 @@ from txvbcast.net.address_book import AddressBook
 from txvbcast.net.link import identity_of
 from txvbcast.net.link_manager import configured
 from txvbcast.net.network import Network
+from txvbcast.net.rejections import OTHER_GENERATIONS_MAX, REJECTION_EXPIRY_S, OtherGenerations
 from txvbcast.wire.codec import encode_frame
-from txvbcast.wire.messages import OPERATIONS_LEVEL, Addresses, MemberLine, PeerAddresses, Read
+from txvbcast.wire.hello import check_hello
+from txvbcast.wire.messages import OPERATIONS_LEVEL, Addresses, HelloRefused, MemberLine, PeerAddresses, Read
 
 
 class AddressBookTests(unittest.TestCase):
@@ -166,6 +170,24 @@ class GenerationTests(NetCase):
             await self.until(lambda peer=peer: len(peer.got) == 2)
             self.assertIn(f"the cluster generation differs: 7 at node 1, {generation} at node 2", str(peer.got[1]))
         self.assertEqual((first.link_events, first.got), ([], []))
+
+    async def test_generation_is_read_from_a_rejection_with_or_without_the_field(self) -> None:
+        listed = members(2)
+        network, _ = await self.network(config(1, listed, generation=7))
+        released = check_hello(hello(2, listed, generation=3), hello(1, listed, generation=7))
+        for count, refusal in enumerate((HelloRefused("no", generation=0), HelloRefused(released)), 1):
+            await self.linked(listed[0].peer, msgspec.structs.replace(refusal, node_id=2))
+            await self.until(lambda count=count: len(network.other_generations()) == count)
+        self.assertEqual([each["generation"] for each in network.other_generations()], [0, 3])
+
+    def test_list_of_other_generations_is_limited_and_forgets_silent_nodes(self) -> None:
+        clock = Clock()
+        generations = OtherGenerations(clock)
+        for node_id in range(1, OTHER_GENERATIONS_MAX + 2):
+            generations.add(node_id, "host", 0)
+        self.assertEqual([each["node_id"] for each in generations.to_json()], [*range(2, OTHER_GENERATIONS_MAX + 2)])
+        clock.advance(REJECTION_EXPIRY_S + 1)
+        self.assertEqual(generations.to_json(), [])
 
     def test_version_that_ignores_the_generation_sees_another_cluster_id(self) -> None:
         ids = [hello(1, PAIR, generation=generation).cluster_id for generation in (0, 7)]

@@ -56,6 +56,21 @@ class LinkTests(TlsCase, test_links.RealNetworkTests):
         await self.until(lambda: nodes[0][0].links()[2] and self.log_has("the cluster generation differs"))
         self.assertEqual(nodes[2][1].link_events, [])
 
+    async def test_unlisted_node_of_another_generation_is_reported_on_both_sides(self) -> None:
+        listed = members(2)
+        restored, _ = await self.network(config(1, listed[:1], generation=7))
+        old, _ = await self.network(config(2, listed))
+        await self.until(lambda: restored.other_generations() and old.other_generations())
+        self.assertEqual(restored.other_generations(), [{"node_id": 2, "host": "127.0.0.1", "generation": 0}])
+        self.assertEqual(old.other_generations(), [{"node_id": 1, "host": "127.0.0.1", "generation": 7}])
+
+    async def test_generation_that_a_stranger_claims_is_not_reported(self) -> None:
+        listed = members(2)
+        network, _ = await self.network(config(1, listed))
+        await self.linked(listed[0].peer, HelloRefused("claimed", node_id=2, generation=9))
+        await self.until(lambda: self.log_has("claimed"))
+        self.assertEqual(network.other_generations(), [])
+
     async def test_another_cluster_is_rejected_on_both_sides(self) -> None:
         listed = members(2)
         _, first = await self.network(config(1, listed))

@@ -11,7 +11,7 @@ from twisted.logger import Logger, LogLevel
 from txvbcast.config import Address, Config
 from txvbcast.net.address_book import AddressBook
 from txvbcast.net.link import Link
-from txvbcast.net.rejections import PeerRejections
+from txvbcast.net.rejections import OtherGenerations, PeerRejections
 from txvbcast.wire.messages import Hello
 
 #: After a rejected link, how long the next link to that peer must last before it is logged as up.
@@ -36,6 +36,7 @@ class LinkDiagnostics:
 
     :ivar is_absent: returns whether a member, which may be this node, is in an announced absence.
     :ivar awaits_bootstrap: returns whether the cluster is new, so that its members may not have been started yet.
+    :ivar generations: the nodes of this cluster's other generations that are still running.
     :param reactor: provides IReactorTime.
     :param unlinked_above: returns the IDs and addresses of the members that should dial this node but have no link.
     """
@@ -50,6 +51,7 @@ class LinkDiagnostics:
     ) -> None:
         self.is_absent: Callable[[int], bool] = lambda node_id: False
         self.awaits_bootstrap: Callable[[], bool] = lambda: False
+        self.generations = OtherGenerations(reactor)
         self._node_id = config.node_id
         self._reactor = reactor
         self._log = log

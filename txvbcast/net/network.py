@@ -26,7 +26,7 @@ from txvbcast.security.credentials import Credentials
 from txvbcast.security.files import encode_certificates
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import Heartbeat, MemberLine, Message
-from txvbcast.wire.status import SettingsStatus
+from txvbcast.wire.status import OtherGeneration, SettingsStatus
 
 #: The errors for an address or address family that this machine lacks. They are tolerated if another address of the
 #: same host name can be bound.
@@ -266,6 +266,10 @@ class Network:
     def link_problems(self) -> dict[int, str]:
         """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._links.diagnostics.problems()
+
+    def other_generations(self) -> list[OtherGeneration]:
+        """Return the running nodes that a restore or a forced quorum has separated from this one."""
+        return self._links.diagnostics.generations.to_json()
 
     def share_settings(self, settings: Mapping[str, str]) -> None:
         """Report this node's cluster-wide settings to the other members, now and on each new link."""

@@ -1,4 +1,4 @@
-"""Track problems with running peers for the node's status: rejected links, and settings that differ."""
+"""Track problems with running peers for the node's status: rejected links, other generations and settings."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from typing import Any, Final
 from txvbcast.config import HeartbeatConfig
 from txvbcast.config.units import format_duration
 from txvbcast.wire.messages import Hello
+from txvbcast.wire.status import OtherGeneration
 
 #: How long a rejection stays in the status. A rejected peer retries every second or two, so one that has not been
 #: rejected for this long has stopped trying.
 REJECTION_EXPIRY_S: Final = 10.0
+#: The most nodes of other generations that the status lists.
+OTHER_GENERATIONS_MAX: Final = 64
 
 
 class PeerRejections:
@@ -66,6 +69,33 @@ class PeerRejections:
             f"heartbeat.interval and heartbeat.timeout are {ours} at node {self._own_id} but {theirs} at node "
             f"{hello.node_id}; use the same values on every node"
         )
+
+
+class OtherGenerations:
+    """The nodes with this cluster's ID but another generation that have recently had a link rejected.
+
+    :param reactor: provides IReactorTime.
+    """
+
+    def __init__(self, reactor: Any) -> None:
+        self._reactor = reactor
+        self._seen: dict[tuple[int, int], tuple[float, str]] = {}  # by node ID and generation; the latest is last
+
+    def add(self, node_id: int, host: str, generation: int) -> None:
+        """Record a rejected link."""
+        self._seen.pop((node_id, generation), None)
+        self._seen[node_id, generation] = self._reactor.seconds(), host
+        if len(self._seen) > OTHER_GENERATIONS_MAX:
+            del self._seen[next(iter(self._seen))]
+
+    def to_json(self) -> list[OtherGeneration]:
+        """Return the ``other_generations`` field of the node's status."""
+        since_s = self._reactor.seconds() - REJECTION_EXPIRY_S
+        return [
+            {"node_id": node_id, "host": host, "generation": generation}
+            for (node_id, generation), (at_s, host) in sorted(self._seen.items())
+            if at_s >= since_s
+        ]
 
 
 def heartbeat_ms(heartbeat: HeartbeatConfig) -> tuple[int, int]:

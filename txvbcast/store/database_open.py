@@ -177,7 +177,9 @@ def reject_foreign(path: Path, meta: Meta, node_id: int, cluster_id: str) -> Non
     """Raise StoreError if the database belongs to another node or cluster."""
     for name, found, wanted in (("cluster", meta.cluster_id, cluster_id), ("node", meta.node_id, node_id)):
         if found != wanted:
+            advice = "set data_dir to this node's own directory"
+            if str(found).partition("/")[0] == str(wanted).partition("/")[0]:
+                advice += ", or change cluster.generation back; to enter another generation, reset this node and join"
             raise StoreError(
-                f"{path} belongs to {name} {found}, but this node is configured as {name} {wanted}; "
-                "set data_dir to this node's own directory"
+                f"{path} belongs to {name} {found}, but this node is configured as {name} {wanted}; {advice}"
             )

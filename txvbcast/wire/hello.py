@@ -58,8 +58,13 @@ def check_hello(ours: Hello, theirs: Hello) -> str | None:
     return _check_members(ours, theirs)
 
 
+def is_other_generation(ours: Hello, theirs: Hello) -> bool:
+    """Return whether two nodes have the same cluster ID, but a recovery has separated them."""
+    return ours.cluster_id != theirs.cluster_id and certified_cluster_id(ours) == certified_cluster_id(theirs)
+
+
 def _check_cluster(ours: Hello, theirs: Hello) -> str | None:
-    if ours.cluster_id != theirs.cluster_id and certified_cluster_id(ours) == certified_cluster_id(theirs):
+    if is_other_generation(ours, theirs):
         return (
             f"the cluster generation differs: {ours.generation or 0} at node {ours.node_id}, {theirs.generation or 0} "
             f"at node {theirs.node_id}; stop the nodes that remain from before a restore or a forced quorum"
