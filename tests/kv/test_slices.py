@@ -27,6 +27,7 @@ from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_limits import APPLIED, SetLimits, StoreLimits, encode_internal
 from txvbcast.wire.kv_operations import (
+    Compact,
     Compare,
     DeleteRangeOp,
     ExpireLeases,
@@ -139,6 +140,19 @@ class SliceTests(unittest.SynchronousTestCase):
             self.assertEqual(sinks[-1].received, [])
         clock.advance(0)
         self.assertEqual({tuple(sink.received) for sink in sinks}, {("k03",)})
+
+    def test_watch_that_starts_while_a_sliced_entry_hides_a_compaction_skips_nothing_silently(self) -> None:
+        node, clock, sinks = self.filled(), Clock(), []
+        engine, start = Watches(node.kv, clock, lambda: succeed(None)), node.kv.store.revision + 1
+        engine.add(KeyRange(b"other", None), Cursor(REVISION, start + 9), Sink())
+        commands = *[PutOp(b"a", b"")] * 3, Compact(start + 2), DeleteRangeOp(b"k", b"l")
+        for _ in node.apply([*map(encode_command, commands)]):
+            engine.when_current(lambda: None)  # makes the dispatcher run between the slices
+            clock.advance(0)
+            sinks.append(Sink())
+            engine.add(KeyRange(b"a", b"b"), Cursor(REVISION, start), sinks[-1])
+        clock.advance(0)
+        self.assertEqual({tuple(sink.received) for sink in sinks}, {(start + 2,)})
 
     def test_slices_change_no_result_and_are_invisible(self) -> None:
         pauses = 0
