@@ -25,6 +25,7 @@ from txvbcast.api.listeners.response_budget import STALL_S, ResponseBudget
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.kv import watch_cursor
+from txvbcast.runtime import pacer
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 from txvbcast.wire.key_range import with_prefix
@@ -110,6 +111,26 @@ class EtcdTests(SynchronousTestCase):
         streams = self.watch(prev_kv=False), self.watch(key=b"k7", range_end=b"")
         self.apply(DELETE)
         self.assertEqual([self.counts(each) for each in streams], [[KEYS], [1]])
+
+    def test_stalled_watchers_of_many_small_revisions_take_nothing_from_the_budget(self) -> None:
+        stalled, reading = [self.watch(start_revision=3) for _ in range(4)], self.watch(start_revision=3)
+        self.patch(watch_cursor, "BYTES_AT_ONCE", 100 * VALUE_BYTES)
+        self.patch(pacer, "WORK_PER_TURN", 1)  # the revisions wait for the node, which combines them
+        self.apply(*[PutOp(b"k0", bytes(VALUE_BYTES))] * 100)
+        stalled.append(self.watch(start_revision=3))
+        self.read(reading)
+        self.assertEqual((sum(self.counts(reading)), self.budget.used_bytes), (100, 0))
+        self.read(*stalled)
+        self.assertEqual([sum(self.counts(each)) for each in stalled], [100] * 5)
+
+    def test_combined_revisions_are_small_responses_even_as_json(self) -> None:
+        self.patch(watch_cursor, "BYTES_AT_ONCE", 100 * VALUE_BYTES)
+        self.apply(*[PutOp(b"k", bytes(size)) for size in [0] * 1500 + [1000] * 200 + [20_000] * 10])
+        self.side.connect()
+        body = b'{"create_request": {"key": "aw==", "start_revision": 3, "prev_kv": true}}'
+        [(_, _, lines)] = parse_responses(self.side.feed(request("/v3/watch", body)))
+        self.assertEqual(sum(len(json.loads(line)["result"].get("events", ())) for line in lines.splitlines()), 1710)
+        self.assertLessEqual(max(map(len, lines.splitlines())), response_budget.SMALL_BYTES)
 
     def test_slow_reader_keeps_its_turn_until_it_stalls(self) -> None:
         slow, other = self.watch(), self.watch()

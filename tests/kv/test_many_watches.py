@@ -13,7 +13,7 @@ from tests.kv.snapshots import install_snapshot
 from tests.turns import most_per_turn, turn
 from txvbcast.kv import history, watch_backlog, watches
 from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches import Watch, Watches
+from txvbcast.kv.watches import Cohort, Watch, Watches
 from txvbcast.runtime import pacer
 from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv_operations import Command, Compact, PutOp, encode_command
@@ -52,11 +52,13 @@ class CrowdCase(SynchronousTestCase):
             node.kv.store.begin_discarding()
         self.watches = Watches(self.node.kv, self.clock, lambda: succeed(None))
         self.calls: list[Batch | None] = []
+        self.cohort = Cohort()
         self.sinks: list[Sink] = []
 
     def watch(self, key_range: KeyRange, unit: Unit = REVISION, first: int = 0) -> Sink:
         sink = Sink(self.calls)
-        sink.watch = self.watches.add(key_range, Cursor(unit, first or self.watches.upcoming(unit)), sink)
+        cursor = Cursor(unit, first or self.watches.upcoming(unit))
+        sink.watch = self.watches.add(key_range, cursor, sink, cohort=self.cohort)
         self.watches.start(sink.watch)
         return sink
 
@@ -95,7 +97,7 @@ class PacingTests(CrowdCase):
         self.crowd()
         self.assert_paced(lambda: self.put(30))
         self.assert_complete()
-        self.assertEqual((len(self.calls), self.clock.getDelayedCalls()), (2 * WATCHES, []))
+        self.assertEqual((len(self.calls), self.clock.getDelayedCalls()), (WATCHES, []))
 
     def test_watches_by_entry_are_paced_and_share_their_reads(self) -> None:
         self.crowd(ENTRY)
@@ -136,11 +138,11 @@ class PacingTests(CrowdCase):
         self.crowd()
         self.put(2)
         reported: list[int] = []
-        self.watches.when_current(lambda: reported.append(self.watches.dispatched_revision))
+        self.watches.when_advanced(self.cohort, lambda: reported.append(self.watches.synced_revision(self.cohort)))
         for _ in range(4 * WATCHES // PER_TURN):
-            self.put(1)
             turn(self.clock)
-            self.assertFalse(self.watches.is_current)
+            self.put(1)
+            self.assertLess(self.watches.synced_revision(self.cohort), self.node.kv.store.revision)
             delivered = [self.watches.delivered_revision(sink.watch) for sink in self.sinks]
             self.assertEqual(delivered, [1 + len(sink.revisions) for sink in self.sinks])
         [revision] = reported
@@ -179,7 +181,9 @@ class BacklogTests(CrowdCase):
 
     def test_revision_jump_ends_the_waiting_watches(self) -> None:
         self.crowd()
-        self.put(3)
+        self.put(1)
+        turn(self.clock)
+        self.put(2)
         self.node.kv.jump_revision(0, self.node.applied)
         self.assert_paced()
         self.assertEqual({tuple(sink.revisions) for sink in self.sinks}, {(2, GAP)})
@@ -215,6 +219,11 @@ class BacklogTests(CrowdCase):
         self.assertEqual(self.read(slow), [*range(2, 32)])
         self.clock.pump([watch_backlog.IDLE_INTERVAL_S] * 2)
         self.assertEqual((self.read(stalled), self.clock.getDelayedCalls()), ([GAP], []))
+
+    def test_stalled_watches_keep_no_backlog_once_it_has_dropped_their_events(self) -> None:
+        self.stall()
+        self.clock.pump([watch_backlog.IDLE_INTERVAL_S] * 2)
+        self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def check_limit(self, name: str, value: int) -> None:
         self.patch(watch_backlog, name, value)

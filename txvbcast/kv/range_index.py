@@ -30,10 +30,12 @@ class RangeIndex(Generic[T]):
             return self._prefixes.setdefault(len(key_range.key), {}), key_range.key
         return self._others, key_range
 
-    def add(self, key_range: KeyRange, watcher: T) -> None:
-        """Add a watcher of a key range."""
+    def add(self, key_range: KeyRange, watcher: T) -> dict[T, None]:
+        """Add a watcher of a key range, and return its group, which stays the same object until it is empty."""
         groups, group_key = self._bucket(key_range)
-        groups.setdefault(group_key, {})[watcher] = None
+        group = groups.setdefault(group_key, {})
+        group[watcher] = None
+        return group
 
     def remove(self, key_range: KeyRange, watcher: T) -> None:
         """Remove a watcher of a key range."""

@@ -15,6 +15,7 @@ from txvbcast.kv.executor import compares_many_ranges
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
 from txvbcast.kv.retention import ResultRetention
+from txvbcast.kv.watch_cursor import ENTRY, REVISION
 from txvbcast.kv.watches import Watches
 from txvbcast.runtime.steps import Steps, run
 from txvbcast.wire.kv import KvResult, decode_result
@@ -67,6 +68,7 @@ class KeyValueService:
     :param lessor: None if the store does not support leases.
     :param later: schedules a function for the end of the current reactor turn.
     :ivar name: the name of the store's resource manager.
+    :ivar debts: the work of delivering writes to watches, for which a port holds back its responses to them.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class KeyValueService:
     ) -> None:
         self.name = kv.name
         self.watches = Watches(kv, clock, self.reader)
+        self.debts = self.watches.debts
         self.retention = ResultRetention(kv, clock)
         self._node = node
         self._kv = kv
@@ -186,6 +189,8 @@ class KeyValueService:
             result = checked(await self._resubmit(command) if may_fit_later else result)
         if result.revision > self.revision:
             await self._catch_up(result, REQUEST_S)
+        if self.debts.unclaimed and (paid := self.debts.claim(REVISION, result.revision)):
+            await paid
         return result
 
     async def _resubmit(self, command: Command) -> CommandResult:
@@ -211,6 +216,8 @@ class KeyValueService:
         :raises ValueError: an argument is invalid, or the request ID was used for another kind of transaction.
         """
         committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user, since)
+        if self.debts.unclaimed and (paid := self.debts.claim(ENTRY, committed.seq)):
+            await paid
         return committed, checked(_decoded(decode_outcome, committed), committed.seq)
 
     async def write(
@@ -224,6 +231,8 @@ class KeyValueService:
     ) -> tuple[Committed, KvResult]:
         """Submit an encoded put or delete of one key, as :meth:`submit` does. The result reports a version mismatch."""
         committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user, since)
+        if self.debts.unclaimed and (paid := self.debts.claim(ENTRY, committed.seq)):
+            await paid
         return committed, _decoded(decode_result, check_limits(committed))
 
     async def _catch_up(self, result: CommandResult, timeout_s: float) -> None:

@@ -7,7 +7,7 @@ displace those events, must not end the watches that were only waiting for the n
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -27,12 +27,18 @@ class Backlog:
 
     Implements :class:`txvbcast.kv.watch_cursor.EventSource`.
 
+    :param is_awaited: returns whether a reader of dropped events is only waiting for its turn, which keeps them too.
+    :param on_expired: called after events were dropped because nobody had needed them.
     :ivar is_needed: set by a reader of dropped events, to keep them for another interval.
     :ivar is_half_full: whether the dropped events take more than half of a limit.
     """
 
-    def __init__(self, store: KvStore, clock: Clock) -> None:
+    def __init__(
+        self, store: KvStore, clock: Clock, is_awaited: Callable[[], bool], on_expired: Callable[[], None]
+    ) -> None:
         self.is_needed = False
+        self._is_awaited = is_awaited
+        self._on_expired = on_expired
         self._store = store
         self._clock = clock
         self._restart()
@@ -92,9 +98,10 @@ class Backlog:
 
     def _expire(self, watched_from: int, watched_after: int) -> None:
         self._schedule_expiry()
-        if not self.is_needed:
+        if not self.is_needed and not self._is_awaited():
             self._drop(watched_from, watched_after)
             self._enforce_limits()
+            self._on_expired()
         self.is_needed = False
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
 
@@ -19,6 +20,14 @@ from txvbcast.wire.kv_values import KeyEvent
 #: also ends the batch, so that a watch that collects a revision's batches never holds two large ones.
 CHANGES_AT_ONCE: Final = 2000
 BYTES_AT_ONCE: Final = 1 << 20
+#: A stream's batch combines several units only up to this size. Even as JSON, it is then a small response, so a client
+#: that stops reading holds little memory, and none of the budget for large responses.
+MERGED_BYTES: Final = 90 << 10
+#: The approximate size of an encoded event without its key and values, and what the names of JSON fields add to that.
+EVENT_BYTES: Final = 32
+MARKUP_BYTES: Final = 160
+#: The limit on the batches that are kept for other watches. Each also counts a kilobyte.
+SHARED_BYTES_MAX: Final = 8 << 20
 #: Up to this many events are examined one by one, instead of being added to the index of the key history.
 UNSORTED_EVENTS: Final = 128
 #: Searching a segment of that index takes as long as examining this many events.
@@ -80,6 +89,7 @@ class Batch:
     :ivar is_last: whether the batch reaches the end of the key history.
     :ivar encoded: a cache in which the watches that receive this batch can share their messages.
     :ivar revision: for watches by revision, the last one that this batch completes. The store may be further ahead.
+    :ivar size_bytes: the approximate size of the encoded events, without and with their previous values.
     """
 
     events: Sequence[KeyEvent]
@@ -89,6 +99,16 @@ class Batch:
     is_last: bool = True
     encoded: dict[Any, Any] = attrs.field(factory=dict)
     revision: int = 0
+    size_bytes: tuple[int, int] = (0, 0)
+
+    def measure(self) -> None:
+        """Set :attr:`size_bytes`."""
+        size_bytes = previous_bytes = 0
+        for event in self.events:
+            size_bytes += EVENT_BYTES + len(event.name) + len(event.after.value)
+            if event.before is not None:
+                previous_bytes += len(event.name) + len(event.before.value)
+        self.size_bytes = size_bytes, size_bytes + previous_bytes
 
     def entries(self) -> Iterator[tuple[int, list[KeyEvent]]]:
         """Yield the seq and the events of each log entry, for a batch that was read by :data:`ENTRY`.
@@ -114,21 +134,26 @@ class Cursor:
     next: int
     skip: int = 0
 
-    def read(self, store: EventSource, key_range: KeyRange | None = None) -> Batch:
+    def read(
+        self, store: EventSource, key_range: KeyRange | None = None, is_stream: bool = False, has_previous: bool = False
+    ) -> Batch:
         """Return the next batch of events, and advance past it. The history must still contain this position.
 
         :param key_range: the keys to include, or None for all.
+        :param is_stream: whether :data:`MERGED_BYTES` applies.
+        :param has_previous: whether previous values count towards that limit.
         """
         unit, continued = self.unit, self.next if self.skip else 0
         events: list[KeyEvent] = []
         begin = unit.position_after(store, self.next - 1) + self.skip
         search = _Search(store.history)
-        size_bytes = unit_begin_bytes = 0
+        size_bytes = unit_begin_bytes = stream_bytes = earlier = 0
         unit_begin = begin
         for position, event in search.events(begin, key_range):
             number = unit.number_of(event)
             if number != self.next:
                 self.next, self.skip, unit_begin, unit_begin_bytes = number, 0, position, size_bytes
+                earlier = len(events)
                 if search.examined >= CHANGES_AT_ONCE or size_bytes >= BYTES_AT_ONCE or continued and unit is REVISION:
                     return Batch(events, continued, 0, search.examined, is_last=False)
             elif position - unit_begin >= CHANGES_AT_ONCE or size_bytes - unit_begin_bytes >= BYTES_AT_ONCE:
@@ -137,11 +162,58 @@ class Cursor:
             search.examined += 1
             if key_range is None or key_range.has(key_of(event.name)):
                 events.append(event)
-                size_bytes += len(event.name) + len(event.after.value)
+                own_bytes = len(event.name) + len(event.after.value)
+                size_bytes += own_bytes
                 if unit is REVISION and event.before is not None:  # only etcd's events can carry previous values
                     size_bytes += len(event.before.value)
+                    if has_previous:
+                        own_bytes += len(event.name) + len(event.before.value)
+                if is_stream:
+                    stream_bytes += EVENT_BYTES + MARKUP_BYTES + own_bytes
+                    if stream_bytes > MERGED_BYTES and earlier:
+                        return Batch(events[:earlier], continued, 0, search.examined, is_last=False)
         self.next, self.skip = max(self.next, unit.latest(store) + 1), 0
         return Batch(events, continued, 0, search.examined)
+
+
+#: The key range, unit and start of a read, and its ``is_stream`` and ``has_previous``.
+ReadKey = tuple[KeyRange, Unit, int, bool, bool]
+
+
+class SharedRead(NamedTuple):
+    """A batch, the number of the unit after it, and the store's revision when it was read."""
+
+    batch: Batch
+    end: int
+    store_revision: int
+
+    @property
+    def size_bytes(self) -> int:
+        """The size that counts towards :data:`SHARED_BYTES_MAX`."""
+        return 1024 + self.batch.size_bytes[True] + MARKUP_BYTES * len(self.batch.events)
+
+
+class SharedReads:
+    """The latest batches, which other watches at the same position need not read and encode again."""
+
+    def __init__(self) -> None:
+        self._reads: OrderedDict[ReadKey, SharedRead] = OrderedDict()
+        self._size_bytes = 0
+        self.get = self._reads.get
+
+    def add(self, key: ReadKey, batch: Batch, end: int, store_revision: int) -> None:
+        """Keep a batch, and drop the oldest others that exceed the limit."""
+        if replaced := self._reads.pop(key, None):
+            self._size_bytes -= replaced.size_bytes
+        read = self._reads[key] = SharedRead(batch, end, store_revision)
+        self._size_bytes += read.size_bytes
+        while self._size_bytes > SHARED_BYTES_MAX and len(self._reads) > 1:
+            self._size_bytes -= self._reads.popitem(last=False)[1].size_bytes
+
+    def clear(self) -> None:
+        """Drop all batches."""
+        self._reads.clear()
+        self._size_bytes = 0
 
 
 @attrs.define

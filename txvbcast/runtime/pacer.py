@@ -43,6 +43,11 @@ class Pacer:
         self._spent = 0
         self._is_running = self._is_armed = False
 
+    @property
+    def spare_work(self) -> int:
+        """The work that jobs can still do before the pacer yields to the reactor."""
+        return WORK_PER_TURN - self._spent
+
     def run(self, job: Job) -> None:
         """Run ``job`` after the earlier ones. An exception is logged, and ends only that job."""
         self._jobs.append(job)

@@ -18,6 +18,7 @@ from txvbcast.api.grpc import deadlines
 from txvbcast.api.grpc.dispatch import ServedStream
 from txvbcast.api.http2.connection import CONNECTION_WORK
 from txvbcast.config import EtcdConfig
+from txvbcast.kv import watches
 from txvbcast.runtime import pacer
 from txvbcast.wire.kv_operations import Command, Compact, TxnCommand, encode_command
 
@@ -29,6 +30,7 @@ class WatchTests(DeliveryCase):
 
     def setUp(self) -> None:
         self.patch(pacer, "WORK_PER_TURN", PER_TURN * pacer.SEND_WORK)
+        self.patch(watches, "EVENTS_PER_TURN", PER_TURN * pacer.SEND_WORK)
         self.patch(watch, "RESUMED_PER_TURN", PER_TURN)
         super().setUp()
         self.requests = self.record(watch.WatchStream, "received")
@@ -75,7 +77,9 @@ class WatchTests(DeliveryCase):
 
     def test_header_of_a_delayed_response_covers_no_later_event(self) -> None:
         self.watch(b"a", range_end=b"b", prev_kv=True)  # its response is encoded last
-        self.commit(*[put(b"a")] * 5)
+        self.commit(put(b"a"))
+        turn(self.side.clock)
+        self.commit(*[put(b"a")] * 4)
         self.side.clock.advance(0)
         own = [response for response in self.responses() if response.watch_id == COUNT]
         self.assertEqual([(each.events[-1].kv.mod_revision, each.header.revision) for each in own], [(2, 2), (6, 6)])
@@ -108,14 +112,19 @@ class WatchTests(DeliveryCase):
         self.assert_paced(self.sent)
         self.assertEqual(self.received(), [("progress", 1)] * COUNT)
 
-    def test_drain_is_paced_and_follows_the_waiting_events(self) -> None:
-        self.commit(put(b"a"), put(b"a"))
+    def test_drain_is_paced_and_neither_waits_for_costly_events_nor_overtakes_them(self) -> None:
+        self.commit(put(b"a"))
+        turn(self.side.clock)
+        self.commit(*[put(b"a", bytes(100_000))] * 2)
         self.assert_paced(self.sent, self.sent[0].drain)
         self.client.pump()
-        self.assertEqual(
-            (self.client.status(self.stream), len(self.sent)), ((14, "etcdserver: server stopped"), 3 * COUNT)
-        )
-        self.check_order()
+        status, reached, notified = self.client.status(self.stream), [1] * COUNT, set()
+        for response in self.responses():
+            reached[response.watch_id] += len(response.events)
+            self.assertEqual(response.header.revision, reached[response.watch_id])
+            notified |= set() if response.events else {response.watch_id}
+        self.assertEqual((status, len(notified)), ((14, "etcdserver: server stopped"), COUNT))
+        self.assertLess(max(reached), self.side.store.revision)
 
     def test_watches_of_a_lost_connection_are_removed_over_several_turns(self) -> None:
         self.assert_paced(self.record(watch.EtcdWatch, "close"), self.side.protocol.connectionLost)

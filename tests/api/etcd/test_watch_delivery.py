@@ -220,7 +220,7 @@ class SnapshotTests(DeliveryCase):
         self.watch(b"a")
         self.watch(b"a", start_revision=4)
         self.miss(put(b"a"), delete(b"a"), put(b"a"), Compact(4))
-        self.assertEqual(self.received(), [("compacted", 4), ("put", 4)])
+        self.assertEqual(self.received(), [("put", 4), ("compacted", 4)])
 
     def test_watch_is_cancelled_if_the_snapshot_has_dropped_its_events(self) -> None:
         self.patch(history, "CHANGES", 10)

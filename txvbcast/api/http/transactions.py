@@ -15,6 +15,7 @@ from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
 from txvbcast.errors import Committed
 from txvbcast.kv.service import KeyValueService
+from txvbcast.kv.watch_cursor import ENTRY
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.requirements import OUTCOME, TRANSACTION, check_manager, check_transaction
@@ -47,6 +48,8 @@ class TransactionRequests:
         committed = await self._submitter.submit(
             request, body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
         )
+        if self._kv is not None and self._kv.debts.unclaimed and (paid := self._kv.debts.claim(ENTRY, committed.seq)):
+            await paid
         return await _respond_committed(request, committed, {"mode": self._node.commit_mode(body.rm, mode).value})
 
     @route("GET", "/v1/tx/<anything:request_id>", OUTCOME)

@@ -11,7 +11,6 @@ import attrs
 
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget, Share
 from txvbcast.kv.watch_cursor import Batch
-from txvbcast.kv.watches import EVENT_BYTES
 
 
 @attrs.define(eq=False)
@@ -26,7 +25,7 @@ class MemoryGate:
 
     _budget: ResponseBudget
     _queue: dict[MemoryGate, Callable[[], None]] = attrs.field(factory=dict)
-    _has_previous: bool = False
+    has_previous: bool = False
     _collects: bool = False
     is_waiting: bool = attrs.field(default=False, init=False)
     _collected_bytes: int = attrs.field(default=0, init=False)
@@ -43,7 +42,7 @@ class MemoryGate:
         is_kept = self._collects and batch.unfinished
         if not (is_kept or self._collected_bytes or self._budget.is_used_up):
             return True
-        self._wanted_bytes = self._collected_bytes + self._size_of(batch)
+        self._wanted_bytes = self._collected_bytes + batch.size_bytes[self.has_previous]
         if self._share is not None:
             self._budget.charge(self._share, self._wanted_bytes - self._share.size_bytes)
         elif self._wanted_bytes > SMALL_BYTES:
@@ -71,9 +70,3 @@ class MemoryGate:
         self._budget.charge(share, self._wanted_bytes)
         self.is_waiting = False
         self._queue[self]()
-
-    def _size_of(self, batch: Batch) -> int:
-        size_bytes = sum([EVENT_BYTES + len(event.name) + len(event.after.value) for event in batch.events])
-        if self._has_previous:
-            size_bytes += sum([len(event.name) + len(event.before.value) for event in batch.events if event.before])
-        return size_bytes
