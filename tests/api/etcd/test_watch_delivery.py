@@ -18,10 +18,11 @@ from txvbcast.api.etcd.proto.messages import (
     LockResponse,
     WatchRequest,
 )
+from txvbcast.api.etcd.watch import EtcdWatch
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.config import EtcdConfig
 from txvbcast.kv import history, watch_cursor, watches
-from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, GrantLease, PutOp, encode_command
+from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, GrantLease, PutOp, TxnCommand, encode_command
 
 OBSERVE = "/v3electionpb.Election/Observe"
 #: The client's flow-control window, and a value that fills the stream when the client stops reading.
@@ -174,6 +175,22 @@ class ProgressTests(DeliveryCase):
         self.assertEqual(self.received(), [])
         self.send(progress_request={})
         self.assertEqual(self.received(), [("progress", 3)])
+
+    def test_response_does_not_pass_events_that_wait_for_the_end_of_a_large_revision(self) -> None:
+        def ask_after_each_batch(watch: EtcdWatch, batch: watch_cursor.Batch) -> None:
+            on_batch(watch, batch)
+            watch.stream.received(WatchRequest(progress_request={}))
+
+        on_batch = EtcdWatch.on_batch
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 3)
+        self.watch(b"a", range_end=b"b")
+        self.stop_reading()
+        self.apply(put(b"a", LARGE), put(b"a"))
+        self.send(progress_request={})
+        self.apply(TxnCommand(tuple(put(b"a%d" % number) for number in range(5))))
+        self.patch(EtcdWatch, "on_batch", ask_after_each_batch)
+        self.read()
+        self.assertEqual(self.received()[:8], [("put", 2), ("put", 3), *[("put", 4)] * 5, ("progress", 4)])
 
     def test_periodic_notification_waits_for_the_start_revision(self) -> None:
         self.watch(b"a", start_revision=2, progress_notify=True)
