@@ -39,6 +39,16 @@ class LowSpaceTests(RepairCase):
         fresh.close()
         await fresh.over
 
+    async def test_status_compares_the_manuals_sum_with_the_space_that_the_node_can_use(self) -> None:
+        self.set_free(5 << 30)
+        await self.start()
+        driver, protocol = self.services[0].driver, self.configs[0].protocol
+        await self.until(lambda: driver.status()["disk"]["usable_bytes"] is not None)
+        disk = driver.status()["disk"]
+        self.assertIn(disk["usable_bytes"], range(5 << 30, (5 << 30) + (64 << 20)))
+        fixed = 5 * protocol.state_bytes + (192 << 20) + protocol.queue.max_bytes
+        self.assertIn(disk["required_bytes"], range(fixed, fixed + (1 << 20)))
+
     async def test_node_serves_after_a_rewrite_was_refused_for_the_reserve(self) -> None:
         await self.start()
         self.set_free(63 << 20)

@@ -292,6 +292,16 @@ class DiskTests(DoctorCase):
         self.change_status(disk={**self.disk, "shortage": "20MiB are left"})
         await self.expect(WARNING, "disk", "low on space: 20MiB are left", "free up space")
 
+    async def test_disk_is_compared_with_the_space_that_the_data_needs(self) -> None:
+        self.change_status(disk={**self.disk, "usable_bytes": 4 << 30, "required_bytes": 4 << 30})
+        await self.expect(OK, "disk size", "needs up to 4.0GiB")
+        self.change_status(disk={**self.disk, "usable_bytes": 4 << 30, "required_bytes": 5 << 30})
+        await self.expect(WARNING, "disk size", "needs up to 5.0GiB", "can use 4.0GiB", "enlarge the disk")
+
+    async def test_postponed_merge_is_a_warning(self) -> None:
+        self.change_status(state_on_disk={"merge_postponed": "1MiB is free"})
+        await self.expect(WARNING, "snapshot merge", "postponed", "1MiB is free", "free up space")
+
     async def test_files_set_aside_are_reported_with_the_command_that_removes_them(self) -> None:
         folder = {"path": "/my data/damaged/1", "reason": "entry 7 is corrupt; move it away", "size_bytes": 3 << 20}
         self.change_status(disk={**self.disk, "set_aside": [folder]})

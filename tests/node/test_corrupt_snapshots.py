@@ -23,7 +23,7 @@ from txvbcast.errors import CorruptStore
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.managers.resource_managers import ResourceManagers
-from txvbcast.node.snapshots import snapshot_merge, snapshot_transfer
+from txvbcast.node.snapshots import merged_rows, snapshot_merge, snapshot_transfer
 from txvbcast.node.snapshots.block_checksums import BLOCK_BYTES, BlockChecksums
 from txvbcast.security.users import Users
 from txvbcast.store.snapshot_files import read_verified
@@ -64,6 +64,11 @@ class ChangesOnly(Sum):
 
     def restore_rows(self, rows: dict[str, int], seq: int) -> None:
         self.value = rows["sum"]
+
+
+def all_deltas(snapshot, is_trimmed):
+    """Choose to merge all deltas, if there are several."""
+    return [snapshot.deltas] if len(snapshot.deltas) > 1 else []
 
 
 class CorruptSnapshotTests(SnapshotCase):
@@ -152,9 +157,7 @@ class CorruptSnapshotTests(SnapshotCase):
 
     def test_merge_that_finds_corruption_is_abandoned(self) -> None:
         self.corrupt()
-        with mock.patch.object(
-            snapshot_merge, "_to_merge", side_effect=lambda deltas: deltas if len(deltas) > 1 else ()
-        ):
+        with mock.patch.object(snapshot_merge, "_to_merge", side_effect=all_deltas):
             self.node.snapshotter.take_snapshot(prefix(42))
             self.node.settle()
         self.assert_replaced(42)
@@ -162,10 +165,8 @@ class CorruptSnapshotTests(SnapshotCase):
 
     def test_full_snapshot_overtakes_a_merge(self) -> None:
         node = self.node
-        self.patch(snapshot_merge, "READ_BYTES", 500)  # which makes the merge slow
-        with mock.patch.object(
-            snapshot_merge, "_to_merge", side_effect=lambda deltas: deltas if len(deltas) > 1 else ()
-        ):
+        self.patch(merged_rows, "READ_BYTES", 500)  # which makes the merge slow
+        with mock.patch.object(snapshot_merge, "_to_merge", side_effect=all_deltas):
             node.snapshotter.take_snapshot(prefix(42))
             while not node.inputs:
                 self.clock.advance(0.001)

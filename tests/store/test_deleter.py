@@ -10,6 +10,7 @@ from queue import SimpleQueue
 from twisted.trial import unittest
 
 from txvbcast.store.deleter import CHUNK_BYTES, WAITING_MAX, Deleter
+from txvbcast.store.space import Space
 
 
 class DeleterTests(unittest.SynchronousTestCase):
@@ -28,6 +29,18 @@ class DeleterTests(unittest.SynchronousTestCase):
         self.assertEqual(os.listdir(folder), ["copy"])
         self.assertEqual([sizes.get(timeout=60) for _ in range(2)], [2 * CHUNK_BYTES, CHUNK_BYTES])
         self.assertEqual((folder / "copy").stat().st_size, 5 * CHUNK_BYTES)
+
+    def test_file_is_freed_at_once_on_a_nearly_full_disk(self) -> None:
+        path = Path(self.mktemp())
+        path.write_bytes(bytes(3 * CHUNK_BYTES))
+        calls, close = SimpleQueue(), os.close
+        self.patch(Space, "at", lambda path: Space(1 << 20, 1 << 40))
+        self.patch(os, "ftruncate", lambda descriptor, size: calls.put("truncate"))
+        self.patch(os, "close", lambda descriptor: (close(descriptor), calls.put("close")))
+        deleter = Deleter(calls.put)
+        self.addCleanup(deleter.stop)
+        deleter.delete(path)
+        self.assertEqual(calls.get(timeout=60), "close")
 
     def test_backlog_is_deleted_at_once_and_only_its_last_files_shrink_in_steps(self) -> None:
         folder = Path(self.mktemp())

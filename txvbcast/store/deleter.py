@@ -1,7 +1,7 @@
 """Delete files gradually, in a dedicated thread.
 
 A file system that is mounted with ``discard`` reports freed blocks to the disk. Freeing a large file at once would keep
-the disk busy and delay commits.
+the disk busy and delay commits. On a nearly full disk, files are freed at once all the same.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from txvbcast.runtime.threads import start_thread
+from txvbcast.store.space import Space
 
 #: The number of bytes freed per step, and the pause between steps.
 CHUNK_BYTES: Final = 1 << 20
@@ -74,7 +75,7 @@ class Deleter:
             return
         try:
             size = _freeable_bytes(descriptor)
-            while size > CHUNK_BYTES and not self._stopping.wait(PAUSE_S):
+            while size > CHUNK_BYTES and not Space.at(descriptor).missing and not self._stopping.wait(PAUSE_S):
                 size -= CHUNK_BYTES
                 self._allocated[descriptor] = size
                 os.ftruncate(descriptor, size)

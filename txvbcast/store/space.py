@@ -1,14 +1,16 @@
-"""Measure the free space of a data directory's disk, and predict when the disk will be full."""
+"""Measure the space of a data directory and its disk, compute what a node needs, and predict a full disk."""
 
 from __future__ import annotations
 
 import os
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
 import attrs
 
+from txvbcast.config.settings import ProtocolConfig
 from txvbcast.config.units import format_approximate_size, format_duration
 
 #: A disk with less free space than this is reported as low on space, however slowly it fills.
@@ -22,6 +24,30 @@ WINDOW_S = 3600.0
 HORIZON_FACTOR = 24
 #: The minimum interval between stored samples.
 _STEP_S = 10.0
+#: Snapshots take up to this multiple of the data during a merge. A witness holds two snapshots while it copies one.
+DATA_TIMES: Final = 2.5
+WITNESS_DATA_TIMES: Final = 3.0
+#: The multiples of ``snapshot_every`` to allow for: three for the log, and two for the deltas that come during a merge.
+INTERVAL_TIMES: Final = 5
+#: The space for spare files, the database, obsolete rows in a small snapshot, and the reserve.
+FIXED_BYTES: Final = 192 << 20
+
+
+def required_bytes(data_bytes: int, config: ProtocolConfig) -> int:
+    """Return the disk space that a node needs for ``data_bytes`` of data and key history, by the manual's sum."""
+    snapshot_bytes = (WITNESS_DATA_TIMES if config.witness else DATA_TIMES) * data_bytes
+    return round(snapshot_bytes) + INTERVAL_TIMES * config.state_bytes + FIXED_BYTES + config.queue.max_bytes
+
+
+def used_bytes(directory: Path) -> int:
+    """Return the disk use of all files below ``directory``, ignoring files that are deleted meanwhile."""
+    size = 0
+    for folder, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):
+                found = os.lstat(os.path.join(folder, name))
+                size += min(found.st_size, found.st_blocks * 512)  # segments are sparse
+    return size
 
 
 @attrs.frozen
@@ -32,8 +58,8 @@ class Space:
     size: int
 
     @classmethod
-    def at(cls, path: Path) -> Self:
-        """Measure the file system of ``path``. This may block if the disk has stalled.
+    def at(cls, path: Path | int) -> Self:
+        """Measure the file system of a path or file descriptor. This may block if the disk has stalled.
 
         :raises OSError: the file system cannot be queried.
         """

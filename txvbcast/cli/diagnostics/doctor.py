@@ -22,6 +22,7 @@ from txvbcast.cli.diagnostics.security_checks import (
     of_security,
 )
 from txvbcast.cli.diagnostics.slowness_checks import with_slowness
+from txvbcast.cli.diagnostics.space_checks import of_disk_size
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
     alarms,
@@ -118,6 +119,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += of_plaintext_clients(status)
     findings += _etcd_connections(status)
     findings += with_slowness(_disk(status["disk"]), status)
+    findings += of_disk_size(status)
     findings += _snapshots(status)
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])

@@ -18,27 +18,28 @@ class BlockChecksums:
     The checksums in the file cover frames, which cannot be verified from an arbitrary offset.
 
     :ivar corruption: the error from the first failed call of :meth:`verified` in any thread, or None.
+    :ivar size: the size of the file.
     """
 
     def __init__(self, name: str) -> None:
         self.corruption: CorruptStore | None = None
         self._name = name
-        self._size = 0
+        self.size = 0
         self._checksums = array("I")
 
     def add(self, data: bytes | bytearray) -> None:
         """Update the block checksums with the next bytes of the file."""
         rest = memoryview(data)
         while rest:
-            used = self._size % BLOCK_BYTES
+            used = self.size % BLOCK_BYTES
             part, rest = rest[: BLOCK_BYTES - used], rest[BLOCK_BYTES - used :]
             self._checksums.append(crc32(part, self._checksums.pop() if used else 0))
-            self._size += len(part)
+            self.size += len(part)
 
     def blocks(self, offset: int, count: int) -> tuple[int, int]:
         """Expand a byte range to block boundaries, and return the resulting offset and length."""
         begin, end = offset - offset % BLOCK_BYTES, offset + count
-        return begin, min(end + -end % BLOCK_BYTES, self._size) - begin
+        return begin, min(end + -end % BLOCK_BYTES, self.size) - begin
 
     def verified(self, offset: int, count: int, data: bytes) -> bytes:
         """Verify whole blocks read from the file, and return the ``count`` bytes that start at file offset ``offset``.

@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import attrs
 
 from txvbcast.config.units import format_approximate_size
 from txvbcast.errors import StoreError
 
+#: A merge leaves at most this multiple of its own size as a reserve. A small merge is over before the log has grown
+#: much, and may be what frees a nearly full disk.
+RESERVE_TIMES: Final = 4
+
 
 class InsufficientSpace(StoreError):
-    """Optional work was refused or abandoned for lack of disk space. The store is unaffected."""
+    """Optional work was refused or abandoned for lack of disk space. The store is unaffected.
+
+    :ivar shortage: the message without its advice.
+    """
+
+    def __init__(self, shortage: str) -> None:
+        super().__init__(f"{shortage}; free some space and try again")
+        self.shortage = shortage
 
 
 @attrs.frozen
@@ -24,6 +37,10 @@ class FreeSpace:
     reserve: int = 0
     reclaimable: int = 0
 
+    def for_merge(self, size: int) -> FreeSpace:
+        """Return this measurement with the reserve that an automatic merge of ``size`` bytes must leave."""
+        return attrs.evolve(self, reserve=min(self.reserve, RESERVE_TIMES * size))
+
     def fits(self, size: int) -> bool:
         """Return whether new files of ``size`` bytes leave the reserve."""
         return size + self.reserve <= self.free + self.reclaimable
@@ -33,8 +50,7 @@ class FreeSpace:
         if not self.fits(size):
             needed, reserve, free = map(format_approximate_size, (size, self.reserve, self.free + self.reclaimable))
             raise InsufficientSpace(
-                f"the new snapshot needs {needed} of disk space and a reserve of {reserve}, but only {free} is free; "
-                "free some space and try again"
+                f"the new snapshot needs {needed} of disk space and a reserve of {reserve}, but only {free} is free"
             )
 
     def check_write(self, size: int) -> None:
@@ -43,6 +59,4 @@ class FreeSpace:
         The log may use half of the reserve meanwhile, so that work which has just fitted can finish.
         """
         if self.free - size < self.reserve // 2:
-            raise InsufficientSpace(
-                f"the free disk space has fallen to {format_approximate_size(self.free)}; free some space and try again"
-            )
+            raise InsufficientSpace(f"the free disk space has fallen to {format_approximate_size(self.free)}")

@@ -17,6 +17,7 @@ from twisted.internet.defer import Deferred, DeferredLock
 from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.effects import Persist
 from txvbcast.errors import CorruptStore
+from txvbcast.node.formats.row_sample import LiveSize, RowSample
 from txvbcast.node.formats.snapshot_format import (
     FRAMES,
     Delta,
@@ -76,10 +77,12 @@ class StoredSnapshot:
     """A complete snapshot on disk: a sequence of consecutive deltas.
 
     :ivar checksums: the block checksums of each of its files, by name.
+    :ivar live: the size of its rows that are neither replaced nor deleted.
     """
 
     deltas: tuple[Delta, ...] = ()
     checksums: Mapping[str, BlockChecksums] = attrs.field(factory=dict)
+    live: LiveSize = LiveSize()
 
     @property
     def corruption(self) -> CorruptStore | None:
@@ -110,6 +113,11 @@ class StoredSnapshot:
     def size(self) -> int:
         """The snapshot's size in bytes."""
         return sum(delta.size for delta in self.deltas)
+
+    @property
+    def disk_bytes(self) -> int:
+        """The size of the snapshot's files. A received file may also hold deltas that were merged since."""
+        return sum(each.size for each in self.checksums.values())
 
     def find(self, offset: int) -> tuple[str, int, int]:
         """Locate a byte offset of the snapshot on disk.
@@ -157,6 +165,7 @@ class SnapshotStorage:
         self._start = secrets.randbits(64) if start is None else start
         self._files_named = 0
         self._checksums: dict[str, BlockChecksums] = {}
+        self._sample = RowSample()  # it also reflects the delta that is being written
 
     # --- reading -------------------------------------------------------------------------
 
@@ -213,6 +222,13 @@ class SnapshotStorage:
         self.files.measure(measured.callback)
         return await self._pacer.wait(measured)
 
+    async def check_space(self, size: int, reserve: int) -> None:
+        """Check that optional work may write another ``size`` bytes, given the ``reserve`` with which it began.
+
+        :raises InsufficientSpace: it may not.
+        """
+        attrs.evolve(await self.free_space(), reserve=reserve).check_write(size)
+
     def unique_suffix(self) -> str:
         """Return a file name suffix that is unique, even across restarts of the node."""
         self._files_named += 1
@@ -222,19 +238,27 @@ class SnapshotStorage:
         """Reset the block checksums of a file that is about to be written from its beginning."""
         self._checksums[name] = BlockChecksums(name)
 
+    async def sampled(self, header: DeltaHeader, rows: AsyncIterator[Rows]) -> AsyncIterator[Rows]:
+        """Pass on the rows of a new delta, and account for them in the live size of the next snapshot."""
+        self._sample.begin_delta(not header.since, header.whole)
+        async for some in rows:
+            self._sample.add(some.part, some.rows, some.gone)
+            yield some
+
     async def write(
-        self, header: DeltaHeader, rows: AsyncIterator[Rows | PackedRows], of_seq: int, is_optional: bool = False
+        self, header: DeltaHeader, rows: AsyncIterator[Rows | PackedRows], of_seq: int, reserve: int | None = None
     ) -> Delta:
         """Write a snapshot delta to a new file, yielding to the reactor between steps.
 
         :param of_seq: the last seq of the snapshot that the delta belongs to, for the file name.
-        :raises InsufficientSpace: the delta ``is_optional``, and the disk is nearly full. The file is deleted.
+        :param reserve: the free space that an optional delta must leave; None if the delta is required.
+        :raises InsufficientSpace: the delta is optional, and the disk is nearly full. The file is deleted.
         """
         name = f"{header.since}-{header.prefix.seq}-{of_seq}-{self.unique_suffix()}"
         self._unfinished.add(name)
         self.begin_file(name)
         try:
-            return await self._write_frames(name, header, rows, is_optional)
+            return await self._write_frames(name, header, rows, reserve)
         except Exception:
             self.discard(name)
             raise
@@ -246,7 +270,7 @@ class SnapshotStorage:
         self.files.discard(name)
 
     async def _write_frames(
-        self, name: str, header: DeltaHeader, rows: AsyncIterator[Rows | PackedRows], is_optional: bool
+        self, name: str, header: DeltaHeader, rows: AsyncIterator[Rows | PackedRows], reserve: int | None
     ) -> Delta:
         packer, size, frame_ranges = Packer(), 0, list[FrameRange]()
         waiting = bytearray(packer.pack(header))
@@ -255,8 +279,8 @@ class SnapshotStorage:
             waiting += packer.pack(some)
             add_frame_range(frame_ranges, some.part, begin, size + len(waiting))
             if len(waiting) >= WRITE_BYTES:
-                if is_optional:
-                    (await self.free_space()).check_write(len(waiting))
+                if reserve is not None:
+                    await self.check_space(len(waiting), reserve)
                 count = len(waiting) - len(waiting) % WRITE_BYTES
                 rest, waiting[count:] = waiting[count:], b""
                 size, waiting = await self.append(name, size, waiting, ends=False), rest
@@ -284,13 +308,14 @@ class SnapshotStorage:
 
     # --- changing the latest snapshot ------------------------------------------------------
 
-    def adopt(self, deltas: Sequence[Delta]) -> None:
-        """Use ``deltas``, which were loaded from disk or received, as the latest snapshot.
+    def adopt(self, loaded: Loaded) -> None:
+        """Use a snapshot that was loaded from disk or received as the latest one.
 
         The database is not updated, and partly written snapshot files are abandoned.
         """
         self._unfinished.clear()
-        self.latest = self._stored(deltas)
+        self._sample = loaded.sample
+        self.latest = self._stored(loaded.deltas, loaded.sample.size())
 
     async def keep(self, replaced: Sequence[Delta], delta: Delta) -> None:
         """Durably add ``delta`` to the latest snapshot.
@@ -301,17 +326,30 @@ class SnapshotStorage:
             deltas = self.latest.deltas if replaced or delta.header.since else ()  # a full snapshot replaces all
             if not replaced or replaced[0] in deltas:  # otherwise a full snapshot has overtaken this merge
                 at = deltas.index(replaced[0]) if replaced else len(deltas)
-                snapshot = self._stored((*deltas[:at], delta, *deltas[at + len(replaced) :]))
+                live = self.latest.live if replaced else self._sample.size()
+                snapshot = self._stored((*deltas[:at], delta, *deltas[at + len(replaced) :]), live)
                 await self._record(snapshot.files)
                 self.latest = snapshot
             self._unfinished.discard(delta.file)
             self._delete_unused()
 
-    async def keep_received(self, deltas: Sequence[Delta]) -> None:
+    async def keep_received(self, loaded: Loaded) -> None:
         """Durably replace the latest snapshot with the deltas of a received file."""
         async with self._keeping:
-            await self._record((deltas[0].file,))
-            self.latest = self._stored(deltas)
+            await self._record((loaded.deltas[0].file,))
+            self.latest = self._stored(loaded.deltas, loaded.sample.size())
+            self._delete_unused()
+
+    @property
+    def has_unused_files(self) -> bool:
+        """Whether an ended transfer or an installed snapshot has left files that nothing needs."""
+        used = {*self._needed(), *(name for snapshot in self._pinned for name in snapshot.files)}
+        return bool(self.latest.deltas) and not used.issuperset(self._checksums)
+
+    async def delete_unused_files(self) -> None:
+        """Delete the files that nothing needs, once the database no longer lists them."""
+        async with self._keeping:
+            await self._record(self.latest.files)
             self._delete_unused()
 
     async def _record(self, files: Iterable[str]) -> None:
@@ -319,11 +357,14 @@ class SnapshotStorage:
         self._persist(Persist(0, state=" ".join(files)), kept.callback)
         await self._pacer.wait(kept)
 
-    def _stored(self, deltas: Sequence[Delta]) -> StoredSnapshot:
-        return StoredSnapshot(tuple(deltas), {delta.file: self._checksums[delta.file] for delta in deltas})
+    def _stored(self, deltas: Sequence[Delta], live: LiveSize) -> StoredSnapshot:
+        return StoredSnapshot(tuple(deltas), {delta.file: self._checksums[delta.file] for delta in deltas}, live)
+
+    def _needed(self) -> set[str]:
+        return {*self.latest.files, *self._unfinished, *self._in_transfer()}
 
     def _delete_unused(self) -> None:
-        names = {*self.latest.files, *self._unfinished, *self._in_transfer()}
+        names = self._needed()
         self._obsolete = {name for snapshot in self._pinned for name in snapshot.files} - names
         names |= self._obsolete
         self._checksums = {name: checksums for name, checksums in self._checksums.items() if name in names}

@@ -1,0 +1,77 @@
+"""Decide when to take a snapshot before it is due, so that deleted data leaves the disk even if few writes follow.
+
+Early snapshots are rare, because nodes compare checksums only if they take their snapshots at the same seqs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from txvbcast.node.managers.manager_snapshots import OF_TABLE
+from txvbcast.node.snapshots import snapshot_merge
+from txvbcast.node.snapshots.snapshot_storage import StoredSnapshot
+
+#: The number of polls without a new log entry after which a node is idle. Idle nodes are all at the same seq.
+IDLE_POLLS: Final = 60
+#: The number of polls before an early snapshot is requested again, if it was not written.
+RETRY_POLLS: Final = 12
+
+#: The size of each incremental resource manager's rows, by name; None if the manager does not know it.
+Sizes = Mapping[str, int | None]
+
+
+class EarlySnapshots:
+    """Compares the resource managers' current sizes with the snapshot on disk.
+
+    :param sizes: returns the current sizes.
+    """
+
+    def __init__(self, sizes: Callable[[], Sizes]) -> None:
+        self._saved: Sizes = {}  # as of the latest snapshot
+        self._sizes = sizes
+        self._applied = 0
+        self._idle_polls = 0
+        self._retry_polls = 0
+
+    def on_saved(self, sizes: Sizes) -> None:
+        """Record the sizes that the managers had at the seq of a new snapshot."""
+        self._saved, self._retry_polls = sizes, 0
+
+    def poll(self, snapshot: StoredSnapshot, applied: int) -> bool:
+        """Return whether to take a snapshot now, given the latest one and the seq of the last applied entry."""
+        self._idle_polls = self._idle_polls + 1 if applied == self._applied else 0
+        self._applied, self._retry_polls = applied, max(0, self._retry_polls - 1)
+        if applied <= snapshot.seq or self._retry_polls:
+            return False
+        deleted = self._deleted_bytes(snapshot)
+        if deleted <= snapshot_merge.SLACK_BYTES:
+            return False
+        if snapshot.disk_bytes <= snapshot_merge.size_limit(snapshot.live.total - deleted):
+            return False
+        self._retry_polls = RETRY_POLLS
+        return True
+
+    def data_bytes(self, snapshot: StoredSnapshot) -> int:
+        """Return the size of the replicated data: as the managers report it, and otherwise as in the snapshot."""
+        reported = {name: size for name, size in self._sizes().items() if size is not None}
+        return sum((dict(_by_manager(snapshot)) | reported).values())
+
+    def _deleted_bytes(self, snapshot: StoredSnapshot) -> int:
+        """Estimate how many of the snapshot's live bytes were deleted after it was taken."""
+        stored, deleted = _by_manager(snapshot), 0
+        for name, size in self._sizes().items():
+            if size is None:  # only a snapshot can tell
+                deleted += stored[name] if self._idle_polls >= IDLE_POLLS else 0
+            elif size < (before := min(stored[name], self._saved.get(name) or 0)):
+                deleted += stored[name] * (before - size) // before
+        return deleted
+
+
+def _by_manager(snapshot: StoredSnapshot) -> Counter[str]:
+    """Return the size of each manager's live rows, including its tables."""
+    sizes = Counter[str]()
+    for part, size in snapshot.live.parts.items():
+        sizes[part.partition(OF_TABLE)[0]] += size
+    return sizes

@@ -1,0 +1,44 @@
+"""Drive the snapshot work that no log entry causes."""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from txvbcast.node.snapshots.snapshotter import Snapshotter
+from txvbcast.runtime.clock import Clock, Timer
+
+POLL_INTERVAL_S: Final = 5.0
+
+
+class SnapshotHost(Protocol):
+    """The part of the driver that the snapshot monitor uses."""
+
+    halted: bool
+    snapshotter: Snapshotter
+
+    @property
+    def applied(self) -> int:
+        """The seq of the last entry that this node has applied."""
+
+
+class SnapshotMonitor:
+    """Polls the snapshotter of a running node."""
+
+    def __init__(self, host: SnapshotHost, clock: Clock) -> None:
+        self._host = host
+        self._clock = clock
+        self._timer: Timer | None = None
+
+    def start(self) -> None:
+        """Start polling."""
+        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
+
+    def stop(self) -> None:
+        """Stop polling."""
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+
+    def _poll(self) -> None:
+        if not self._host.halted:
+            self.start()
+            self._host.snapshotter.poll(self._host.applied)
