@@ -1,11 +1,14 @@
-"""Tests of the growth factors that ``vbcast bench growth`` computes."""
+"""Tests of ``vbcast bench growth``: its factors, and its turnover of keys."""
 
 from __future__ import annotations
 
 from twisted.trial import unittest
 
 from tests.tiers import extended
+from txvbcast.bench import turnover
+from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.growth import GrowthStage, grown_by
+from txvbcast.bench.turnover import Turnover, Usage
 
 
 def stage(disk: int, memory: int, start_s: float | None) -> GrowthStage:
@@ -23,3 +26,24 @@ class GrownTests(unittest.SynchronousTestCase):
 
     def test_middle_restart_counts_in_both_halves(self) -> None:
         self.assertEqual(grown_by([stage(1, 1, start_s) for start_s in (1.0, 1.0, 2.0)])["start_s"], 1.5)
+
+
+@extended
+class TurnoverTests(unittest.SynchronousTestCase):
+    def test_every_figure_must_level_off_and_fall(self) -> None:
+        full, small = Usage(10, 10, 10, 2.0), Usage(5, 5, 1, 1.0)
+        self.assertTrue(Turnover([full, Usage(14, 10, 10, 2.0)] * 2, small).is_bounded)
+        self.assertFalse(Turnover([full, Usage(10, 10, 13, 2.0)], small).is_bounded)
+        self.assertFalse(Turnover([full, full], Usage(5, 5, 10, 1.0)).is_bounded)
+
+    def test_turnover_keeps_the_number_of_keys_until_the_deletion(self) -> None:
+        self.patch(turnover, "BLOCKS", 3)
+        self.patch(turnover, "IDLE_S", 0.0)
+        keys = []
+        with local_nodes(count=1) as nodes:
+            self.patch(
+                turnover, "restart", lambda nodes: keys.append(nodes.cluster[1].status()["kv_stores"][0]["keys"])
+            )
+            result = turnover.measure_turnover(nodes, 2)
+        self.assertEqual(keys, [3 * turnover.BLOCK_KEYS] * 2 + [1])
+        self.assertGreater(result.rounds[0].backup_bytes, keys[0] * len(turnover.VALUE))

@@ -1,23 +1,21 @@
-"""``vbcast bench growth``: measure disk use, memory use and startup time as the log grows."""
+"""``vbcast bench growth``: measure disk use, memory use and startup time as the log grows and keys turn over."""
 
 from __future__ import annotations
 
-import contextlib
-import time
-from pathlib import Path
 from typing import Any
 
 import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import ExitCode
-from txvbcast.bench import host_info
 from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import MOST, PAYLOAD_BYTES, on_this_machine
+from txvbcast.bench.node_usage import POLL_INTERVAL_S, disk_use, memory_use, restart
 from txvbcast.bench.options import beside_option, payload_option, seconds_option
 from txvbcast.bench.peak import PeakSampler
 from txvbcast.bench.report import number, progress, ratio, write_report
 from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
+from txvbcast.bench.turnover import GROWN_MAX, TURNOVERS, Turnover, measure_turnover
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
 
@@ -25,8 +23,6 @@ TRANSACTIONS = 10_000_000
 KEYS = 100_000
 #: Number of transactions after which resource use must be stable: every key exists, and snapshots have been taken.
 SETTLED = 1_000_000
-#: Interval between samples of the nodes' disk use.
-POLL_INTERVAL_S = 0.2
 HEADINGS = (">transactions", ">committed/s", ">p99 ms", ">disk MB", ">memory MB", ">start s", ">longest step ms")
 
 
@@ -67,10 +63,26 @@ class GrowthStage:
     help="Number of distinct keys to write.",
 )
 @payload_option(PAYLOAD_BYTES)
+@click.option(
+    "--turnovers",
+    type=click.IntRange(0),
+    metavar="N",
+    default=TURNOVERS,
+    show_default=True,
+    help="Number of times that the second part replaces all keys. 0 skips that part.",
+)
 @beside_option("Run the nodes with another txvbcast version")
 @seconds_option(3.0)
 @json_command
-def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, seconds: float, as_json: bool) -> int:
+def growth(
+    transactions: int,
+    keys: int,
+    payload_bytes: int,
+    beside: Any,
+    seconds: float,
+    as_json: bool,
+    turnovers: int = TURNOVERS,
+) -> int:
     """Keep a three-node cluster at full load, and check that its resource use stays bounded.
 
     Each --seconds of load adds a row with the highest disk and memory use of any node. After the first million
@@ -79,6 +91,11 @@ def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, second
     The exit code is 1 if disk use, memory use or startup time has grown by more than 20% since the first million.
     Startup time varies with the number of entries after the latest snapshot, so the later half of the restarts is
     compared with the earlier half.
+
+    The second part fills a new cluster with 100,000 keys of 1 KiB. It overwrites, deletes and refills them until they
+    have turned over --turnovers times, and then deletes and compacts all of them. The exit code is also 1 if disk use,
+    memory use, backup size or startup time is over 20% higher in the later half of the turnovers than in the earlier
+    half, or has not fallen 30 seconds after the deletion.
     """
     conditions = {**on_this_machine(), "payload_bytes": payload_bytes, "keys": keys, "outstanding": MOST}
     stages: list[GrowthStage] = []
@@ -87,10 +104,19 @@ def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, second
             before = stages[-1].transactions if stages else 0
             progress(f"committed {before} of {transactions} transactions")
             stages.append(_measure(nodes, before, keys, payload_bytes, seconds, min(SETTLED, transactions)))
+    turnover = None
+    if turnovers:
+        with local_nodes(program=beside) as nodes:
+            turnover = measure_turnover(nodes, turnovers)
     grown = grown_by(stages)
-    document = {"stages": [attrs.asdict(stage) for stage in stages], "grown": grown}
-    write_report(as_json, conditions, document, lambda: _show(stages, grown))
-    return ExitCode.DONE if all(value is None or value <= 1.2 for value in grown.values()) else ExitCode.REFUSED
+    document = {
+        "stages": [attrs.asdict(stage) for stage in stages],
+        "grown": grown,
+        "turnover": turnover.to_json() if turnover else None,
+    }
+    write_report(as_json, conditions, document, lambda: _show(stages, grown, turnover))
+    is_bounded = all(value is None or value <= GROWN_MAX for value in grown.values())
+    return ExitCode.DONE if is_bounded and (turnover is None or turnover.is_bounded) else ExitCode.REFUSED
 
 
 def _measure(
@@ -98,56 +124,25 @@ def _measure(
 ) -> GrowthStage:
     nodes.wait_until_settled()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, MOST), is_traced=False, keys=keys)
-    with PeakSampler(lambda: _disk_use(nodes), POLL_INTERVAL_S) as disk, LoadProcesses(spec) as load:
+    with PeakSampler(lambda: disk_use(nodes), POLL_INTERVAL_S) as disk, LoadProcesses(spec) as load:
         load.begin(seconds, WARM_UP_S)
         result = load.result()
     done = before + result.total
-    memory = [host_info.memory_bytes(pid) or 0 for pid in nodes.processes().values()]
     return GrowthStage(
         transactions=done,
         committed_per_s=result.answered / seconds,
         p99_ms=result.quantile_ms(0.99),
         disk_bytes=disk.peak,
-        memory_bytes=max(memory),
+        memory_bytes=memory_use(nodes),
         longest_step_ms=longest_step_ms(nodes),
-        start_s=_restart(nodes) if done >= settled else None,
+        start_s=restart(nodes) if done >= settled else None,
     )
-
-
-def _disk_use(nodes: LocalNodes) -> int:
-    """Return the highest disk use of any node, which varies as snapshots are written and deleted."""
-    return max(_size_of(node.data_dir) for node in nodes.cluster.nodes.values())
 
 
 def longest_step_ms(nodes: LocalNodes) -> float | None:
     """Return the longest time that one snapshot step blocked any node, or None if no node responds."""
     statuses = [node.status() for node in nodes.cluster.nodes.values()]
     return max((status["state_on_disk"]["longest_step_ms"] for status in statuses if status), default=None)
-
-
-def _size_of(directory: Path) -> int:
-    """Return the disk use of all files below ``directory``, ignoring files that are deleted meanwhile."""
-    size = 0
-    for path in directory.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            found = path.stat()
-            size += min(found.st_size, found.st_blocks * 512)  # segments are sparse
-    return size
-
-
-def _restart(nodes: LocalNodes) -> float:
-    """Restart the last node, and return the time from starting its process until it is normal."""
-    nodes.wait_until_settled()
-    node = nodes.cluster.nodes[max(nodes.cluster.nodes)]
-    node.stop()
-    began_s = time.monotonic()
-    node.start()
-    nodes.cluster.wait(
-        "the node is normal", lambda: (status := node.status()) is not None and status["standing"] == "normal"
-    )
-    took_s = time.monotonic() - began_s
-    nodes.wait_until_settled()
-    return took_s
 
 
 def grown_by(stages: list[GrowthStage]) -> dict[str, float | None]:
@@ -165,7 +160,7 @@ def grown_by(stages: list[GrowthStage]) -> dict[str, float | None]:
     }
 
 
-def _show(stages: list[GrowthStage], grown: dict[str, float | None]) -> None:
+def _show(stages: list[GrowthStage], grown: dict[str, float | None], turnover: Turnover | None) -> None:
     rows = [
         [
             stage.transactions,
@@ -181,3 +176,5 @@ def _show(stages: list[GrowthStage], grown: dict[str, float | None]) -> None:
     console().print(table(HEADINGS, rows))
     factors = ", ".join(f"{name.split('_')[0]} {number(value, 2)}" for name, value in grown.items())
     click.echo(f"growth factors since the first million transactions: {factors}")
+    if turnover is not None:
+        turnover.show()
