@@ -94,6 +94,7 @@ def makeService(options: Options) -> service.IService:
     gc.disable()  # startup objects are long-lived; txvbcast.daemon.process.freeze_heap enables it again
     from twisted.internet import reactor  # imported late, because twistd installs the reactor first
 
+    from txvbcast.daemon.heap_trimmer import HeapTrimmer
     from txvbcast.daemon.process import (
         Launch,
         NodeProcess,
@@ -119,6 +120,7 @@ def makeService(options: Options) -> service.IService:
     install_signal_handlers(reactor, file, queue, process.reload)
     queue_log_while_running(reactor, queue)
     schedule_huge_pages(reactor)
+    reactor.callWhenRunning(process.keep_heap_trimmed, HeapTrimmer())
     return process
 
 

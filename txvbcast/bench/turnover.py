@@ -31,8 +31,8 @@ TURNOVERS: Final = 10
 BLOCKS: Final = 200
 BLOCK_KEYS: Final = 500
 VALUE: Final = b"v" * 1024
-#: The cluster is idle for this long after the deletion. Nodes keep compacted values in memory for up to 20 s.
-IDLE_S: Final = 30.0
+#: The cluster is idle for this long after the deletion. Nodes release the memory within 30 s.
+IDLE_S: Final = 40.0
 #: The factor by which a figure may grow from the earlier half of the turnovers to the later half.
 GROWN_MAX: Final = 1.2
 FIGURES: Final = ("disk_bytes", "memory_bytes", "backup_bytes", "start_s")

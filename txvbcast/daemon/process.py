@@ -23,13 +23,14 @@ from twisted.python.failure import Failure
 from txvbcast.config import Config
 from txvbcast.config.units import format_approximate_size
 from txvbcast.core.vm_changes import silence_timeout_s
-from txvbcast.daemon import exit_status
+from txvbcast.daemon import exit_status, heap_trimmer
 from txvbcast.daemon.log_queue import LogQueue
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.daemon.recent_lines import RecentLines
 from txvbcast.daemon.systemd import Supervisor
 from txvbcast.errors import ConfigError, CorruptStore, DiskFull, NodeRemoved, StoreError, reason_of
 from txvbcast.events import Event
+from txvbcast.runtime.clock import PeriodicClock
 from txvbcast.runtime.huge_pages import use_huge_pages
 from txvbcast.runtime.threads import start_thread
 from txvbcast.service import Service
@@ -232,6 +233,14 @@ class NodeProcess(service.MultiService):
         self._own_estimate_s: float | None = None
         node.recent_log = self._recent.text
         return node
+
+    def keep_heap_trimmed(self, trimmer: heap_trimmer.HeapTrimmer) -> None:
+        """Report the size of the node's data to ``trimmer``, now and for as long as the reactor runs."""
+        clock = PeriodicClock(self._reactor)
+        clock.callLater(heap_trimmer.POLL_INTERVAL_S, self.keep_heap_trimmed, trimmer)
+        with suppress(RuntimeError):  # the node is not started
+            driver = self._node.driver
+            trimmer.poll(driver.snapshotter.data_bytes, driver.config.heartbeat.timeout_s)
 
     def reload(self) -> None:
         """Reload the node's configuration. If the new one is invalid, log an error and keep the old one."""
