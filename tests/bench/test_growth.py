@@ -32,8 +32,8 @@ class GrownTests(unittest.SynchronousTestCase):
 class TurnoverTests(unittest.SynchronousTestCase):
     def test_every_figure_must_level_off_and_fall(self) -> None:
         full, small = Usage(10, 10, 10, 2.0), Usage(5, 5, 1, 1.0)
-        self.assertTrue(Turnover([full, Usage(14, 10, 10, 2.0)] * 2, small).is_bounded)
-        self.assertFalse(Turnover([full, Usage(10, 10, 13, 2.0)], small).is_bounded)
+        self.assertTrue(Turnover([small, *[full, Usage(14, 10, 10, 2.0)] * 2], small).is_bounded)
+        self.assertFalse(Turnover([full, full, Usage(10, 10, 13, 2.0)], small).is_bounded)
         self.assertFalse(Turnover([full, full], Usage(5, 5, 10, 1.0)).is_bounded)
 
     def test_turnover_keeps_the_number_of_keys_until_the_deletion(self) -> None:

@@ -95,7 +95,7 @@ def growth(
     The second part fills a new cluster with 100,000 keys of 1 KiB. It overwrites, deletes and refills them until they
     have turned over --turnovers times, and then deletes and compacts all of them. The exit code is also 1 if disk use,
     memory use, backup size or startup time is over 20% higher in the later half of the turnovers than in the earlier
-    half, or has not fallen 40 seconds after the deletion.
+    half, or has not fallen 40 seconds after the deletion. The first turnover belongs to neither half.
     """
     conditions = {**on_this_machine(), "payload_bytes": payload_bytes, "keys": keys, "outstanding": MOST}
     stages: list[GrowthStage] = []

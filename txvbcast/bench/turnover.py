@@ -64,8 +64,9 @@ class Turnover:
     @property
     def grown(self) -> dict[str, float]:
         """The mean of each figure in the later half of the turnovers, relative to the earlier half."""
-        half = (len(self.rounds) + 1) // 2
-        return _ratios(self.rounds[-half:], self.rounds[:half])
+        settled = self.rounds[1:] or self.rounds  # the key history and the spare files fill up during the first
+        half = (len(settled) + 1) // 2
+        return _ratios(settled[-half:], settled[:half])
 
     @property
     def left(self) -> dict[str, float]:
