@@ -417,6 +417,17 @@ class StarvedTests(DrainCase):
         self.run_for(5 * STARVED_POLL_INTERVAL_S_MAX, 1)
         self.assertEqual(len(self.requests), 5 * 2)
 
+    def test_node_asks_often_again_as_soon_as_a_client_has_moved(self) -> None:
+        self.ports[2].served = self.ports[3].served = set()
+        self.run_for(2 * STARVED_POLL_INTERVAL_S_MAX, 1)
+        self.ports[2].served = {MOBILE}
+        while not self.shedding() and self.clock.seconds() < LIMIT_S:
+            self.run_for(0.25, 1)
+        self.assertEqual(self.shedding(), {1})
+        self.silent = {2}
+        self.run_for(3, 1)
+        self.assertEqual(self.shedding(), set())
+
     def wait_for_next_drain(self) -> float:
         """End node 1's drain, because the others briefly cannot serve. Return the time until its next drain."""
         self.run_for(3, 1)
