@@ -15,7 +15,7 @@ from txvbcast.api.grpc.dispatch import as_call_error
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator, Paused
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.errors import Forbidden, NoQuorum
-from txvbcast.security.access import LOCAL, NOBODY, Action, AuthContext, Trust
+from txvbcast.security.access import LOCAL, NOBODY, Action, AuthContext, Credential, CredentialKind, Trust
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Token, User
 from txvbcast.wire import client_messages as m
@@ -88,6 +88,12 @@ class LaggingUsersTests(UsersCase):
             if method != "GET" and rule not in unchanging and not rule.startswith("/v1/runs/"):
                 self.assertEqual((await self.ask(method, path, body))[0], 503, rule)
         self.assertEqual((await self.ask("GET", "/v1/kv?prefix=k", None))[0], 200)
+
+    async def test_outdated_node_accepts_no_write_with_a_node_certificate_that_may_be_revoked(self):
+        self.outdate()
+        self.authenticate_as(AuthContext(Trust.LOCAL, "", Credential(CredentialKind.CERTIFICATE, b"key", 2)))
+        for rule in ("/v1/kv", "/v1/tx"):
+            self.assertEqual((await self.ask("POST", *REQUESTS["POST", rule]))[0], 503, rule)
 
     def test_outdated_node_rejects_native_and_etcd_writes_as_retryable(self):
         auth = self.outdate()

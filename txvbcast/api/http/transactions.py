@@ -41,7 +41,7 @@ class TransactionRequests:
         except ValueError as error:
             raise bad_field("rm", str(error)) from error
         auth = auth_of(request)
-        if not auth.has_all_permissions:
+        if not self._access.may_use_all_keys(auth):
             lease_keys = self._kv.lease_keys if self._kv is not None and body.rm == self._kv.name else None
             check_transaction(self._access, auth, payload, lease_keys)
         committed = await self._submitter.submit(
