@@ -70,8 +70,8 @@ FIRST_PORT: Final = DEFAULT_PORT + PORTS_PER_NODE
 _SYSTEMD: Final = Path("/run/systemd/system")
 
 _HOW_TO_REPLACE: Final = (
-    "To replace that node, first take it out of its cluster with 'vbcast members remove', or the cluster may lose its "
-    "quorum. Once it is no longer needed, set it aside with 'vbcast reset'"
+    "If its cluster is to keep running, first take the node out with 'vbcast members remove', or the cluster may lose "
+    "its quorum. Once the node is no longer needed, set it aside with 'vbcast reset'"
 )
 
 PORT: Final = click.IntRange(1, 65535 - 3)
