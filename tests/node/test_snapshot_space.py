@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import pairwise
 from unittest import mock
 
 from twisted.logger import LogLevel, capturedLogs
@@ -10,7 +11,7 @@ from zope.interface import implementer
 
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
 from txvbcast.core.effects import ReadSnapshot
-from txvbcast.core.inputs import SnapshotWanted
+from txvbcast.core.inputs import SnapshotRetained, SnapshotWanted
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.kv import history
 from txvbcast.node.formats import row_sample
@@ -86,7 +87,8 @@ class SpaceCase(SnapshotCase):
         self.node.snapshotter.take_snapshot(prefix(self.seq))
         self.settle()
 
-    def poll(self, count=1):
+    def poll(self, count=2):
+        """Poll the node. The second poll finds that the log is idle."""
         for _ in range(count):
             self.node.snapshotter.poll(self.seq)
             self.settle()
@@ -277,6 +279,47 @@ class IdleTests(SpaceCase):
             self.assert_restorable()
 
 
+class BusyTests(SpaceCase):
+    """The log grows between any two polls, so nodes would take an early snapshot at different seqs."""
+
+    def write_and_poll(self, count):
+        for _ in range(count):
+            self.put([0], b"")
+            self.poll(1)
+
+    def test_regular_compactions_leave_all_checksums_comparable(self):
+        self.node.kv.on_level(LEVEL, 1)
+        due = [0]
+        for _ in range(4):
+            self.put([1] * KEYS)
+            self.snapshot()
+            due.append(self.seq)
+            for _ in range(4):
+                self.apply(encode_command(Compact(self.node.kv.store.revision)))
+                self.write_and_poll(60)
+                self.put([1] * KEYS)
+                self.poll(1)
+        sums = [each.state_sum for each in self.node.inputs if isinstance(each, SnapshotRetained)]
+        self.assertEqual([(each.since, each.seq) for each in sums], [*pairwise(due)])
+
+    def test_lasting_deletion_leaves_the_snapshot(self):
+        self.fill()
+        self.delete(range(KEYS))
+        self.write_and_poll(early_snapshots.LASTING_POLLS)
+        self.assertLess(self.used(), SLACK)
+        self.assert_restorable()
+
+    def test_deletion_leaves_at_once_if_a_merge_waits_for_space(self):
+        self.fill()
+        self.put(range(KEYS * 6 // 10))
+        self.node.disk.capacity_bytes = self.used() + DATA * 6 // 10 + DATA // 4
+        self.snapshot()
+        self.assertIsNotNone(self.node.snapshotter.to_json()["merge_postponed"])
+        self.delete(range(KEYS))
+        self.write_and_poll(1)
+        self.assertLess(self.used(), SLACK)
+
+
 class PostponementTests(SpaceCase):
     def overwrite(self, free_bytes):
         """Make a merge due that writes 0.4 times the data."""
@@ -315,7 +358,7 @@ class PostponementTests(SpaceCase):
             self.snapshot()
         files = dict(self.node.files)
         self.on_write(lambda: setattr(self.node.disk, "capacity_bytes", 0))
-        self.poll()
+        self.poll(1)
         self.assertIn("has fallen", self.postponed())
         self.assertTrue(self.node.files == files)
 

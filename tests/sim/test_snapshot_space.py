@@ -29,7 +29,7 @@ class ShrinkingTests(SnapshotCase):
         world.run_until(lambda: min(sizes()) > KEYS * len(VALUE) / 2, 3, "the snapshots have the keys")
         world.run_until(lambda: not store.values, 20, "the lease has expired")
         driver.submit("kv", encode_command(Compact(store.revision)))
-        world.run_until(lambda: max(sizes()) < 30_000, 10, "the snapshots have shrunk")
+        world.run_until(lambda: max(sizes()) < 30_000, 15, "the snapshots have shrunk")
         world.crash(2)
         world.restart(2)
         world.run_until(world.quiet, 10, "the node is back")
