@@ -240,7 +240,11 @@ class NodeProcess(service.MultiService):
         clock.callLater(heap_trimmer.POLL_INTERVAL_S, self.keep_heap_trimmed, trimmer)
         with suppress(RuntimeError):  # the node is not started
             driver = self._node.driver
-            trimmer.poll(driver.snapshotter.data_bytes, driver.config.heartbeat.timeout_s)
+            trimmer.poll(driver.snapshotter.data_bytes, driver.config.heartbeat.timeout_s, self._is_short_of_cpu)
+
+    def _is_short_of_cpu(self) -> bool:
+        slowness = self._node.status()["slowness"]
+        return slowness is not None and slowness["late_ms"] > 0
 
     def reload(self) -> None:
         """Reload the node's configuration. If the new one is invalid, log an error and keep the old one."""
