@@ -126,6 +126,18 @@ class HandbackTests(HealthCase):
             self.return_with(measurements)
             self.assertEqual(self.handovers(), [2, 1], measurements)
 
+    def test_master_at_a_remote_site_hands_back_although_it_has_a_neighbour(self):
+        self.start(5)
+        for node_id in self.world.nodes:
+            self.measure(node_id, Slowness(slow_links=frozenset({4, 5} if node_id < 4 else {1, 2, 3})))
+        for node_id in (3, 2, 1):
+            self.announce(node_id)
+            self.world.run(0.2)
+        for node_id in (1, 2, 3):
+            self.world.nodes[node_id].sink.end("job", "done")
+        self.world.run(2)
+        self.assertEqual(self.handovers(), [4, 1])
+
     def test_configured_delay_overrides_health(self):
         self.return_with({1: SHORT}, handback_delay_s=1.0)
         self.assertEqual(self.handovers(), [2, 1])

@@ -17,6 +17,7 @@ from txvbcast.core.inputs import Slowness
 from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.membership_table import is_quorum
 from txvbcast.core.pace import REMEMBERED_TIMEOUTS
 from txvbcast.core.pause_backoff import PauseBackoff
 from txvbcast.core.reasons import Reason
@@ -119,9 +120,10 @@ class Health:
 
     @property
     def _shared(self) -> Concern:
-        """The slowness that this master has too. It is the distant one if its round trips to all voters are slow."""
+        """The slowness that this master has too. It is the distant one if each quorum needs a slow round trip."""
         me = self.context.me
-        is_distant = self.own.slow_links >= set(self.journal.table.voters) - {me}
+        voters = {me, *self.journal.table.voters}
+        is_distant = not is_quorum(voters, voters - self.own.slow_links)
         return Concern(_reported(self._flags(self.own, me)) | Concern.DISTANT * is_distant)
 
     # --- judgements ----------------------------------------------------------------
