@@ -82,7 +82,8 @@ class StarveMaster(SoleFault):
                 lab.wait("the throttled master is replaced", has_moved, _STARVED_S)
             except TimeoutError:
                 codes = {each["code"] for each in master.await_status().get("master_reasons", ())}
-                if was_alone and codes.isdisjoint(_EARLIER_FAULTS):
+                has_failed_repeatedly = master.log.read_text().count(STARVED) > handovers + 1
+                if was_alone and (has_failed_repeatedly or codes.isdisjoint(_EARLIER_FAULTS)):
                     raise Violation(f"node {master.node_id} stays master, although it alone is throttled") from None
                 return True
         await_commits(lab, "after the throttled master was replaced")

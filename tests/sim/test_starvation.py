@@ -192,7 +192,7 @@ class RuleTests(MeasuredCase):
             self.measure(1, STARVED)
             self.world.run(0.85)
         self.assert_moves(2, 2, 3, 2)
-        self.assertEqual([round(later[0] - earlier[0]) for earlier, later in pairwise(self.moves())], [1, 1, 29])
+        self.assertEqual([round(later[0] - earlier[0]) for earlier, later in pairwise(self.moves())], [5, 5, 25])
 
 
 class ThrottleTests(StarvationCase):

@@ -25,7 +25,7 @@ class Reason(enum.Enum):
 
     # A master does not hand back, or does not leave.
     LOWEST_ID = "no member has a lower ID"
-    NOT_STARVED = "it is not starved of CPU"
+    NOT_STARVED = "it has not measured a lasting lack of CPU"
     DISABLED = "the configuration turns that off"
     CHOSEN = "an operator, or a starved master of version 0.6.0, chose it"
     RELIEVED_STARVED = "it took over from a starved master"

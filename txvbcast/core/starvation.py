@@ -7,6 +7,8 @@ depend on this module.
 
 from __future__ import annotations
 
+from math import inf
+
 import attrs
 
 from txvbcast.core.context import ReplicaContext
@@ -20,15 +22,23 @@ from txvbcast.wire.messages import HandoverWhy
 #: A starved master is slow to notice that its successor has the log. It waits longer by this multiple of its timers'
 #: delay, up to this many heartbeat timeouts.
 EXTRA_DELAYS, EXTRA_TIMEOUTS_MAX = 8, 3
+#: The shortest time between two attempts, whichever members they try. Each one stops writes, and may end the term.
+RETRY_S = 5.0
 
 
 @attrs.define(eq=False)
 class Starvation:
-    """A master's decision to leave for lack of CPU."""
+    """A master's decision to leave for lack of CPU.
+
+    :ivar tried: the successor of its latest attempt.
+    :ivar retry_s: when it may make the next.
+    """
 
     context: ReplicaContext
     health: Health
     election: Election
+    tried: int = 0
+    retry_s: float = -inf
 
     def on_tick(self, term: MasterTerm) -> None:
         """Time the probation, and plan the handover if this master is starved and a healthy voter can take over."""
@@ -39,6 +49,7 @@ class Starvation:
             self.context.reach(CoverageProbe.STARVED_MASTER_LEAVES)
             extra_s_max = EXTRA_TIMEOUTS_MAX * self.context.config.heartbeat.timeout_s
             extra_s = min(EXTRA_DELAYS * self.health.own.starved_ms / 1000, extra_s_max)
+            self.tried, self.retry_s = to, self.context.now_s + RETRY_S
             self.health.failed.add(to)
             self.election.plan_handover(to, HandoverWhy.STARVED, extra_s)
 
@@ -54,6 +65,8 @@ class Starvation:
             return Decision(Reason.NOT_STARVED)
         if not term.opened or term.blocked_reason:
             return Decision(Reason.MASTER_BUSY)
+        if self.context.now_s < self.retry_s:
+            return Decision(Reason.FAILED_TAKEOVER, self.tried)
         if absent := self.election.absent_voter:
             return Decision(Reason.MEMBER_ABSENT, absent)
         return self._why_not_alone(term) or self._choose(term)
