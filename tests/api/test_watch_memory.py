@@ -198,7 +198,7 @@ class OtherPortTests(SynchronousTestCase):
         asked = ApiRequest(channel, parsePOSTFormSubmission=False)
         watches = self.node.service(self.clock).watches
         stream = KeyWatch(asked, self.node, watches, with_prefix(b"large"), None, 15.0, self.clock, self.budget)
-        asked.clientproto = b"HTTP/1.1"
+        asked.clientproto = b"HTTP/1.0"  # no chunk headers between the pieces
         stream.start(follow=True)
         self.write()
         written, write = channel.transport.written, asked.write
@@ -206,7 +206,7 @@ class OtherPortTests(SynchronousTestCase):
         self.patch(asked, "write", lambda data: (write(data), stream.pauseProducing()))
         self.budget.release(self.unread)
         self.clock.advance(0)
-        self.assertEqual(seqs(written.getvalue()), [self.node.applied - 1])
         self.assertGreater(self.budget.used_bytes, len(LARGE))
+        self.patch(asked, "write", write)
         stream.resumeProducing()
-        self.assertEqual(self.budget.used_bytes, 0)
+        self.assertEqual((seqs(written.getvalue()), self.budget.used_bytes), ([self.node.applied - 1], 0))

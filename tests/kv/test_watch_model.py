@@ -19,7 +19,8 @@ from txvbcast.api.etcd import watch as etcd_watch
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.proto.messages import WatchRequest, WatchResponse
 from txvbcast.api.grpc.dispatch import ServedStream
-from txvbcast.api.listeners import response_budget, watch_memory
+from txvbcast.api.grpc.framing import MessageReader, prefix
+from txvbcast.api.listeners import response_budget, send_queue, watch_memory
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.native.kv import KeyQueries
 from txvbcast.kv import event_index, executor, history, watch_backlog, watch_cursor, watches
@@ -52,7 +53,7 @@ LIMITS = (
     (watch_backlog, "EVENTS_MAX", (10, 50)),
     (executor, "STEP_KEYS", (1, 2, 3)),
     (response_budget, "BUDGET_BYTES", (400,)),
-    (response_budget, "SMALL_BYTES", (100,)),
+    (send_queue, "SMALL_BYTES", (100,)),
     (watch_memory, "SMALL_BYTES", (100,)),
     (etcd_watch, "FRAGMENT_BYTES", (80,)),
     (etcd_watch, "SHARED_BYTES_MIN", (80,)),
@@ -76,7 +77,7 @@ class Expected:
 
     def __init__(self, run: Run, low: bytes, high: bytes, first: int) -> None:
         self.run, self.low, self.high, self.reached = run, low, high, first - 1
-        self.last_sent = 0
+        self.last_sent, self.is_created = 0, False
         self.parts: list[Any] = []
 
     def advance(self, revision: int, received: list[Any]) -> None:
@@ -97,6 +98,7 @@ class Stream:
         self.watches_max = run.random.choice((1, 3, 8))
         self.expected: dict[int, Expected] = {}
         self.awaited_revision = self.last_id = 0
+        self.reader = MessageReader(1 << 30, "")
         self.served = ServedStream(run.method, CallInfo({}, "client:1"), self)
         self.served.open()
 
@@ -114,8 +116,17 @@ class Stream:
         self.run.check(False, f"the stream has ended with {error}")
 
     def send(self, chunks: list[bytes]) -> None:
-        self.unsent_bytes += sum(map(len, chunks))
-        response = WatchResponse.FromString(b"".join(chunks))
+        self.write(b"".join(self.frame(chunks)))
+
+    def frame(self, chunks: list[bytes]) -> list[bytes]:
+        return [prefix(sum(map(len, chunks))), *chunks]
+
+    def write(self, piece: bytes) -> None:
+        self.unsent_bytes += len(piece)
+        for message in self.reader.read(piece):
+            self.received(WatchResponse.FromString(message))
+
+    def received(self, response: Any) -> None:
         if response.canceled:
             expected = self.expected.pop(response.watch_id)
             if response.compact_revision:
@@ -124,8 +135,11 @@ class Stream:
             self.run.counts["progress"] += 1
             self.awaited_revision *= response.header.revision < self.awaited_revision
             for expected in self.expected.values():
-                expected.advance(response.header.revision, [])
-        elif not response.created:
+                if expected.is_created:  # otherwise the response was sent before the node knew of this watch
+                    expected.advance(response.header.revision, [])
+        elif response.created:
+            self.expected[response.watch_id].is_created = True
+        else:
             self.run.counts["events"] += len(response.events)
             expected = self.expected[response.watch_id]
             expected.parts += response.events

@@ -107,12 +107,12 @@ class SlowReaderTests(DeliveryCase):
         self.watch(b"a")
         self.watch(b"b")
         self.stop_reading()
-        self.apply(put(b"a", LARGE), put(b"a"))
+        self.apply(put(b"a", bytes(60_000)), put(b"a", bytes(90_000)), put(b"a"))  # none is sent in pieces
         self.read(50_000)
         self.apply(put(b"b"))
         self.send(progress_request={})
         self.read()
-        self.assertEqual(self.received(), [("put", 2), ("put", 4), ("put", 3), ("progress", 4)])
+        self.assertEqual(self.received(), [("put", 2), ("put", 3), ("put", 5), ("put", 4), ("progress", 5)])
 
     def test_watch_is_cancelled_when_unsent_events_are_compacted(self) -> None:
         self.watch(b"a")

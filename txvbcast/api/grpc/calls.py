@@ -116,7 +116,7 @@ class CallStream(Protocol):
         """A value that is equal for streams that can share the results of :meth:`encode`."""
 
     def charge_to(self, budget: ResponseBudget, /) -> None:
-        """Charge large messages to ``budget`` until the client has read them."""
+        """Send large messages in pieces, and charge them to ``budget`` meanwhile."""
 
     def encode(self, chunk: Any, /) -> bytes:
         """Encode a message that holds only items of one repeated field, for :meth:`send`."""

@@ -16,7 +16,8 @@ from txvbcast.api.http.kv_json import key_event_json
 from txvbcast.api.http.problems import problem_from
 from txvbcast.api.http.site import abort_connection
 from txvbcast.api.http.sse import ServerSentEvents, gap
-from txvbcast.api.listeners.response_budget import ResponseBudget, UnreadMessages
+from txvbcast.api.listeners.response_budget import ResponseBudget
+from txvbcast.api.listeners.send_queue import SendQueue
 from txvbcast.api.listeners.watch_memory import MemoryGate
 from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.events import Event
@@ -67,7 +68,10 @@ class KeyWatch(ServerSentEvents):
         super().__init__(request, keep_alive_s, clock)
         self._node = node
         self._budget = budget
-        self._unread = UnreadMessages(budget, partial(abort_connection, request))
+        self._queue = SendQueue(
+            budget, lambda data: request.write(data), lambda: self.is_full, partial(abort_connection, request)
+        )
+        self._is_closing = False  # whether the stream ends once the queue is empty
         self._watches = watches
         self._key_range = key_range
         self._clock = clock
@@ -121,28 +125,40 @@ class KeyWatch(ServerSentEvents):
 
     def on_batch(self, batch: Batch) -> None:
         """Send one event for each log entry, or part of an entry, that changed a watched key."""
-        size_bytes = 0
-        for seq, changes in batch.entries():
-            if changes or self._begun:
-                self._begun = seq == batch.unfinished
-                data = frame(seq, changes, not self._begun)
-                self._request.write(data)
-                size_bytes += len(data)
-        if self.is_full:
-            self._unread.add(size_bytes)
+        form = (KeyWatch, self._begun)
+        if form not in batch.encoded:
+            frames = []
+            for seq, changes in batch.entries():
+                if changes or self._begun:
+                    self._begun = seq == batch.unfinished
+                    frames.append(frame(seq, changes, not self._begun))
+            batch.encoded[form] = b"".join(frames), self._begun
+        data, self._begun = batch.encoded[form]
+        if data:
+            self._queue.send(data)
         self._close_if_done()
 
     def on_compacted(self, oldest: int) -> None:
         """Send a gap event, and continue at the oldest available entry."""
-        self._request.write(gap(self._watch.cursor.next, oldest))
+        self._queue.send(gap(self._watch.cursor.next, oldest))
         self._watch_from(oldest)
         self._close_if_done()
 
+    def close(self) -> None:
+        """End the watch, and close the stream after the event that is being sent."""
+        if self._queue.is_busy:
+            self._is_closing = True
+            self._end_watch()
+        else:
+            super().close()
+
     def _pump(self) -> None:
-        if not self.is_full:
-            self._unread.release()
-        self._watch.resume()
-        self._close_if_done()
+        self._queue.flush()
+        if self._is_closing:
+            self.close()
+        else:
+            self._watch.resume()
+            self._close_if_done()
 
     def _close_if_done(self) -> None:
         if not (self._follow or self._watch.is_behind or self._is_checking or self.done.called):
@@ -156,7 +172,7 @@ class KeyWatch(ServerSentEvents):
         if event["kind"] == "quorum_lost":
             problem = problem_from(NoQuorum(f"{event['reason']}; resume the watch on another node"))
             data = msgspec.json.encode({"kind": "error", **problem.to_json()})
-            self._request.write(b"event: error\ndata: %s\n\n" % data)
+            self._queue.send(b"event: error\ndata: %s\n\n" % data)
             self.close()
 
     def _send_keep_alive(self) -> None:
@@ -166,11 +182,14 @@ class KeyWatch(ServerSentEvents):
 
     def _send_position(self) -> None:
         self._position = max(self._position, self._watches.delivered_seq(self._watch))
-        self._request.write(b"id: %d\n\n" % self._position)
+        self._queue.send(b"id: %d\n\n" % self._position)
 
     def _stop(self) -> None:
+        self._end_watch()
+        self._queue.clear()
+
+    def _end_watch(self) -> None:
         super()._stop()
-        self._unread.release()
         self._watch.cancel()
         if self._check is not None and self._is_checking:
             self._check.cancel()

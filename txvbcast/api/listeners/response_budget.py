@@ -4,7 +4,7 @@ The native, HTTP and etcd ports share one budget. A large response waits for roo
 until its client has read it. If its size is not known in advance, it is charged chunk by chunk. When the budget is used
 up, only the oldest response continues, so that partial responses cannot block each other, and even that one waits while
 unread responses fill the budget. The responses therefore take at most twice the budget, plus the largest one, plus one
-chunk for each waiting call.
+chunk for each waiting call. Equal bytes that several watchers have yet to read are kept and charged once.
 """
 
 from __future__ import annotations
@@ -32,6 +32,14 @@ CHECK_S: Final = 1.0
 
 
 @attrs.define(eq=False)
+class _Copy:
+    """The only copy of some unsent bytes, and the number of references that responses have to it."""
+
+    data: bytes
+    references: int = 0
+
+
+@attrs.define(eq=False)
 class Share:
     """The memory that one response holds.
 
@@ -39,6 +47,7 @@ class Share:
     :ivar has_progressed: set when the client reads a part of the response, and cleared by the check for stalls.
     :ivar progressed_s: when that check last found progress.
     :ivar poll: called before that check, for a response whose progress is not reported as it happens.
+    :ivar copies: the bytes that it holds together with other responses, in addition to ``size_bytes``.
     """
 
     abort: Callable[[], None]
@@ -46,6 +55,7 @@ class Share:
     has_progressed: bool = True
     progressed_s: float = 0.0
     poll: Callable[[], None] | None = None
+    copies: list[_Copy] = attrs.field(factory=list)
 
 
 class ResponseBudget:
@@ -56,6 +66,7 @@ class ResponseBudget:
         self._building: dict[Share, None] = {}  # oldest first
         self._sending: dict[Share, None] = {}
         self._waiting: dict[Share, Deferred[None]] = {}
+        self._copies: dict[bytes, _Copy] = {}
         self._sending_bytes = 0
         self._next_check: Timer | None = None
         self._waking = WakeLoop()
@@ -95,6 +106,17 @@ class ResponseBudget:
             del self._building[share]
             self._wake()
 
+    def hold_shared(self, share: Share, data: bytes) -> bytes:
+        """Like :meth:`hold`, for bytes that other responses may hold too. Return the copy to keep instead of them."""
+        copy = self._copies.setdefault(data, _Copy(data))
+        if not copy.references:
+            self.used_bytes += len(data)
+            self._sending_bytes += len(data)
+        copy.references += 1
+        share.copies.append(copy)
+        self.hold(share)
+        return copy.data
+
     def release(self, share: Share) -> None:
         """Free the memory of a response that was sent or abandoned. A repeated call has no effect."""
         self._building.pop(share, None)
@@ -104,6 +126,13 @@ class ResponseBudget:
             self._sending_bytes -= share.size_bytes
         self.used_bytes -= share.size_bytes
         share.size_bytes = 0
+        while share.copies:
+            copy = share.copies.pop()
+            copy.references -= 1
+            if not copy.references:
+                del self._copies[copy.data]
+                self.used_bytes -= len(copy.data)
+                self._sending_bytes -= len(copy.data)
         self._wake()
 
     def _has_room(self, share: Share) -> bool:
@@ -139,41 +168,3 @@ class ResponseBudget:
                     share.abort()
                 self.release(share)
         self._watch()
-
-
-@attrs.define(eq=False)
-class UnreadMessages:
-    """The large messages in a stream's full send buffer, which are charged to the budget until it has drained.
-
-    :param abort: ends the stream, because its client does not read it.
-    :param unsent_bytes: returns the size of the send buffer, if the transport reveals it.
-    """
-
-    _budget: ResponseBudget
-    _abort: Callable[[], None]
-    _unsent_bytes: Callable[[], int] = lambda: 0
-    _share: Share | None = attrs.field(default=None, init=False)
-    _last_bytes: int = attrs.field(default=0, init=False)
-
-    @property
-    def is_charged(self) -> bool:
-        """Whether a large message is unread."""
-        return self._share is not None
-
-    def add(self, size_bytes: int) -> None:
-        """Record a message after which the send buffer is full."""
-        if size_bytes > SMALL_BYTES:
-            self._share = self._share or Share(self._abort, poll=self._poll)
-            self._last_bytes = self._unsent_bytes()
-            self._budget.hold(self._share, size_bytes)
-
-    def release(self) -> None:
-        """Record that the send buffer has drained, or that the stream has ended."""
-        share, self._share = self._share, None
-        if share is not None:
-            self._budget.release(share)
-
-    def _poll(self) -> None:
-        before, self._last_bytes = self._last_bytes, self._unsent_bytes()
-        if self._share is not None and self._last_bytes < before:
-            self._share.has_progressed = True

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -29,7 +30,7 @@ from txvbcast.errors import RemoteProtocolError
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare, send
 from txvbcast.security.access import AuthContext
-from txvbcast.wire.client_messages import ClientMessage, ToClient
+from txvbcast.wire.client_messages import Changes, ClientMessage, ToClient
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 
@@ -59,6 +60,8 @@ UNREAD_S: Final = 30.0
 #: such as the results of transactions.
 UNREAD_TOTAL_FACTOR: Final = 2
 
+#: The fields that follow the entries of an encoded watch response take at most this size.
+CHANGES_TAIL_BYTES: Final = 64
 #: Approximate limit on the responses of one reactor turn that are combined into one write.
 GATHERED_BYTES_MAX: Final = 1 << 16
 
@@ -91,6 +94,7 @@ class ClientProtocol(TwistedProtocol):
         self._frames: list[bytes] = []
         self._frames_bytes = 0
         self._unsent = bytearray()  # waits for room in the transport's buffer
+        self._pieces: list[bytes] = []  # the rest of a large watch response, last piece first; it precedes _unsent
         self.unread_bytes = 0  #: added since that buffer became full
         self._share = Share(self._on_unread_stalled)  # the memory of both buffers
         self._deadline: IDelayedCall | None = None
@@ -130,7 +134,7 @@ class ClientProtocol(TwistedProtocol):
         if self._closing():
             return
         self._flush()
-        self._tcp.write(bytes(self._unsent))
+        self._tcp.writeSequence([*reversed(self._pieces), bytes(self._unsent)])
         self._leave(reason)
         self._port.closing(self)
         self._tcp.unregisterProducer()
@@ -160,6 +164,7 @@ class ClientProtocol(TwistedProtocol):
         self._decoder = FrameDecoder(family=CLIENTS)  # free the buffered input
         self._port.budget.leave(self)
         self._unsent.clear()
+        self._pieces.clear()
         self._clear_unread()
         self._connection.gone()
         if reason:
@@ -273,6 +278,11 @@ class ClientProtocol(TwistedProtocol):
 
     def _send_message(self, message: ToClient) -> None:
         frame = encode_frame(message)
+        if type(message) is Changes and len(frame) > SMALL_BYTES:
+            self._flush()
+            if not self._full:
+                self._send_shared(frame)
+                return
         if self._full:
             self._send_while_full(frame)
             return
@@ -282,6 +292,16 @@ class ClientProtocol(TwistedProtocol):
         self._frames_bytes += len(frame)
         if self._frames_bytes > GATHERED_BYTES_MAX:
             self._flush()  # only a write reveals whether the client is reading
+
+    def _send_shared(self, frame: bytes) -> None:
+        """Send a large watch response, and share the pieces that have to wait with the other connections.
+
+        The responses to different queries differ only in the frame's header, and in the fields after the entries.
+        """
+        starts = [*range(0, len(frame) - CHANGES_TAIL_BYTES, SMALL_BYTES), len(frame) - CHANGES_TAIL_BYTES]
+        self._pieces = [frame[start:end] for start, end in pairwise([*starts, len(frame)])][::-1]
+        self._write_unsent()
+        self._pieces = [self._port.responses.hold_shared(self._share, piece) for piece in self._pieces]
 
     def _send_while_full(self, frame: bytes) -> None:
         self._unsent += frame
@@ -315,6 +335,8 @@ class ClientProtocol(TwistedProtocol):
 
         Data that stays here shows whether a slow client makes progress, and is freed as soon as the client is gone.
         """
+        while self._pieces and not self._full:
+            send(self._tcp, self._pieces.pop())
         while self._unsent and not self._full:
             piece = bytes(self._unsent[:SMALL_BYTES])
             del self._unsent[:SMALL_BYTES]
