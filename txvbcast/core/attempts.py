@@ -108,6 +108,11 @@ class KnownAttempts:
             if fid.origin == peer:
                 fenced.ask_s = self.context.now_s
 
+    @property
+    def has_queries(self) -> bool:
+        """Whether a later tick has to query a coordinator."""
+        return any(fenced.ask_s < inf for fenced in self.fenced.values())
+
     def on_tick(self) -> None:
         """Query the coordinators of the fenced flights. A paused one is asked only once."""
         for fid, fenced in tuple(self.fenced.items()):
