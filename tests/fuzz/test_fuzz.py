@@ -82,7 +82,8 @@ class CorpusTests(unittest.TestCase):
     def test_only_the_shortest_input_with_new_coverage_is_kept(self) -> None:
         check = fuzz.check_of("datagrams")
         good = samples.valid("datagrams")["Heartbeat"]
-        self.assertEqual(corpus_selection.chosen(check, [good], [good, b"yy", b"x"]), [b"x"])
+        shipped = [good, good]  # the receiver treats the first heartbeat of a sender differently
+        self.assertEqual(corpus_selection.chosen(check, shipped, [good, b"yy", b"x"]), [b"x"])
 
     def test_corpus_stays_below_its_size_limit(self) -> None:
         size_bytes = sum(path.stat().st_size for path in CORPUS.rglob("*") if path.is_file())
