@@ -32,7 +32,7 @@ from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, MemberChange, 
 #: Numbers of seeds and soak runs in the thorough tier.
 SEEDS, SOAKS = 1100, 30
 #: Number of seeds, starting at ``FIRST_SEED``, that the campaign runs even without ``--thorough``.
-FEW_SEEDS = 70
+FEW_SEEDS = 90
 #: The seeds of the default tier.
 FIXED_SEEDS = range(2)
 #: Maximum number of further runs in which the campaign searches for the probes that its seeds have missed.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import attrs
@@ -27,7 +27,7 @@ from txvbcast.wire.actions import (
     decode_command,
 )
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.messages import Entry, Label
 from txvbcast.wire.released_text import NODE_STOPPED
 
 #: The problem of a simulated command that is terminated at its timeout.
@@ -76,6 +76,7 @@ class ActionChecks:
         self._table = initial(world.disks)
         self._always_normal: dict[str, set[int]] = {}  # by open run: the hosts that were normal throughout its vote
         self._refused: set[str] = set()
+        self._forwarded: set[tuple[str, int]] = set()
         self._unstarted: Counter[tuple[int, str, str]] = (
             Counter()
         )  # attempts that are counted on disk, but did not start
@@ -119,11 +120,21 @@ class ActionChecks:
             if entry.members.min_revision is not UNSET:
                 self.state.forget_pending()
         elif entry.flight is not None and not is_fenced:
-            for _, batch in runs_of(entry.flight, entry.seq, labels_of(entry.flight), frozenset()):
+            labels = labels_of(entry.flight)
+            for _, batch in runs_of(entry.flight, entry.seq, labels, frozenset(self._forwarded_again(labels))):
                 for command in map(decode_command, batch.payloads if batch.rm == ACTIONS_MANAGER else ()):
                     assert command is not None
                     self._on_command(command, entry.seq)
         self._follow_state()
+
+    def _forwarded_again(self, labels: Sequence[Label]) -> Iterator[int]:
+        """Yield the offsets of the transactions that an absent node has forwarded before, which no node applies."""
+        numbered = ((label.forward_session, label.first + at) for label in labels for at in range(label.count))
+        for offset, (session, number) in enumerate(numbered):
+            if session is not UNSET:
+                if (session, number) in self._forwarded:
+                    yield offset
+                self._forwarded.add((session, number))
 
     def _on_command(self, command: ActionCommand, seq: int) -> None:
         if (
