@@ -129,6 +129,8 @@ def form_cluster(guest: DebianGuest, folder: Path, heartbeat: str = "{preset: wa
     log("the guest has booted")
     log(guest.run(f"vbcast create --host {ADDRESS} --setup-platform --no-start"))
     guest.run(f"echo 'heartbeat: {heartbeat}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
+    # With a long heartbeat timeout, the first election can outlast an invitation's own timeout.
+    guest.run("for attempt in $(seq 20); do vbcast master show && exit; sleep 2; done; exit 1")
     for node in (2, 3):
         join(guest, folder, node)
 
