@@ -148,7 +148,7 @@ class Health:
     def against_relief(self, term: MasterTerm, node_id: int) -> Concern:
         """Return the concerns that keep a starved master from handing over to a member.
 
-        That master's stops distort its own measurements. It therefore excuses nothing as shared, and believes in a lag
+        That master's stops distort its own measurements. It therefore excuses nothing as shared, and counts a lag
         only while the member lacks a committed entry.
         """
         is_current = term.stored.get(node_id, -1) >= min(self.journal.committed, term.pace.tail_before)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class Reason(enum.Enum):
-    """A reason to leave mastership where it is. Its code is its name in lower case, and its value a text template."""
+    """A reason to leave mastership where it is. Its code is its name in lower case, and its value a format string."""
 
     # A node does not campaign.
     HAS_MASTER = "node {node} is the master"
