@@ -44,8 +44,7 @@ class AdapterTests(unittest.TestCase):
 
     def common_options(self) -> list[str]:
         """Return the options that the index describes for all adapters of management APIs."""
-        item = (DOCS / "adapters/README.md").read_text().partition("\n- The options ")[2].partition("\n- ")[0]
-        return re.findall(r"`([a-z_]+)`", item)
+        return [row[0] for row in rows((DOCS / "adapters/README.md").read_text(), "## Management APIs")]
 
     def options(self, name: str) -> list[str]:
         """Return an adapter's option names, parsed from its error for an unknown option."""
