@@ -1,7 +1,8 @@
-"""The manual names the current version, and keeps feature levels on the pages that need them."""
+"""The manual names the current version, lists each change once, and keeps feature levels on a few pages."""
 
 from __future__ import annotations
 
+import itertools
 import re
 import tomllib
 
@@ -20,6 +21,13 @@ def level_mentions(page: str) -> list[str]:
     """Return the phrases of a page that mention a feature level. The targets of links do not count."""
     text = re.sub(r"\]\([^)]*\)|[\[*`]", "", page)
     return re.findall(r"feature[\s-]+level|\blevels?\s+\d+", text, re.IGNORECASE)
+
+
+def sentences(page: str) -> set[str]:
+    """Return the sentences of a page that have at least six words, without their markup."""
+    text = re.sub(r"\]\([^)]*\)|[\[*`]", "", page)
+    found = (each.split() for each in re.split(r"\.(?:\s|$)|\n\n|(?m:^ *- )|\|", text))
+    return {" ".join(words) for words in found if len(words) >= 6}
 
 
 class FeatureLevelTests(unittest.SynchronousTestCase):
@@ -42,3 +50,22 @@ class VersionTests(unittest.SynchronousTestCase):
     def test_package_and_changelog_have_the_current_version(self) -> None:
         self.assertEqual(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"], __version__)
         self.assertEqual(re.findall(r"^## (?!Unreleased$)(.*)", CHANGELOG.read_text(), re.MULTILINE)[0], __version__)
+
+
+class ChangeListTests(unittest.SynchronousTestCase):
+    """The changelog has each release's list of changes. The upgrade guide links to it, and has only the steps."""
+
+    def test_each_upgrade_links_to_the_changes_of_the_next_release(self) -> None:
+        releases = [row[0] for row in rows(UPGRADING.read_text(), "## Feature levels")]
+        sections = dict(re.findall(r"(?ms)^## Upgrading from (\S+)$(.*?)(?=^## |\Z)", UPGRADING.read_text()))
+        self.assertEqual(list(sections), releases[-2::-1])
+        for old, new in itertools.pairwise(releases):
+            self.assertIn(f"CHANGELOG.md#{new.replace('.', '')})", sections[old])
+
+    def test_upgrade_guide_copies_no_sentence_of_the_changelog(self) -> None:
+        self.assertEqual(sentences(UPGRADING.read_text()) & sentences(CHANGELOG.read_text()), set())
+
+    def test_copied_sentence_is_found_despite_other_links_and_line_breaks(self) -> None:
+        copied = sentences("## A\n\n- **A node [refuses](a.md) to start\n  with it.** Yes.")
+        self.assertEqual(copied, sentences("No. A node [refuses](docs/a.md) to start with it."))
+        self.assertEqual(copied, {"A node refuses to start with it"})
