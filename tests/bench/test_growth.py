@@ -8,6 +8,7 @@ from tests.tiers import extended
 from txvbcast.bench import turnover
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.growth import GrowthStage, grown_by
+from txvbcast.bench.node_usage import restart
 from txvbcast.bench.turnover import Turnover, Usage
 
 
@@ -35,6 +36,13 @@ class TurnoverTests(unittest.SynchronousTestCase):
         self.assertTrue(Turnover([small, *[full, Usage(14, 10, 10, 2.0)] * 2], small).is_bounded)
         self.assertFalse(Turnover([full, full, Usage(10, 10, 13, 2.0)], small).is_bounded)
         self.assertFalse(Turnover([full, full], Usage(5, 5, 10, 1.0)).is_bounded)
+
+    def test_restart_does_not_wait_for_a_handback(self) -> None:
+        with local_nodes() as nodes:
+            nodes.wait_until_settled()
+            nodes.cluster[1].api.send("POST", "/v1/master", body={"to": 2}, wait_s=60)
+            self.assertGreater(restart(nodes), 0)
+            self.assertTrue(nodes.cluster.settled())
 
     def test_turnover_keeps_the_number_of_keys_until_the_deletion(self) -> None:
         self.patch(turnover, "BLOCKS", 3)

@@ -148,6 +148,13 @@ class LocalNodes(Nodes):
             lambda: cluster.settled() and cluster.master() == home,
         )
 
+    def wait_until_normal(self) -> None:
+        """Wait until all nodes are normal, under any master. A busy machine can postpone the handback indefinitely.
+
+        :raises TimeoutError: if the cluster does not settle.
+        """
+        self.cluster.wait("all nodes are normal", self.cluster.settled)
+
     def processes(self) -> dict[str, int]:
         """Return the process IDs of the nodes, by name."""
         return {f"node {node_id}": node.pid for node_id, node in self.cluster.nodes.items()}

@@ -122,7 +122,7 @@ def growth(
 def _measure(
     nodes: LocalNodes, before: int, keys: int, payload_bytes: int, seconds: float, settled: int
 ) -> GrowthStage:
-    nodes.wait_until_settled()
+    nodes.wait_until_normal()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, MOST), is_traced=False, keys=keys)
     with PeakSampler(lambda: disk_use(nodes), POLL_INTERVAL_S) as disk, LoadProcesses(spec) as load:
         load.begin(seconds, WARM_UP_S)

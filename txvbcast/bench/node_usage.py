@@ -26,7 +26,7 @@ def memory_use(nodes: LocalNodes) -> int:
 
 def restart(nodes: LocalNodes) -> float:
     """Restart the last node, and return the time from starting its process until it is normal."""
-    nodes.wait_until_settled()
+    nodes.wait_until_normal()
     node = nodes.cluster.nodes[max(nodes.cluster.nodes)]
     node.stop()
     began_s = time.monotonic()
@@ -37,5 +37,5 @@ def restart(nodes: LocalNodes) -> float:
         START_TIMEOUT_S,
     )
     took_s = time.monotonic() - began_s
-    nodes.wait_until_settled()
+    nodes.wait_until_normal()
     return took_s

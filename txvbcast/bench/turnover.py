@@ -148,7 +148,7 @@ def _put(client: Client, keys: Sequence[str]) -> None:
 
 @contextlib.contextmanager
 def _connected(nodes: LocalNodes) -> Iterator[Client]:
-    nodes.wait_until_settled()
+    nodes.wait_until_normal()
     address = load_config(nodes.cluster[min(nodes.cluster.nodes)].config).listen.client
     try:
         with connect(f"tcp:{address}", silence_timeout=TIMEOUT_S) as client:
