@@ -1,7 +1,7 @@
 """Delete files gradually, in a dedicated thread.
 
 A file system that is mounted with ``discard`` reports freed blocks to the disk. Freeing a large file at once would keep
-the disk busy and delay commits. On a nearly full disk, files are freed at once all the same.
+the disk busy and delay commits. On a nearly full disk, files are nevertheless freed at once.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Estimate how many bytes of a snapshot are live, which means that no later delta has replaced or deleted them.
 
 Resource managers do not say how large a replaced row was, and remembering the size of every row would take too much
-memory. So one byte in every ``STRIDE_BYTES`` is drawn at random, and only the rows that hold those bytes are tracked.
+memory. So one byte in every ``STRIDE_BYTES`` is sampled randomly, and only the rows that hold those bytes are tracked.
 For 32 MiB of live rows the standard error is at most 3 %, and for 2 GiB at most 0.4 %.
 """
 

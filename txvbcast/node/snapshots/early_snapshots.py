@@ -61,7 +61,7 @@ class EarlySnapshots:
         return sum((dict(_by_manager(snapshot)) | reported).values())
 
     def _has_shrunk(self, snapshot: StoredSnapshot) -> bool:
-        """Return whether so much data is gone that a new snapshot would be merged for its size."""
+        """Return whether enough data was deleted for a new snapshot to be merged because of its size."""
         deleted = self._deleted_bytes(snapshot)
         limit = snapshot_merge.size_limit(snapshot.live.total - deleted)
         return deleted > snapshot_merge.SLACK_BYTES and snapshot.disk_bytes > limit
