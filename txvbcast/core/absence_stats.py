@@ -14,7 +14,8 @@ from txvbcast.core.estimator import PAST_MAX, QUANTILE
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.wire.status import AbsenceCounters
 
-#: Number of (kind, source) pairs counted separately. Further sources are counted under ``OTHERS``.
+#: Number of (kind, source) pairs counted separately. Further sources are counted under ``OTHERS``. Callers choose the
+#: sources, and each pair becomes a set of metrics, so their number needs a limit. The value is a rough choice.
 PAIRS_MAX = 200
 OTHERS = "others"
 

@@ -18,7 +18,8 @@ import attrs
 #: overload: it comes from clients that wait for each result, or from a busy node whose disk stalls for a few
 #: milliseconds.
 OVERLOAD_PENDING_MIN: Final = 2048
-#: If nothing completes for this multiple of ``limits.wait``, the cluster is stalled rather than overloaded.
+#: If nothing completes for this multiple of ``limits.wait``, the cluster is stalled rather than overloaded. The queue
+#: then results from the stall, and rejections would not shorten it. The factor is a rough choice.
 STALL_WAITS: Final = 2
 
 

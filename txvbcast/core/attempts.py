@@ -21,7 +21,8 @@ from txvbcast.core.states import ParticipantPhase
 from txvbcast.wire.labels import RequestIndex, may_be_chosen
 from txvbcast.wire.messages import FINALITY_LEVEL, AskAttempts, Attempts, Flight, FlightId, Label, OtherAttempt
 
-#: The number of fenced flights that are remembered for each coordinator. Beyond it, the oldest one is forgotten.
+#: The number of fenced flights that are remembered for each coordinator. Beyond it, the oldest one is forgotten. The
+#: value is a rough limit on memory.
 FENCED_MAX = 256
 
 

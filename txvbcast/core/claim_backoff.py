@@ -9,7 +9,9 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
 
-#: The limit of the extra time, in heartbeat timeouts.
+#: The limit of the extra time, in heartbeat timeouts. It decides how slow a disk can still win an election, and also
+#: how long a candidate that hangs can delay the next one. The value is a rough choice, reached after about five
+#: doublings.
 EXTRA_TIMEOUTS_MAX = 32
 #: After a promise, the candidate may still have to write its own promise and the adopted log. The extra time includes
 #: this multiple of the time that this node's disk has needed, because members often share their storage.

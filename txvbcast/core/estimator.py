@@ -19,10 +19,14 @@ FIXED_S = ESTIMATES_S
 #: Lower limit of a reported, computed or learned estimate. Adapters cannot resolve less than their poll interval.
 LEAST_S = 1.0
 
-#: Minimum number of earlier changes needed to learn from, and maximum number of recent ones considered.
+#: Minimum number of earlier changes needed to learn from. With fewer, a few quick ones would replace a safe default.
 PAST_MIN = 5
+#: Maximum number of recent changes considered, so that the estimate follows a guest that grows. Both numbers are rough
+#: choices.
 PAST_MAX = 100
-#: The fraction of earlier changes that a learned estimate would have covered.
+#: The fraction of earlier changes that a learned estimate would have covered. It is high because a short estimate makes
+#: an absence overdue, whereas a long one only delays the detection of a failure. The maximum would follow a single
+#: outlier.
 QUANTILE = 0.9
 
 #: Assumed maximum number of passes over memory that the guest keeps dirtying. After that, the hypervisor throttles the

@@ -10,11 +10,16 @@ from txvbcast.core.inputs import SnapshotChunkStored
 from txvbcast.errors import StoreError
 from txvbcast.wire.messages import Lag
 
-#: A follower that lacks more entries than this fetches them from another follower, to spare the master.
+#: A follower that lacks more entries than this fetches them from another follower, to spare the master. A few windows
+#: cost the master little, and only the master is certain to have the latest entries.
 SPARED_ENTRIES = 4 * WINDOW_ENTRIES
-#: A silent follower is awaited for at least this long if another source would cost a snapshot.
+#: A silent follower is awaited for at least this long if another source would cost a snapshot. It may only be paused,
+#: and starting over can take far longer than the pause. But writes wait as well if the quorum needs this node. The
+#: value is a rough choice: it equals the pauses of the ``repeated`` benchmark, and is in seconds because a hypervisor's
+#: pauses do not depend on the heartbeat preset.
 SOURCE_PAUSE_S = 2.5
-#: The source of a snapshot that has taken longer is awaited for as long again, up to this many heartbeat timeouts.
+#: The source of a snapshot that has taken longer is awaited for as long again, up to this many heartbeat timeouts. The
+#: limit is a rough choice for the longest time that a dead source may delay a catch-up.
 SPENT_TIMEOUTS_MAX = 10
 
 

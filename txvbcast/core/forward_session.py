@@ -12,7 +12,8 @@ from txvbcast.wire.messages import Label
 
 #: Each submission skips a random count of numbers below this, so that a reverted process repeats no number.
 GAP_MAX = 1 << 32
-#: Beyond this value, the numbers begin again in a new session.
+#: Beyond this value, the numbers begin again in a new session. It leaves room for further submissions below the limit
+#: of a 64-bit integer.
 NUMBER_MAX = 1 << 62
 
 

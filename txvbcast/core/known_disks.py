@@ -22,7 +22,8 @@ from txvbcast.wire.messages import (
     Stored,
 )
 
-#: The number of disks that are remembered. The one that has been without a new link for the longest is dropped first.
+#: The number of disks that are remembered. The one that has been without a new link for the longest is dropped first. A
+#: forgotten disk's revert may go unnoticed, so the value is a rough choice far above the number of members.
 DISKS_MAX = 1024
 
 

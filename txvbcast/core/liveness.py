@@ -13,19 +13,25 @@ import attrs
 
 from txvbcast.config import HeartbeatConfig
 
-#: Ticks per heartbeat interval. All deadlines are checked on each tick.
+#: Ticks per heartbeat interval. All deadlines are checked on each tick. Two is the least that notices a deadline
+#: between two heartbeats, and each further tick would cost CPU time on every node.
 TICKS_PER_HEARTBEAT = 2
 #: A tick that is late by more than this fraction of the heartbeat timeout means that the node was paused. The other
 #: members will soon mark it failed, or already have.
 STOPPED_AFTER_TIMEOUTS = 0.5
-#: After a stop of at least this many seconds, a node checks its standing with the cluster before it acts.
+#: After a stop of at least this many seconds, a node checks its standing with the cluster before it acts. A shorter
+#: stop starts no recovery, because a throttled node would stop again before that had ended. The value is a rough choice
+#: above the stops of a throttle, which do not depend on the heartbeat preset.
 LONG_STOP_S = 5.0
 #: If a stop follows another within this many heartbeat timeouts, a timer that has run through both is only suspended.
 #: If each stop restarted it, a node that runs only briefly between its stops would never notice a failure.
 RECURRING_TIMEOUTS = 10
-#: Factor by which the remembered lateness decays on each tick. It is slow because noisy neighbours tend to persist.
+#: Factor by which the remembered lateness decays on each tick. It is slow because noisy neighbours tend to persist. The
+#: lateness halves in about 350 ticks, which is 9 s with the ``lan`` preset. A faster decay would forget it between two
+#: bursts, and a slower one would keep delaying failovers. The value is a rough choice.
 LATENESS_DECAY = 0.998
 #: The time for one reopening of a link, in heartbeat timeouts. A peer that lacks a working link for longer is cut off.
+#: The value is a rough choice: it must cover a dial and its handshakes, but a cut-off master is replaced only after it.
 REOPEN_TIMEOUTS = 1.5
 
 

@@ -17,7 +17,8 @@ from txvbcast.core.reads import Reads
 from txvbcast.core.states import MastershipRole
 from txvbcast.wire.messages import Refuse
 
-#: A node without a master for this many heartbeat timeouts rejects new transactions.
+#: A node without a master for this many heartbeat timeouts rejects new transactions. An ordinary failover must not fail
+#: them, so the time leaves room for a pre-vote and a claim, which may take one timeout each.
 QUORUM_LOST_AFTER_TIMEOUTS = 3
 #: A node that has had no master since startup waits this many heartbeat timeouts before it rejects transactions. The
 #: wait is longer because other members may be starting too.

@@ -37,7 +37,8 @@ NO_DISK = f"{NEW_DISK}none"
 #: disks, provided that all members are present.
 RESTORED = f"{NEW_DISK}restored"
 
-#: Number of former IDs that a disk retains.
+#: Number of former IDs that a disk retains. Every Hello carries them, and a disk takes another each time that it
+#: becomes untrusted. The value is a rough choice.
 NAMES_KEPT = 16
 
 

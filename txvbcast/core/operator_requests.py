@@ -14,9 +14,11 @@ from txvbcast.core.states import MastershipRole
 from txvbcast.wire.messages import SAFEGUARDS_LEVEL, HandoverWhy, MoveMaster, MoveRefused
 
 #: A request to move mastership times out after this many heartbeat timeouts, plus the extra time of a slow election.
+#: That allows about one each for the successor to get the log, for its claim, and for the start of its term.
 MOVE_AFTER_TIMEOUTS = 3
 #: Number of heartbeat timeouts for which a request to declare a disk lost waits for a master to be elected. The
-#: declaration stays in effect after this wait.
+#: declaration stays in effect after this wait. The value is a rough choice that allows for an election that needs a
+#: second attempt.
 REPLACE_AFTER_TIMEOUTS = 6
 
 

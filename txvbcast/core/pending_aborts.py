@@ -18,7 +18,8 @@ from txvbcast.core.membership_table import is_quorum
 from txvbcast.wire.labels import RequestIndex
 from txvbcast.wire.messages import FINALITY_LEVEL, AskAttempts, Attempts, FlightId, Label
 
-#: Beyond this many flights with waiting aborts, the outcome is reported as unknown at once.
+#: Beyond this many flights with waiting aborts, the outcome is reported as unknown at once. The value is a rough limit
+#: on the memory and work that a silent member can cause.
 INQUIRIES_MAX = 1024
 #: The same limit for waiting until another attempt ends, which searches all pending transactions again and again.
 WAITING_FOR_ATTEMPTS_MAX = 32

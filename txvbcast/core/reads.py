@@ -23,7 +23,9 @@ from txvbcast.core.roll_call import RollCall
 from txvbcast.core.term_state import Round
 from txvbcast.wire.messages import OPERATIONS_LEVEL, QuorumCheck, QuorumCheckReply, Read, ReadAt
 
-#: A round waits at most this long for the quickest quorum before it asks the other members.
+#: A round waits at most this long for the quickest quorum before it asks the other members. The value is a rough
+#: choice: above a round trip in a LAN, so that the others are usually spared, and small enough to add to a read when a
+#: member pauses.
 WIDEN_AFTER_S = 0.008
 
 

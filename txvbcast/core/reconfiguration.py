@@ -30,7 +30,8 @@ from txvbcast.wire.messages import (
     Standing,
 )
 
-#: A membership change request times out after this many heartbeat timeouts.
+#: A membership change request times out after this many heartbeat timeouts. The value is a rough choice that lets a
+#: request outlast a change of master.
 CHANGE_AFTER_TIMEOUTS = 20
 
 

@@ -19,10 +19,15 @@ from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.reasons import Decision, Reason
 from txvbcast.wire.messages import HandoverWhy
 
-#: A starved master is slow to notice that its successor has the log. It waits longer by this multiple of its timers'
-#: delay, up to this many heartbeat timeouts.
-EXTRA_DELAYS, EXTRA_TIMEOUTS_MAX = 8, 3
-#: The shortest time between two attempts, whichever members they try. Each one stops writes, and may end the term.
+#: A starved master is slow to notice that its successor has the log, so it waits longer by this multiple of its timers'
+#: delay. That takes several reactor turns, and the delay is only a median. The factor is a rough choice.
+EXTRA_DELAYS = 8
+#: The limit of that extra wait, in heartbeat timeouts. Writes are stopped meanwhile, so an attempt that fails should
+#: not cost much more than a failover.
+EXTRA_TIMEOUTS_MAX = 3
+#: The shortest time between two attempts, whichever members they try. Each one stops writes, and may end the term. The
+#: value is a rough choice that leaves most of the time for writes with the ``lan`` preset. It does not grow with the
+#: heartbeat timeout; the backoff of a member that keeps failing applies in addition.
 RETRY_S = 5.0
 
 

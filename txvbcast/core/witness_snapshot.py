@@ -19,8 +19,9 @@ from txvbcast.core.inputs import SnapshotChunkStored
 from txvbcast.core.journal import Journal
 from txvbcast.wire.messages import FetchSnapshot, SnapshotChunk
 
-#: Number of heartbeat timeouts without a response after which the next member is asked. Each response that comes
-#: too late doubles it, up to the maximum.
+#: Number of heartbeat timeouts without a response after which the next member is asked. Each response that comes too
+#: late doubles it, up to the maximum. Another member starts the copy over, so the wait is long, and must grow until a
+#: slow disk can finish. Both values are rough choices.
 PATIENCE_TIMEOUTS = 10
 PATIENCE_TIMEOUTS_MAX = 160
 

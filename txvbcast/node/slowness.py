@@ -49,8 +49,16 @@ BUSY_FRACTION: Final = 0.35
 #: The time after a pause in which a node catches up, and takes no samples. A pause is a timer that is this late.
 RECOVERY_S: Final = 2.0
 
-#: A node is starved once half of its timers have been later than the limit for this long, without such a gap.
-STARVED_LATE_S, STARVED_AFTER_S, STARVED_GAP_S = 0.03, 5.0, 1.5
+#: A node is starved once half of its timers are later than this. The limit is twice ``LATE_S_MAX``, so that followers
+#: under the same throttle report their shortage before the master counts as starved. All three values are rough
+#: choices, and describe the machine, so they do not depend on the heartbeat preset.
+STARVED_LATE_S = 0.03
+#: The shortage must last this long, which is about 20 samples. A shorter burst is not worth a handover, but clients are
+#: slow for the whole time.
+STARVED_AFTER_S = 5.0
+#: A shortage ends after this long without a late timer. That is about six samples, because some timers fire between the
+#: stops of a throttle and are punctual.
+STARVED_GAP_S = 1.5
 #: After a start or a pause, a node samples for this long before it reports to the protocol.
 REPORT_AFTER_S: Final = 2.0
 
