@@ -102,6 +102,6 @@ class FetchSources:
         return transfer.is_tied and transfer.source == self.latest and transfer.silent_s <= deadline_s
 
     def release(self, source: int) -> None:
-        """Stop relying on member ``source`` for its snapshot, or for the entries that the others have dropped."""
+        """Stop preferring member ``source``, which was sending a snapshot or retaining compacted entries."""
         if source == self.latest:
             self.latest = 0
