@@ -14,7 +14,7 @@ from urllib.parse import quote
 import attrs
 
 from tests.cluster.running import ROOT, ClusterCase, tolerate_stalls
-from tests.cluster.test_backup_versions import LEVEL_12, LEVEL_13, run_earlier
+from tests.cluster.test_backup_versions import LEVEL_12, LEVEL_13, LEVEL_14, run_earlier
 from tests.cluster.test_upgrade import unpack_earlier
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError
@@ -26,8 +26,6 @@ from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.wire.kv import decode_result, put_payload
 from txvbcast.wire.messages import LEVEL
 
-#: The last release with feature level 14.
-LEVEL_14 = "b08e205a"
 TIMEOUT_S = 30.0
 
 

@@ -34,13 +34,15 @@ EARLIER = "639538e"
 WITH_MEMBERS = "0688527"
 #: The release that has feature level 7.
 WITHOUT_CHAIN = "af7ca40"
+#: The packages of an earlier version that neither its nodes nor its commands import. They are a quarter of its code.
+_UNUSED = re.compile(r"/tree/txvbcast/(sim|bench|conformance|testing)/")
 
 
 def unpack_earlier(directory: Path, commit: str = EARLIER, *more: str) -> None:
     """Put the compiled modules of an earlier version, and ``more`` paths, from the Git history into ``directory``."""
     shutil.copytree(_compiled(commit), directory, dirs_exist_ok=True)
     if more:
-        _extract(directory, commit, *more)
+        extract(directory, commit, *more)
 
 
 def _compiled(commit: str) -> Path:
@@ -50,14 +52,15 @@ def _compiled(commit: str) -> Path:
         tree.parent.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=tree.parent) as scratch:
             new = Path(scratch, "tree")
-            _extract(new, commit, "txvbcast", "twisted")
-            compileall.compile_dir(new, quiet=1)
+            extract(new, commit, "txvbcast", "twisted")
+            compileall.compile_dir(new, rx=_UNUSED, quiet=1)
             with contextlib.suppress(OSError):  # another process was faster
                 new.rename(tree)
     return tree
 
 
-def _extract(directory: Path, commit: str, *paths: str) -> None:
+def extract(directory: Path, commit: str, *paths: str) -> None:
+    """Put these paths of a commit into ``directory``."""
     command = ("git", "archive", "--format=zip", commit, *paths)
     packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if packed.returncode != 0:
@@ -228,6 +231,12 @@ class UpgradeFromLevel13Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.5.0."""
 
     commit = "7ed7ac2"
+
+
+class UpgradeFromLevel14Tests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.6.0."""
+
+    commit = "b08e205a"
     is_full = True
 
 

@@ -9,7 +9,16 @@ from pathlib import Path
 
 from tests import ROOT
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
-from tests.released.trees import RELEASES, VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5, tree_of
+from tests.released.trees import (
+    RELEASES,
+    VERSION_0_1,
+    VERSION_0_2,
+    VERSION_0_3,
+    VERSION_0_4,
+    VERSION_0_5,
+    VERSION_0_6,
+    tree_of,
+)
 from tests.tiers import extended, thorough
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import TIMEOUT_S
@@ -66,8 +75,14 @@ class ReleasedClientTests(ClusterCase):
         self.check_command(VERSION_0_4)
         self.check_hook()
 
+    @thorough
     def test_command_of_version_0_5_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_5)
+        self.check_hook()
+        self.assertEqual(self.result("check-corruption")["result"], "ok")
+
+    def test_command_of_version_0_6_uses_and_operates_the_cluster(self):
+        self.check_command(VERSION_0_6)
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 

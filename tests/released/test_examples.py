@@ -12,7 +12,7 @@ from tests.adapters import test_command_adapter, test_example_adapter
 from tests.client import test_example_client
 from tests.cluster import test_votes
 from tests.docs import test_development
-from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5, tree_of
+from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5, VERSION_0_6, tree_of
 from tests.tiers import extended, thorough
 
 
@@ -49,6 +49,12 @@ class Version05(Version01):
     commit = VERSION_0_5
 
 
+class Version06(Version01):
+    """The examples that are not tested with this class are the same as in version 0.5."""
+
+    commit = VERSION_0_6
+
+
 class Client01Tests(Version01, test_example_client.ExampleTests):
     """``client.py`` and ``client_twisted.py``."""
 
@@ -81,8 +87,13 @@ class OwnLibrary04Tests(OwnLibrary01Tests):
     commit = VERSION_0_4
 
 
+@thorough
 class OwnLibrary05Tests(OwnLibrary01Tests):
     commit = VERSION_0_5
+
+
+class OwnLibrary06Tests(OwnLibrary01Tests):
+    commit = VERSION_0_6
 
 
 class Counter01Tests(Version01, test_votes.CounterExampleTests):
@@ -124,6 +135,11 @@ class Adapter02Tests(Version02, test_example_adapter.ExampleTests):
 
 class Adapter05Tests(Version05, test_example_adapter.ExampleTests):
     """``adapter.py``."""
+
+
+@thorough
+class Adapter06Tests(Version06, test_example_adapter.ExampleTests):
+    """``adapter.py``, which today's example still equals."""
 
 
 class Balloon01Tests(Version01, test_command_adapter.ExampleTests):
