@@ -496,7 +496,7 @@ class HookTests(DaemonCase, ClusterCase):
         await deferToThread(move_description)
         self.assertEqual(self.outcomes(), [])
         await self.do(self.destination, lambda guest: guest.create())
-        self.assertNotIn(None, self.outcomes())
+        self.assertEqual(self.outcomes(), ["cancelled"])
 
     @thorough
     async def test_hung_node_delays_migration_only_up_to_bound(self) -> None:
