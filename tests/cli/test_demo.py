@@ -23,12 +23,16 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cli.test_commands import Child, until
+from tests.cluster.forked import ForkedCluster
+from tests.cluster.running import tolerate_stalls
 from tests.net.samples import free_port
+from tests.patience import WAIT_S
 from tests.tiers import extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli import main as cli
 from txvbcast.cli.demo import command as demo
+from txvbcast.cli.demo import handback as demo_handback
 from txvbcast.cli.demo import load as demo_load
 from txvbcast.cli.demo import show as demo_show
 from txvbcast.cli.demo import steps as demo_steps
@@ -103,6 +107,7 @@ class RunTests(unittest.TestCase):
             self.assertGreater(step["commits"], 0)
             self.assertGreater(step["longest_gap_ms"], 0)
             self.assertIsNotNone(step["catch_up_ms"])
+        self.assertEqual([step["handback_ms"] is not None for step in report["steps"]], [True, False, False, True])
         for step in report["steps"][:2]:
             self.assertEqual([step["failed"], step["unknown"], step["repeated"]], [0, 0, 0])
         titles = [text.split()[0] for text in child.err.decode().splitlines() if text.startswith("(")]
@@ -198,17 +203,41 @@ class InProcessTests(unittest.TestCase):
         broken = "\n".join(report["broken"])
         self.assertEqual((code, report["ok"]), (1, False))
         self.assertIn("(a) the cluster did not confirm the announcement", broken)
-        self.assertIn("(a) timed out after 0 s waiting until every node is normal again and node 1 is master", broken)
+        self.assertIn("(a) timed out after 0 s waiting until every node is normal again", broken)
         self.assertIn("cannot read a stopped node's log: node 2 is corrupt", broken)
         self.assertIsNone(report["steps"][0]["catch_up_ms"])
         self.assertIn("FAILED: (a) the cluster did not confirm", text)
         self.assertIn(f"The nodes' files and logs are in {directory.absolute()}", text)
         self.assertFalse(serves(directory / "node1.yaml"))
 
+    def test_postponed_handback_is_reported_with_the_load_and_is_no_failure(self) -> None:
+        def without_handback(directory: Path, nodes: int, tls: bool) -> LocalCluster:
+            cluster = ForkedCluster(directory, nodes, tls=tls)
+            tolerate_stalls(cluster)
+            return cluster
+
+        with (
+            mock.patch.object(demo, "LocalCluster", without_handback),
+            mock.patch.object(demo, "_ONE_MACHINE", "master: {handback_delay: 10m}"),
+            mock.patch.object(demo_show, "plans", lambda nodes, plans=demo_show.plans: plans(nodes)[:2]),
+            mock.patch.object(demo_show, "DemoLoad", lambda apis: DemoLoad(apis, WAIT_S)),
+            mock.patch.object(demo_show.ActionDemo, "run", lambda step: []),
+            mock.patch.object(demo_steps, "FREEZE_S", 1.0),
+            mock.patch.object(demo_handback, "HANDBACK_S", 0.5),
+            mock.patch.object(demo_load, "WRITES_PER_S", 20.0),
+        ):
+            code, report, text = self.run_here()
+        self.assertEqual((code, report["broken"]), (0, []), text)
+        self.assertRegex(" ".join(text.split()), r"The handback is postponed, because .* load average is \d")
+        for step in report["steps"]:
+            self.assertIsNotNone(step["catch_up_ms"])
+            self.assertEqual(step["role"] == "master", step["node_id"] == step["master_before"])
+            self.assertEqual("handback_delay" in (step["handback_postponed"] or ""), step["master_after"] != 1)
+
     def test_node_that_does_not_start_is_reported_with_its_log(self) -> None:
         def misconfigured(directory: Path, nodes: int, tls: bool) -> LocalCluster:
             cluster = LocalCluster(directory, nodes, tls=tls)
-            cluster[2].config.write_text("nonsense")
+            cluster[2].config.write_text("] nonsense")
             return cluster
 
         directory = Path(self.mktemp())
@@ -401,12 +430,25 @@ class GuaranteeTests(unittest.TestCase):
         self.assertEqual(found, ["node 2 marked node 3 as failed: silent for 800 ms"])
 
     def test_unexpected_master_changes_are_violations(self) -> None:
-        for ids in [(), (2,), (2, 3), (2, 3, 1)]:
+        for ids in [(), (2, 2), (2, 3), (2, 3, 1), (2, 1, 2)]:
             found = violated_guarantees(self.leader, [], {2: self.masters(*ids)})
             self.assertEqual(len(found), 1, ids)
-            self.assertIn("one handover and one handback, but node 2 saw", found[0])
+            self.assertIn("one handover, and then only handbacks, but node 2 saw", found[0])
         found = violated_guarantees(self.follower, [], {1: self.masters(3, 1)})
-        self.assertEqual(found, ["expected no change of master, but node 1 saw [3, 1]"])
+        self.assertEqual(found, ["expected no change of master but a handback, but node 1 saw [3, 1]"])
+
+    def test_handback_may_be_postponed_until_a_later_step(self) -> None:
+        self.assertEqual(violated_guarantees(self.leader, [], {2: self.masters(2)}), [])
+        self.assertEqual(violated_guarantees(self.follower, [], {1: self.masters(1)}, {1: 3}), [])
+
+    def test_steps_keep_their_roles_under_any_master(self) -> None:
+        for nodes, master, expected in [
+            (3, 1, [1, 2, 3, 1]),
+            (3, 2, [2, 3, 3, 2]),
+            (3, 3, [3, 2, 2, 3]),
+            (2, 2, [2, 1, 1, 2]),
+        ]:
+            self.assertEqual([plan.under(master, nodes).node_id for plan in demo_show.plans(nodes)], expected)
 
 
 class Canned(BaseHTTPRequestHandler):
@@ -545,6 +587,7 @@ class ViewTests(unittest.TestCase):
     """Tests of the live display."""
 
     def view(self, out: Console) -> View:
+        self.enterContext(mock.patch.multiple(demo_view, time=mock.Mock(monotonic=lambda: 100.5)))
         apis = {k: Api("http://127.0.0.1:1") for k in (2, 1)}
         watch = StatusPoller(apis)
         members = [
@@ -554,13 +597,13 @@ class ViewTests(unittest.TestCase):
         old = [{**members[1], "node_id": 1}, {**members[1], "standing": "failed"}]
         for k, epoch, lines in [(1, 1, old), (2, 2, members)]:
             document = {"node_id": k, "epoch": epoch, "master": k, "committed": 70 + k, "members": lines}
-            watch.samples[k] = StatusSample(time.monotonic(), document)
+            watch.samples[k] = StatusSample(100.0, document)
         load = DemoLoad(apis)
-        load.commits = [Commit(time.monotonic(), 2)] * 5
+        load.commits = [Commit(100.0, 2)] * 5
         view = View(out, watch, load, (1, 2))
         view.processes[1] = "frozen"
         self.assertIsNone(watch.master())
-        self.assertEqual(set(watch.fresh(time.monotonic())), set())
+        self.assertEqual(set(watch.fresh(100.0)), set())
         return view
 
     def test_terminal_shows_a_table(self) -> None:

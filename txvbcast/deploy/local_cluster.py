@@ -28,8 +28,8 @@ from txvbcast.wire.status import NodeStatus
 
 #: Signals other than SIGINT that terminate the process.
 ENDS = (signal.SIGTERM, signal.SIGHUP)
-#: Default timeout for operations on a local cluster.
-TIMEOUT_S = 30.0
+#: Default timeout for operations on a local cluster. Nodes that get a tenth of a CPU need over 30 s just to start.
+TIMEOUT_S = 180.0
 #: Interval between two checks of a condition.
 POLL_INTERVAL_S = 0.02
 #: Candidate base ports, all below the kernel's ephemeral port range.

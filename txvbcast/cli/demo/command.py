@@ -30,6 +30,10 @@ from txvbcast.errors import ConfigError
 NODES_MIN, NODES_MAX = 2, 9
 #: Time that nodes get to shut down before they are killed.
 END_S = 10.0
+_ONE_MACHINE = """
+master:
+  leave_when_starved: false  # all nodes share one machine, so no other has more CPU time
+"""
 
 
 @click.command(short_help="Run a local cluster through freezes and a crash.")
@@ -61,8 +65,9 @@ def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None,
       (e) runs an action on all hosts, once vetoed and once during a freeze;
       (f) compares all logs, all keys and the clients' results.
 
-    Takes less than a minute. Exits with 0 if no write failed during the announced absences and no data was lost.
-    Otherwise it prints the failed check and exits with 1. Ctrl-C stops the demo and all its nodes.
+    Takes less than a minute on an idle machine. Exits with 0 if no write failed during the announced absences and no
+    data was lost. Otherwise it prints the failed check and exits with 1. A postponed handback is reported, but is no
+    failure. Ctrl-C stops the demo and all its nodes.
     """
     _, root_json = context.find_object(tuple) or (None, False)
     as_json = as_json or root_json
@@ -126,6 +131,8 @@ def _cluster(directory: Path, nodes: int) -> LocalCluster:
         raise click.UsageError(f"--directory: {error}") from error
     for node in cluster.nodes.values():
         node.detached = True  # Ctrl-C must reach only this process; with --keep the nodes outlive the terminal
+        with node.config.open("a") as config:
+            config.write(_ONE_MACHINE)
     return cluster
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -14,18 +15,17 @@ from rich.text import Text
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.demo.action_step import ActionDemo
 from txvbcast.cli.demo.check import Comparison, State, changed_logs, compare, shortened
+from txvbcast.cli.demo.handback import load_text, normal_master, postponed_text, wait_for_handback
 from txvbcast.cli.demo.load import PREFIX, WRITES_PER_S, DemoLoad, DemoWrite, WriteOutcome
-from txvbcast.cli.demo.steps import CALM_S, AbsenceKind, DemoStep, StepCost, StepRunner
-from txvbcast.cli.demo.view import StatusPoller, View
+from txvbcast.cli.demo.steps import CALM_S, TIMEOUT_S, AbsenceKind, DemoStep, StepCost, StepRunner
+from txvbcast.cli.demo.view import POLL_INTERVAL_S, StatusPoller, View
 from txvbcast.cli.output.tables import table
-from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 from txvbcast.errors import VbcastError
 from txvbcast.wire.messages import Entry
 
 #: Number of log lines shown for a node that fails to start.
 _LAST_LINES = 5
-#: Timeout for listing all keys of a node.
-_LIST_S = 10.0
 
 _HEADINGS = (
     "absence",
@@ -42,6 +42,7 @@ def plans(nodes: int) -> list[DemoStep]:
     """Return the demo's steps in order: three freezes, and then a kill of the master.
 
     Node 2 is the follower that announces its freeze, and the last node is the follower that is frozen unannounced.
+    The steps assume that node 1 is master; :meth:`.DemoStep.under` adapts them to another.
     """
     return [
         DemoStep("a", 1, AbsenceKind.ANNOUNCED, is_master=True),
@@ -113,6 +114,8 @@ class Demo:
             console.print(self._compared(self.comparison))
         for failure in self.broken:
             console.print(Text(f"FAILED: {failure}", style="red"))
+        if not self.ok:
+            console.print(load_text())
         if self.ok:
             console.print(Text("All checks passed.", style="green"))
 
@@ -132,7 +135,14 @@ class Demo:
         comparison = None if self.comparison is None else attrs.asdict(self.comparison)
         steps = [{**attrs.asdict(result), "how": result.how.value} for result in self.results]
         took_ms = round((time.monotonic() - self._began_s) * 1000)
-        return {"ok": self.ok, "broken": self.broken, "steps": steps, "comparison": comparison, "took_ms": took_ms}
+        return {
+            "ok": self.ok,
+            "broken": self.broken,
+            "steps": steps,
+            "comparison": comparison,
+            "took_ms": took_ms,
+            "load_average": round(os.getloadavg()[0], 1),
+        }
 
     # --- internals ---------------------------------------------------------------------
 
@@ -141,10 +151,11 @@ class Demo:
         self._start_nodes()
         self.load.start()
         rate = f"{WRITES_PER_S:.0f} writes per second"
-        self._view.narrate(f"All nodes are normal and node {self._poller.master()} is master. Sending {rate}.")
+        self._view.narrate(f"All nodes are normal and node {self._master()} is master. Sending {rate}.")
         for plan in plans(len(cluster.nodes)):
             time.sleep(CALM_S)
-            absence = StepRunner(plan, cluster, self.load, self._poller, self._view)
+            step = plan.under(self._master(), len(cluster.nodes))
+            absence = StepRunner(step, cluster, self.load, self._poller, self._view)
             result = absence.run()
             self.absence_writes.update(absence.writes)
             self.results.append(result)
@@ -162,25 +173,47 @@ class Demo:
         self._view.title(f"Starting {len(nodes)} nodes on 127.0.0.1; their files are in {self._cluster.directory}")
         for node in nodes.values():
             node.start()
-        self._cluster.wait("every node is normal and the lowest id is master", self._has_started)
+        self._cluster.wait("every node is normal", self._has_started, interval_s=POLL_INTERVAL_S)
         for node_id in nodes:
             self._view.processes[node_id] = "running"
+        if postponed := wait_for_handback(self._cluster, self._poller, self._began_s):
+            self._view.narrate(postponed_text(postponed), "yellow")
+
+    def _master(self) -> int:
+        """Wait until all nodes are normal and agree on a master, and return it."""
+        since_s, master = time.monotonic(), 0
+
+        def is_known() -> bool:
+            nonlocal master
+            master = normal_master(self._poller, since_s)
+            return master > 0
+
+        self._cluster.wait("every node is normal and follows the same master", is_known)
+        return master
 
     def _has_started(self) -> bool:
         for node in self._cluster.nodes.values():
             if node.process is not None and node.process.poll() is not None:
                 last = "\n".join(node.log.read_text(errors="replace").splitlines()[-_LAST_LINES:])
                 raise RuntimeError(f"node {node.node_id} did not start; last lines of {node.log}:\n{last}")
-        return self._poller.master() == min(self._cluster.nodes) and self._cluster.settled()
+        return self._cluster.settled()
 
     def _compare(self) -> None:
         self._view.title("(f) Comparing all logs, all keys and the clients' results.")
-        self._cluster.wait_settled()
-        self._logs = self._cluster.logs()
+        self._cluster.wait("every node is normal and has applied the same entries", self._read_logs)
         states = {k: _state(node) for k, node in self._cluster.nodes.items()}
         self.comparison = compare(self._logs, states, self.load.writes)
         self.broken += self.comparison.broken
         self.broken += self.strays()
+
+    def _read_logs(self) -> bool:
+        """Read the logs, and return whether the cluster was idle meanwhile. A postponed handback can still come."""
+        before = [node.status() for node in self._cluster.nodes.values()]
+        if not is_settled(before):
+            return False
+        self._logs = self._cluster.logs()
+        after = [node.status() for node in self._cluster.nodes.values()]
+        return len({each and (each["epoch"], each["committed"]) for each in (*before, *after)}) == 1
 
     def _compared(self, comparison: Comparison) -> str:
         applied = f" ({comparison.unknown_there} of them took effect)" if comparison.unknown else ""
@@ -198,7 +231,7 @@ class Demo:
 
 
 def _state(node: LocalNode) -> State:
-    response = node.api.get("/v1/kv", {"prefix": PREFIX, "consistency": "local"}, wait_s=_LIST_S)
+    response = node.api.get("/v1/kv", {"prefix": PREFIX, "consistency": "local"}, wait_s=TIMEOUT_S)
     return {item["key"]: (item["value"], item["version"]) for item in response.field("items", list)}
 
 

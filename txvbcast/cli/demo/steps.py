@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import itertools
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -11,6 +12,7 @@ import attrs
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.demo.check import shortened
+from txvbcast.cli.demo.handback import normal_master, postponed_text, wait_for_handback
 from txvbcast.cli.demo.load import DemoLoad, DemoWrite, WriteOutcome
 from txvbcast.cli.demo.view import StatusPoller, View
 from txvbcast.deploy.local_cluster import POLL_INTERVAL_S, LocalCluster
@@ -22,9 +24,9 @@ DEAD_S = 2.0
 #: Quiet period before the first step and between steps.
 CALM_S = 0.7
 #: Time that the cluster gets to confirm an announcement.
-CONFIRM_S = 5.0
-#: Timeout for all other waits.
-TIMEOUT_S = 20.0
+CONFIRM_S = 30.0
+#: Timeout for all other waits. It allows for a busy machine, because reaching it fails the demo.
+TIMEOUT_S = 120.0
 
 
 class AbsenceKind(enum.Enum):
@@ -48,6 +50,12 @@ class DemoStep:
     def role(self) -> str:
         """The node's role before the absence: ``master`` or ``follower``."""
         return "master" if self.is_master else "follower"
+
+    def under(self, master: int, nodes: int) -> DemoStep:
+        """Return this step for a node that has its role while ``master`` leads a cluster of ``nodes`` nodes."""
+        if self.is_master:
+            return attrs.evolve(self, node_id=master)
+        return attrs.evolve(self, node_id=max({nodes - 1, nodes} - {master})) if self.node_id == master else self
 
     @property
     def title(self) -> str:
@@ -74,6 +82,8 @@ class StepCost:
     :ivar catch_up_ms: time from the thaw or restart until all other nodes saw the node as normal, or None if the
         cluster did not recover.
     :ivar broken: a description of each failed check.
+    :ivar handback_ms: time from that recovery until the lowest id was master again, or None without such a handback.
+    :ivar handback_postponed: the master's reason for not having handed back in time, or None.
     """
 
     step: str
@@ -92,6 +102,8 @@ class StepCost:
     changes: tuple[int, ...]
     catch_up_ms: int | None
     broken: tuple[str, ...]
+    handback_ms: int | None = None
+    handback_postponed: str | None = None
 
 
 class StepRunner:
@@ -120,7 +132,8 @@ class StepRunner:
         :raises CommandError: if a request to a node fails.
         :raises RuntimeError: if the node's process has exited.
         """
-        self._marks = {k: _newest(self._events_of(k, 0)) for k in self._cluster.nodes}
+        earlier = {k: self._events_of(k, 0) for k in self._cluster.nodes}
+        self._marks = {k: _newest(events) for k, events in earlier.items()}
         self._view.title(self._plan.title)
         began_s, before = time.monotonic(), self._poller.master()
         self._take_away()
@@ -132,12 +145,17 @@ class StepRunner:
         back_s, back_unix_s = time.monotonic(), time.time()
         self._bring_back()
         self._wait_for_recovery(back_s)
+        normal_s = time.monotonic()
+        postponed = wait_for_handback(self._cluster, self._poller, back_s) if self._recovered else None
         ended_s = time.monotonic()
         self.writes = self._finished_writes(began_s, ended_s)
         events = self._events()
         if self._plan.how is AbsenceKind.ANNOUNCED:
-            for failure in violated_guarantees(self._plan, self.writes, events):
+            followed = {k: masters[-1] for k in earlier if (masters := _masters(earlier[k]))}
+            for failure in violated_guarantees(self._plan, self.writes, events, followed):
                 self._fail(failure)
+        changes = _masters(events[self._others[0]])
+        has_handed_back = self._recovered and not postponed and changes[-1:] == (min(self._cluster.nodes),)
         result = StepCost(
             step=self._plan.letter,
             node_id=self._plan.node_id,
@@ -152,9 +170,11 @@ class StepRunner:
             master_before=before,
             master_during=during,
             master_after=self._poller.master(),
-            changes=_masters(events[self._others[0]]),
-            catch_up_ms=self._catch_up_ms(events, ended_s - back_s, back_unix_s),
+            changes=changes,
+            catch_up_ms=self._catch_up_ms(events, normal_s - back_s, back_unix_s),
             broken=tuple(self._broken),
+            handback_ms=_ms(ended_s - normal_s) if has_handed_back else None,
+            handback_postponed=postponed,
         )
         self._narrate_result(result)
         return result
@@ -209,21 +229,11 @@ class StepRunner:
         self._view.narrate(f"Node {self._plan.node_id} {done}.")
 
     def _wait_for_recovery(self, since_s: float) -> None:
-        """Wait until all nodes see each other as normal and the node with the lowest id is master again."""
-        master = min(self._cluster.nodes)
-
-        def has_recovered() -> bool:
-            seen = self._poller.fresh(since_s)
-            return len(seen) == len(self._cluster.nodes) and all(
-                document["master"] == master
-                and document["state"] == "normal"
-                and all(member["standing"] == "normal" for member in document["members"])
-                for document in seen.values()
-            )
-
-        what = f"every node is normal again and node {master} is master"
+        """Wait until all nodes see each other as normal and agree on a master."""
         try:
-            self._cluster.wait(what, has_recovered, TIMEOUT_S)
+            self._cluster.wait(
+                "every node is normal again", lambda: normal_master(self._poller, since_s) > 0, TIMEOUT_S
+            )
             self._recovered = True
         except TimeoutError as error:
             self._fail(str(error))
@@ -267,28 +277,38 @@ class StepRunner:
         )
         if result.changes:
             self._view.narrate(f"Node {result.master_before} was master, {_joined(result.changes)}.")
+        if result.handback_ms is not None:
+            self._view.narrate(f"The handback came {result.handback_ms} ms after all nodes were normal.")
+        if result.handback_postponed:
+            self._view.narrate(postponed_text(result.handback_postponed), "yellow")
         for failure in result.broken:
             self._view.narrate(f"FAILED: {failure}", "red")
 
 
 def violated_guarantees(
-    plan: DemoStep, writes: Iterable[DemoWrite], events: Mapping[int, Sequence[Event]]
+    plan: DemoStep,
+    writes: Iterable[DemoWrite],
+    events: Mapping[int, Sequence[Event]],
+    followed: Mapping[int, int] | None = None,
 ) -> list[str]:
     """Describe each guarantee that an announced absence violated.
 
     :param writes: the writes scheduled between the announcement and the recovery.
     :param events: each node's events in that period, by node id.
+    :param followed: each node's master before that period, by node id. The default is node 1.
     """
     bad = [write for write in writes if write.outcome is not WriteOutcome.COMMITTED or write.retries]
     found = shortened([f"write of {write.key} through node {write.home}: {write.reason}" for write in bad])
     for node_id, node_events in events.items():
         failed = [event for event in node_events if event["kind"] == "node_failed"]
         found += [f"node {node_id} marked node {event['node_id']} as failed: {event['reason']}" for event in failed]
-    expected = "one handover and one handback" if plan.is_master else "no change of master"
-    for node_id, node_events in events.items():
-        masters = _masters(node_events)
-        there_and_back = len(masters) == 2 and masters[-1] == plan.node_id
-        if node_id != plan.node_id and not (there_and_back if plan.is_master else not masters):
+    for node_id in sorted(events.keys() - {plan.node_id}):
+        before, masters = (followed or {}).get(node_id, 1), _masters(events[node_id])
+        # A handback goes to a lower id, and may come at any time after an earlier step has postponed it.
+        others = [old for old, new in itertools.pairwise((before, *masters)) if new >= old]
+        must_leave = before == plan.node_id
+        if others not in ([], [plan.node_id]) or must_leave and not masters:
+            expected = "one handover, and then only handbacks" if must_leave else "no change of master but a handback"
             found.append(f"expected {expected}, but node {node_id} saw {list(masters) or 'none'}")
     return found
 
