@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import compileall
-import contextlib
+import fcntl
 import io
 import json
 import re
@@ -48,13 +48,14 @@ def unpack_earlier(directory: Path, commit: str = EARLIER, *more: str) -> None:
 def _compiled(commit: str) -> Path:
     """Return a cached tree with the modules of ``commit``, which every node would otherwise compile at its start."""
     tree = ROOT / "__pycache__" / f"{commit}.{sys.implementation.cache_tag}"
-    if not tree.exists():
-        tree.parent.mkdir(exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=tree.parent) as scratch:
-            new = Path(scratch, "tree")
-            extract(new, commit, "txvbcast", "twisted")
-            compileall.compile_dir(new, rx=_UNUSED, quiet=1)
-            with contextlib.suppress(OSError):  # another process was faster
+    tree.parent.mkdir(exist_ok=True)
+    with open(f"{tree}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # several jobs need the same version at once
+        if not tree.exists():
+            with tempfile.TemporaryDirectory(dir=tree.parent) as scratch:
+                new = Path(scratch, "tree")
+                extract(new, commit, "txvbcast", "twisted")
+                compileall.compile_dir(new, rx=_UNUSED, quiet=1)
                 new.rename(tree)
     return tree
 

@@ -16,19 +16,19 @@ from xml.etree import ElementTree
 from twisted.trial import unittest
 
 from tests.conformance.wrong import wrong_nodes
+from tests.patience import WAIT_S
 from tests.tiers import extended, thorough
 from txvbcast.conformance.catalog import all_cases, select
 from txvbcast.conformance.requirements import load_requirements
 from txvbcast.conformance.target import DEFAULT_COMMAND, Target
 
 VBCAST = (sys.executable, "-m", "txvbcast.cli.main", "conformance")
-TIMEOUT_S = 120
 (WRONG,) = (each for each in wrong_nodes("REPL") if each.name == "commits_before_a_quorum_has_stored")
 FOLLOWER_CASE = "test_entry_is_acknowledged_and_applied_only_once_it_is_committed"
 
 
 def vbcast(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*VBCAST, *arguments], capture_output=True, text=True, timeout=TIMEOUT_S)
+    return subprocess.run([*VBCAST, *arguments], capture_output=True, text=True, timeout=WAIT_S)
 
 
 def shell(script: str) -> str:
@@ -75,7 +75,7 @@ class UsageTests(unittest.SynchronousTestCase):
 
     def test_help_does_not_import_the_suite(self) -> None:
         code = "import sys, txvbcast.cli.conformance; sys.exit('txvbcast.conformance.case' in sys.modules)"
-        self.assertEqual(subprocess.run([sys.executable, "-c", code], timeout=TIMEOUT_S).returncode, 0)
+        self.assertEqual(subprocess.run([sys.executable, "-c", code], timeout=WAIT_S).returncode, 0)
 
 
 @extended
@@ -84,6 +84,7 @@ class StartupTests(unittest.SynchronousTestCase):
         done = vbcast("--command", shell("exec sleep 60"), "--start-timeout", "0.3")
         self.assertEqual((done.returncode, done.stdout.count("FAILED")), (1, 1), done.stdout)
         self.assertIn("expected the node to listen on 127.0.0.1:", done.stdout)
+        self.assertIn("raise --start-timeout", done.stdout)
 
     def test_missing_program_gives_one_failure(self) -> None:
         done = vbcast("--command", "/no/such/program {config}")
@@ -106,7 +107,7 @@ class StartupTests(unittest.SynchronousTestCase):
     def test_trial_reports_a_program_that_exits_once_and_skips_the_rest(self) -> None:
         command = (sys.executable, "-m", "twisted.trial", f"--temp-directory={self.mktemp()}", "txvbcast.conformance")
         environment = {**os.environ, "TXVBCAST_CONFORMANCE_COMMAND": "false {config}"}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WAIT_S)
         self.assertIn(f"FAILED (skips={len(all_cases()) - 1}, failures=1)", done.stdout)
 
 
@@ -141,7 +142,7 @@ class InterruptionTests(unittest.SynchronousTestCase):
     skip = None if Path("/proc/self/stat").exists() else "needs /proc"
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        deadline_s = time.monotonic() + TIMEOUT_S
+        deadline_s = time.monotonic() + WAIT_S
         while not condition():
             self.assertLess(time.monotonic(), deadline_s)
             time.sleep(0.02)
@@ -168,7 +169,7 @@ class InterruptionTests(unittest.SynchronousTestCase):
         self.addCleanup(process.kill)
         self.wait_until(pids.exists)
         process.send_signal(number)
-        return process.wait(TIMEOUT_S), list(map(int, pids.read_text().split())), directory / "tmp"
+        return process.wait(WAIT_S), list(map(int, pids.read_text().split())), directory / "tmp"
 
     def test_ctrl_c_and_sigterm_leave_no_process_and_no_file(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):

@@ -11,15 +11,17 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cluster.test_upgrade import unpack_earlier
-from tests.released.trees import VERSION_0_1, VERSION_0_2
-from tests.tiers import thorough
+from tests.cluster.test_upgrade import extract
+from tests.conformance.sample import SAMPLE
+from tests.released.trees import RELEASED_LEVEL, RELEASES, VERSION_0_1, VERSION_0_2, tree_of
+from tests.tiers import extended, thorough
 from txvbcast.conformance.catalog import Case, all_cases
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.requirements import SECTIONS, load_requirements
 from txvbcast.conformance.results import Outcome
-from txvbcast.conformance.runner import run_cases
+from txvbcast.conformance.runner import Run, run_cases
 from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
+from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The cases that version 0.2.0 fails, by their full names, each with the bug that has been fixed since.
 FAULTS_OF_0_2: dict[str, str] = {
@@ -52,9 +54,14 @@ class NodeCase(unittest.SynchronousTestCase):
     def assert_all_pass(self, cases: Sequence[Case], jobs: int = 1) -> None:
         """Check that this version passes ``cases``, and logs no traceback in any of them."""
         tracebacks = Path(self.mktemp()).absolute()
-        run = run_cases(Target(strict_command(tracebacks)), cases, jobs)
+        run = run_cases(patient_target(strict_command(tracebacks)), cases, jobs)
         self.assertEqual(len(run.having(Outcome.PASSED)), len(cases), to_text(run))
         self.assertEqual(tracebacks.read_text(), "")
+
+
+def patient_target(command: tuple[str, ...]) -> Target:
+    """Return a target whose time limits allow for a busy machine."""
+    return Target(command, timeout_s=TIMEOUT_S, start_timeout_s=TIMEOUT_S)
 
 
 def strict_command(tracebacks: Path) -> tuple[str, ...]:
@@ -64,12 +71,47 @@ def strict_command(tracebacks: Path) -> tuple[str, ...]:
     return (sys.executable, "-P", str(_STRICT_NODE), str(tracebacks), *twistd)
 
 
-@thorough
+def run_release(commit: str, cases: Sequence[Case], jobs: int) -> Run:
+    """Run ``cases`` against the node of a release."""
+    return run_cases(patient_target(("env", f"PYTHONPATH={tree_of(commit)}", *DEFAULT_COMMAND)), cases, jobs)
+
+
 class SampleTests(NodeCase):
-    def test_first_case_of_each_section_passes(self) -> None:
-        first = {case.section: case for case in reversed(all_cases())}
-        self.assert_all_pass(list(first.values()))
-        self.assertEqual([section for section in SECTIONS if section not in first], [])
+    def test_sample_has_a_case_of_every_section(self) -> None:
+        self.assertEqual({case.section for case in SAMPLE}, set(SECTIONS))
+
+    @extended
+    def test_this_version_passes_the_sample(self) -> None:
+        self.assert_all_pass(SAMPLE)
+
+    @extended
+    def test_previous_release_passes_the_sample(self) -> None:
+        run = run_release(RELEASES[-1], SAMPLE, jobs=1)
+        self.assertEqual(
+            (run.target.level, len(run.having(Outcome.PASSED))), (RELEASED_LEVEL, len(SAMPLE)), to_text(run)
+        )
+
+
+@extended
+class ReleasedLevelTests(unittest.SynchronousTestCase):
+    def test_released_feature_levels_have_gained_no_must(self) -> None:
+        """A requirement must not be new, apply to more nodes, or say MUST more often than in the previous release."""
+        tree = Path(self.mktemp())
+        extract(tree, RELEASES[-1], "docs/protocol")
+        released = load_requirements(tree.absolute() / "docs/protocol")
+        gained = [
+            name
+            for name, now in load_requirements().items()
+            if now.level <= RELEASED_LEVEL
+            and "MUST" in now.text
+            and (
+                name not in released
+                or now.level < released[name].level
+                or now.profile not in ("full", released[name].profile)
+                or now.text.count("MUST") > released[name].text.count("MUST")
+            )
+        ]
+        self.assertEqual(gained, [], f"give each new MUST a requirement of its own, at level {RELEASED_LEVEL + 1}")
 
 
 class StrictNodeTests(unittest.SynchronousTestCase):
@@ -105,11 +147,12 @@ class ReleaseTests(unittest.SynchronousTestCase):
     def test_version_0_2_fails_only_for_known_faults(self) -> None:
         self.check(VERSION_0_2, 10, FAULTS_OF_0_2)
 
+    def test_previous_release_fails_no_case(self) -> None:
+        self.check(RELEASES[-1], RELEASED_LEVEL, {})
+
     def check(self, commit: str, level: int, faults: dict[str, str]) -> None:
         """Check that a release fails exactly these cases, and skips only those of later feature levels."""
-        code = Path(self.mktemp()).absolute()
-        unpack_earlier(code, commit)
-        run = run_cases(Target(("env", f"PYTHONPATH={code}", *DEFAULT_COMMAND)), all_cases(), jobs=2)
+        run = run_release(commit, all_cases(), jobs=2)
         self.assertEqual(run.target.level, level, to_text(run))
         self.assertEqual({result.case for result in run.having(Outcome.FAILED)}, set(faults), to_text(run))
         for result in run.having(Outcome.SKIPPED):

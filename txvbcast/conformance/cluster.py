@@ -224,6 +224,7 @@ class Cluster:
             return self._setting.has_dialled or probe is not None
 
         what = f"the node to listen on {HOST}:{port} (listen.peer) or to dial another member"
+        what += "; if it only starts slowly, raise --start-timeout"
         self.wait_until(what, is_up, self._target.start_timeout_s)
 
     def restart(self) -> None:
