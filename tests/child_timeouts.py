@@ -51,15 +51,26 @@ def killed_after(child: subprocess.Popen[Any], seconds: float) -> Iterator[None]
         watchdog.join()
 
 
+class CpuWaits:
+    """Measures how long a process and its descendants are runnable without getting a CPU."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._before: dict[int, float] = {}
+
+    def since_last_s(self) -> float:
+        """Return the longest time that one of the processes has waited since the last call."""
+        before, self._before = self._before, {member: _waited_s(member) for member in _family(self._pid)}
+        return max(max(waited_s - before.get(member, 0.0), 0.0) for member, waited_s in self._before.items())
+
+
 def _watch(pid: int, seconds: float, over: threading.Event) -> None:
     end_s = time.monotonic() + seconds
-    before: dict[int, float] = {}
+    waits = CpuWaits(pid)
     while time.monotonic() < end_s:
         if over.wait(POLL_INTERVAL_S):
             return
-        waited = {member: _waited_s(member) for member in _family(pid)}
-        end_s += max(max(waited_s - before.get(member, 0.0), 0.0) for member, waited_s in waited.items())
-        before = waited
+        end_s += waits.since_last_s()
     for member in _family(pid):
         with contextlib.suppress(ProcessLookupError):
             os.kill(member, signal.SIGKILL)

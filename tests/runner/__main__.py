@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
+import itertools
 import os
 import shutil
 import signal
@@ -25,7 +25,7 @@ from tests.runner.scheduler import Scheduler
 from tests.runner.tasks import Check, Result, Task, Trial
 
 #: The default maximum number of jobs of normal priority that run at once. Many of them mostly wait for nodes.
-SLOTS: Final = 5
+SLOTS: Final = 7
 #: The number of jobs from which it pays to import their common modules in advance.
 SHARING_JOBS_MIN: Final = 4
 
@@ -68,11 +68,15 @@ def selected_tiers(arguments: argparse.Namespace) -> set[Tier]:
     return set(Tier) if arguments.thorough or arguments.names else {Tier.DEFAULT}
 
 
-def run(arguments: argparse.Namespace, scratch: Path) -> tuple[list[Result], list[durations.Times]]:
-    """Run the selected checks and tests, and return their results and the times of the jobs."""
+def run(arguments: argparse.Namespace, scratch: Path, results: list[Result]) -> list[durations.Times]:
+    """Run the selected checks and tests, and return the times of the jobs.
+
+    :param results: receives the results, even if the run is interrupted.
+    """
     jobs = plan(arguments.names or all_modules(ROOT), selected_tiers(arguments))
     if not jobs:
-        return [Result("selection", "failed", "No test matches the arguments.", "scripts/test --help")], []
+        results.append(Result("selection", "failed", "No test matches the arguments.", "scripts/test --help"))
+        return []
     tasks: list[Task] = [] if arguments.names or arguments.extended else list(CHECKS)
     # The names are short because tests create Unix sockets in these directories.
     tasks += [Trial(job, scratch / str(n), ROOT / f"_trial_temp-{os.getpid():x}-{n}") for n, job in enumerate(jobs)]
@@ -80,15 +84,14 @@ def run(arguments: argparse.Namespace, scratch: Path) -> tuple[list[Result], lis
     # In a group of its own, the server outlives a signal to this group, so the jobs can still be stopped cleanly.
     server = ForkServer.start(JOB_MODULES if shares_imports else (), process_group=0)
     scheduler = Scheduler(tasks, scratch, arguments.jobs, durations.load(), server)
-    results, obsolete = [], []
-    with contextlib.closing(scheduler.run()) as finished:
-        for task, its_results in finished:
-            results += its_results
-            if isinstance(task, Trial) and all(result.outcome != "failed" for result in its_results):
-                obsolete.append(task.directory)
-    for directory in obsolete:  # not earlier: deleting many files can stall the disk under other tests
-        shutil.rmtree(directory, ignore_errors=True)
-    return results, scheduler.times
+    try:
+        scheduler.run()
+    finally:
+        results += itertools.chain.from_iterable(scheduler.results.values())
+    for task, its_results in scheduler.results.items():  # not earlier: deleting many files can stall the disk
+        if isinstance(task, Trial) and all(result.outcome != "failed" for result in its_results):
+            shutil.rmtree(task.directory, ignore_errors=True)
+    return scheduler.times
 
 
 def list_slowest(what: str, timed: Sequence[Result | durations.Times], count: int) -> None:
@@ -125,11 +128,13 @@ def main() -> int:
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
             signal.signal(number, signal.default_int_handler)
     began_s = time.monotonic()
+    results: list[Result] = []
     try:
         with tempfile.TemporaryDirectory(prefix="txvbcast-test-") as scratch:
-            results, jobs = run(arguments, Path(scratch))
+            jobs = run(arguments, Path(scratch), results)
     except KeyboardInterrupt:
-        print("\ninterrupted")
+        report(results)
+        print("interrupted")
         return 130
     if arguments.record:
         durations.save(jobs)

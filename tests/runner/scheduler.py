@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import os
+import itertools
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from tests.patience import cores
 from tests.runner.durations import Times
 from tests.runner.forking import ForkServer
 from tests.runner.plan import Priority
@@ -19,10 +20,14 @@ _POLL_INTERVAL_S: Final = 0.2
 _SILENCE_S: Final = 60.0
 #: How long interrupted tasks may clean up before they are killed.
 _CLEANUP_S: Final = 5.0
-#: The share of the cores that tasks of normal priority may keep busy on average. More would starve their nodes.
-_LOAD_MAX: Final = 0.95
+#: The share of the cores that tasks of normal priority may ask for on average. They compute in bursts, so a share of 1
+#: would often leave a core idle. Much more would starve their nodes.
+_LOAD_MAX: Final = 1.1
 #: The number of cores that a task is assumed to keep busy if it has no recorded times.
 _ASSUMED_CORES: Final = 0.5
+#: CPU-bound tasks are starved if they wait for a CPU during this share of such a period. Beside one busy process of
+#: normal priority, they wait for 98% of the time.
+_STARVED_SHARE, _STARVED_AFTER_S = 0.8, 5.0
 
 
 class Scheduler:
@@ -31,9 +36,13 @@ class Scheduler:
     CPU-bound tasks run beside all but the exclusive ones. Among tasks of the same priority the longest starts first,
     because it would otherwise finish alone.
 
+    CPU-bound tasks have the lowest priority, which also yields to other programs. If those starve them when no other
+    task is left, they start over at normal priority, because only root can raise the priority of a running process.
+
     :param scratch: a directory for the tasks' output.
     :param slots: the maximum number of tasks of normal priority that run at once. Fewer run if they need much CPU time.
     :param recorded: the times of an earlier run, by task name.
+    :ivar results: the results of each finished task, and those that an interrupted task had by then.
     :ivar times: the times of the finished tasks.
     """
 
@@ -49,20 +58,41 @@ class Scheduler:
         self._total = sum(task.size for task in tasks)
         self._finished = 0
         self.times: list[Times] = []
-        self._printed_s = time.monotonic()
+        self.results: dict[Task, list[Result]] = {}
+        self._printed_s = self._sampled_s = time.monotonic()
+        self._lowest_niceness, self._is_alone = 19, False
+        self._numbers = itertools.count()
 
-    def run(self) -> Iterator[tuple[Task, list[Result]]]:
-        """Yield each task with its results as it finishes. If the run is interrupted, stop all processes."""
+    def run(self) -> None:
+        """Run all tasks. If the run is interrupted, stop all processes."""
         try:
             while self._waiting or self._running:
                 self._start_tasks()
                 time.sleep(_POLL_INTERVAL_S)
                 for task in [task for task, process in self._running.items() if process.has_exited()]:
-                    yield task, self._finish(task)
+                    self._finish(task)
+                if self._lowest_niceness and self._is_starved():
+                    self._print("other programs keep the CPUs busy; restarting the cpu-bound jobs at normal priority")
+                    self._lowest_niceness = 0
+                    self._waiting[:0] = self._running
+                    self._stop()
                 if time.monotonic() - self._printed_s > _SILENCE_S:
                     self._print("running " + ", ".join(task.name for task in self._running))
         finally:
+            # The signal fails the running tests, so their results are taken first.
+            self.results.update({task: task.results_so_far() for task in self._running})
             self._stop()
+
+    def _is_starved(self) -> bool:
+        """Return whether only CPU-bound tasks are left, and none of them has had enough CPU in the last period."""
+        period_s = time.monotonic() - self._sampled_s
+        if period_s < _STARVED_AFTER_S:
+            return False
+        self._sampled_s += period_s
+        waits_s = [process.waits.since_last_s() for process in self._running.values()]
+        was_alone = self._is_alone
+        self._is_alone = all(task.priority is Priority.CPU_BOUND for task in (*self._waiting, *self._running))
+        return was_alone and min(waits_s, default=0.0) > _STARVED_SHARE * period_s
 
     def _start_tasks(self) -> None:
         unfinished = {task.priority for task in (*self._waiting, *self._running)}
@@ -75,8 +105,9 @@ class Scheduler:
                 allowed.remove(task.priority)  # no shorter task may overtake it
             if task.priority in allowed:
                 self._waiting.remove(task)
-                output = self._scratch / f"{len(self._waiting)}.log"
-                self._running[task] = Process.start(self._server, task.command(), task.priority, output)
+                output = self._scratch / f"{next(self._numbers)}.log"
+                niceness = self._lowest_niceness if task.priority is Priority.CPU_BOUND else 0
+                self._running[task] = Process.start(self._server, task.command(), niceness, output)
 
     def _has_room_for(self, task: Task) -> bool:
         tasks = [task, *(other for other in self._running if other.priority is task.priority)]
@@ -84,7 +115,7 @@ class Scheduler:
             return False
         if task.priority is not Priority.NORMAL or len(tasks) == 1:
             return True
-        return sum(map(self._cores_of, tasks)) <= _LOAD_MAX * (os.cpu_count() or 1)
+        return sum(map(self._cores_of, tasks)) <= _LOAD_MAX * cores()
 
     def _length_s(self, task: Task) -> float:
         times = self._recorded.get(task.name)
@@ -96,16 +127,15 @@ class Scheduler:
     def _cores_of(self, task: Task) -> float:
         return self._recorded[task.name].cores if task.name in self._recorded else _ASSUMED_CORES
 
-    def _finish(self, task: Task) -> list[Result]:
+    def _finish(self, task: Task) -> None:
+        results = self.results[task] = task.results(self._running[task])
         process = self._running.pop(task)
-        results = task.results(process)
         self._finished += task.size
         failed = sum(result.outcome == "failed" for result in results)
         outcome = f"{failed} FAILED" if failed else "ok"
         times = Times(task.name, time.monotonic() - process.began_s, process.child.cpu_s)
         self.times.append(times)
         self._print(f"{task.name}: {outcome} ({times.wall_s:.0f} s, {times.cpu_s:.0f} s CPU)")
-        return results
 
     def _print(self, text: str) -> None:
         done = self._finished + sum(task.progress() for task in self._running)
@@ -122,3 +152,4 @@ class Scheduler:
         for process in processes:
             process.signal_group(signal.SIGKILL)
             process.child.wait()
+        self._running.clear()

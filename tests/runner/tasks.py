@@ -16,6 +16,7 @@ from typing import Final
 import attrs
 
 from tests import ROOT
+from tests.child_timeouts import CpuWaits
 from tests.runner.forking import ForkedProcess, ForkServer
 from tests.runner.plan import Job, Priority
 
@@ -46,10 +47,10 @@ class Process:
     child: ForkedProcess
     output: Path
     began_s: float = attrs.field(factory=time.monotonic)
+    waits: CpuWaits = attrs.Factory(lambda self: CpuWaits(self.child.pid), takes_self=True)
 
     @classmethod
-    def start(cls, server: ForkServer, command: Sequence[str], priority: Priority, output: Path) -> Process:
-        niceness = 19 if priority is Priority.CPU_BOUND else 0
+    def start(cls, server: ForkServer, command: Sequence[str], niceness: int, output: Path) -> Process:
         return cls(server.fork(command, output, Path.cwd(), niceness=niceness, is_job=True), output)
 
     def has_exited(self) -> bool:
@@ -77,6 +78,9 @@ class Check:
 
     def progress(self) -> int:
         return 0
+
+    def results_so_far(self) -> list[Result]:
+        return []
 
     def results(self, process: Process) -> list[Result]:
         if process.child.returncode == 0:
@@ -111,26 +115,29 @@ class Trial:
     def command(self) -> list[str]:
         tests, results = self.files.with_suffix(".json"), self.files.with_suffix(".jsonl")
         tests.write_text(json.dumps(self.job.tests))
-        results.touch()
+        results.write_text("")
         return [sys.executable, "-m", "tests.runner.worker", str(tests), str(results), str(self.directory)]
 
     def progress(self) -> int:
         """Return the number of tests that have finished."""
         return len({line["test"] for line in self._lines() if line["outcome"] != "started"})
 
-    def results(self, process: Process) -> list[Result]:
-        """Return one result per test, and a failure if the worker crashed or left tests out."""
+    def results_so_far(self) -> list[Result]:
+        """Return one result per test that has finished."""
         found: dict[str, Result] = {}
-        running = None
         for line in self._lines():
             name, outcome, detail = line["test"], line["outcome"], line["detail"]
-            running = name if outcome == "started" else None
             if name in found and found[name].outcome == "failed":  # a cleanup can fail after its test has failed
                 outcome, detail = "failed", found[name].detail + detail
-            if running is None:
+            if line["outcome"] != "started":
                 found[name] = Result(name, outcome, detail, f"scripts/test {name}", line["wall_s"], line["cpu_s"])
-        results = list(found.values())
-        status, missing = process.child.returncode, self.size - len(found)
+        return list(found.values())
+
+    def results(self, process: Process) -> list[Result]:
+        """Return one result per test, and a failure if the worker crashed or left tests out."""
+        results = self.results_so_far()
+        running = next((line["test"] for line in self._lines()[-1:] if line["outcome"] == "started"), None)
+        status, missing = process.child.returncode, self.size - len(results)
         if missing > 0 or status != 0 and all(result.outcome != "failed" for result in results):
             detail = f"{process.tail()}\nThe test process exited with status {status}; {missing} tests did not finish."
             name = running or self.job.name

@@ -15,6 +15,8 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.patience import WAIT_S, cores
+from tests.test_child_timeouts import busy
 from tests.tiers import extended, thorough
 
 HEADER = """\
@@ -30,6 +32,8 @@ CHECKER = """\
 #!/bin/sh
 case "$0 $*" in *"$FAILING"*) echo "a complaint"; exit 1 ;; esac
 """
+
+RESTARTED = "restarting the cpu-bound jobs at normal priority"
 
 TIERS = """
 class Default(unittest.TestCase):
@@ -52,7 +56,7 @@ class RunnerTests(unittest.TestCase):
         self.root = Path(self.mktemp()).absolute() / "a checkout"
         ignore = shutil.ignore_patterns("test_*")
         shutil.copytree(ROOT / "tests" / "runner", self.root / "tests" / "runner", ignore=ignore)
-        for name in ("__init__.py", "tiers.py"):
+        for name in ("__init__.py", "child_timeouts.py", "patience.py", "tiers.py"):
             shutil.copy(ROOT / "tests" / name, self.root / "tests")
         checkers = self.root / ".venv" / "bin"
         checkers.mkdir(parents=True)
@@ -207,10 +211,65 @@ class RunnerTests(unittest.TestCase):
     def test_simulator_tests_run_at_the_lowest_priority_without_a_mark(self) -> None:
         source = """
             class T(unittest.TestCase):
-                def test_niceness(self): self.assertEqual(os.nice(0), 19)
+                def test_niceness(self): (ROOT / "niceness").write_text(str(os.nice(0)))
             """
         self.add_module("sim/test_job", source)
-        self.expect("1 passed, 0 failed", 0)
+        output = self.expect("1 passed, 0 failed", 0, "tests.sim")
+        self.assertEqual(int((self.root / "niceness").read_text()), os.nice(0) if RESTARTED in output else 19)
+
+    @extended
+    def test_job_that_another_program_starves_is_restarted_at_normal_priority(self) -> None:
+        if os.nice(0) > 10:
+            raise unittest.SkipTest("the tests themselves have a low priority")
+        source = f"""
+            class T(unittest.TestCase):
+                def test_computes_until_it_has_normal_priority(self):
+                    os.sched_setaffinity(0, [{min(os.sched_getaffinity(0))}])
+                    while os.nice(0) > {os.nice(0)}: pass
+            """
+        self.add_module("sim/test_job", source)
+        with subprocess.Popen(busy(WAIT_S), stdout=subprocess.DEVNULL) as other:
+            try:
+                output = self.expect("1 passed, 0 failed", 0, "tests.sim")
+            finally:
+                other.kill()
+        self.assertIn(RESTARTED, output)
+
+    def test_short_timeout_of_a_test_is_extended(self) -> None:
+        source = """
+            from twisted.internet import reactor, task
+
+            class T(unittest.TestCase):
+                timeout = 0.001
+                def test_waits(self): return task.deferLater(reactor, 0.05)
+            """
+        self.add_module("test_slow", source)
+        self.expect("1 passed, 0 failed", 0, "tests.test_slow")
+
+    def test_interrupted_run_prints_the_failures_of_finished_and_running_jobs(self) -> None:
+        source = """
+            class T(unittest.SynchronousTestCase):
+                def test_a_fails(self): self.fail("found in " + __name__)
+                def test_b_hangs(self):
+                    if "running" in __name__:
+                        (ROOT / "hangs").touch()
+                        time.sleep(600)
+            """
+        for name in ("finished", "running"):
+            self.add_module(f"{name}/test_job", source)
+        for number in (signal.SIGINT, signal.SIGTERM):
+            (self.root / "hangs").unlink(missing_ok=True)
+            with self.start("--jobs=1", "tests.finished", "tests.running") as runner:
+                while runner.poll() is None and not (self.root / "hangs").exists():
+                    time.sleep(0.02)
+                runner.send_signal(number)
+                output, _ = runner.communicate()
+            self.assertEqual(
+                (runner.returncode, output.splitlines()[-2:]), (130, ["1 passed, 2 failed", "interrupted"])
+            )
+            for name in ("finished", "running"):
+                self.assertIn(f"found in tests.{name}.test_job", output)
+                self.assertIn(f"\n  scripts/test tests.{name}.test_job.T.test_a_fails\n", output)
 
     @thorough
     def test_jobs_start_in_the_order_of_their_recorded_durations_and_report_their_times(self) -> None:
@@ -245,7 +304,7 @@ class RunnerTests(unittest.TestCase):
             """
         for name, started in (("busy", 1), ("idle", 3), ("waiting", 3)):
             self.add_module(f"{name}/test_job", source.format(started))
-        recorded = f"90 {90 * os.cpu_count()} tests.busy\n30 1 tests.idle\n20 1 tests.waiting\n"
+        recorded = f"90 {180 * cores()} tests.busy\n30 1 tests.idle\n20 1 tests.waiting\n"
         (self.root / "tests" / "runner" / "durations.txt").write_text(recorded)
         self.expect("3 passed, 0 failed", 0)
 

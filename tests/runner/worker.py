@@ -18,15 +18,19 @@ from typing import Any, TextIO
 from twisted.python.failure import Failure
 from twisted.trial.reporter import Reporter
 from twisted.trial.runner import TestSuite, TrialRunner
+from twisted.trial.unittest import TestCase
 
+from tests.patience import slowdown
 from tests.runner.plan import load
 
 #: The garbage collection threshold. With the default of 700, tests that build large states mostly traverse them.
 YOUNG_OBJECTS = 20_000
+#: The shortest timeout of a test. Beside other jobs, the disk can stall for many seconds.
+TIMEOUT_MIN_S = 60.0
 
 
 class JsonReporter(Reporter):
-    """A trial reporter that also writes each test's outcome as a JSON line."""
+    """A trial reporter that also writes each test's outcome as a JSON line, and adapts its timeout to the load."""
 
     def __init__(self, results: TextIO, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -35,6 +39,8 @@ class JsonReporter(Reporter):
 
     def startTest(self, test: Any) -> None:
         super().startTest(test)
+        if isinstance(test, TestCase):
+            test.timeout = max(test.getTimeout(), TIMEOUT_MIN_S) * slowdown()
         self._began = time.monotonic(), _cpu_s()
         self._record(test, "started")
 
