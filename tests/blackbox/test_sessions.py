@@ -17,7 +17,7 @@ from tests.blackbox.__main__ import REPORT
 from tests.blackbox.calibration import ANOMALIES
 from tests.blackbox.lab import ROOT
 from tests.blackbox.whole import WORKLOADS, WholeSession
-from tests.tiers import THOROUGH, exclusive, extended, sensitive, thorough
+from tests.tiers import THOROUGH, extended, sensitive, thorough
 
 #: The timeout for a session: several times its duration on a busy machine.
 SESSION_TIMEOUT_S = 900.0
@@ -137,7 +137,7 @@ class RandomFaultTests(SessionCase):
 
 
 @extended
-@exclusive
+@sensitive
 class WholeProductTests(SessionCase):
     def test_guarantees_hold_while_all_features_are_in_use(self) -> None:
         short = [

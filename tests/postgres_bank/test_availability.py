@@ -9,6 +9,7 @@ import signal
 import ssl
 import time
 from contextlib import closing
+from functools import partial
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -16,15 +17,23 @@ from typing import Any
 from twisted.logger import Logger
 from twisted.trial import unittest
 
-from examples.postgres_bank.sandbox.cluster import Node, start_all, temporary_nodes, wait_current
+from examples.postgres_bank.sandbox.cluster import EXAMPLE, Node, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import wait_until
+from tests.cluster.forked import can_fork, fork
 from tests.postgres_bank.audit import audit
 from tests.postgres_bank.compaction import write_until_compacted
 from tests.postgres_bank.programs import postgres_programs
 from tests.postgres_bank.transfers import ABORTED, COMMITTED, TIMEOUT_S, Transfers, submit
-from tests.tiers import exclusive, extended
+from tests.tiers import extended, sensitive
 
 _log = Logger()
+
+
+def start_forked(node: Node) -> None:
+    """Start a node without repeating its imports. It finds the bank's plugin in its working directory."""
+    node.process = fork(
+        ("-m", "twisted", "--log-format=text", "vbcast", "--config", str(node.config)), node.log, EXAMPLE
+    )
 
 
 @extended
@@ -33,6 +42,8 @@ class BankCase(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.nodes = self.enterContext(temporary_nodes(postgres_programs(), Path(self.mktemp()).absolute()))
+        for node in self.nodes if can_fork() else ():
+            node.start = partial(start_forked, node)
 
     def start(self, **settings: object) -> None:
         for node in self.nodes:
@@ -42,7 +53,7 @@ class BankCase(unittest.SynchronousTestCase):
         wait_current(self.nodes)
 
 
-@exclusive
+@sensitive
 class OutageTests(BankCase):
     def test_others_commit_within_2_s_while_the_masters_database_is_stopped_for_30_s(self) -> None:
         self.start()
@@ -79,7 +90,7 @@ class OutageTests(BankCase):
         self.assertEqual(audit(self.nodes, load.ended), [])
 
 
-@exclusive
+@sensitive
 class SnapshotTests(BankCase):
     def test_taking_and_restoring_a_snapshot_of_500_000_rows_causes_no_election(self) -> None:
         for node in self.nodes:
