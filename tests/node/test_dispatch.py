@@ -29,7 +29,7 @@ class DispatchTests(MemoryCase):
             link.dataReceived(encode_frame(message))
             if self.notes.got:
                 driver.received(2, message)
-                self.assertEqual(handled[-1:], [message], f"{kind.__name__} has no handler: {driver.halted}")
+                self.assertEqual(handled[-1:], [message], f"{kind.__name__} has no handler")
             elif link.is_closing():
                 unhandled.add(kind)
             self.lose(link)
