@@ -17,6 +17,7 @@ from twisted.internet.threads import deferToThread
 from twisted.internet.utils import getProcessOutputAndValue
 
 from tests.adapters.recording_sink import adapter_context
+from tests.patience import WAIT_S
 from tests.test_service import EmbeddedCase, reactor
 from tests.tiers import extended
 from txvbcast import Unsafe
@@ -28,7 +29,7 @@ from txvbcast.node.absence import extension
 from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, PLATFORM, VMOTION
 
 #: The time for which each member waits. The first gets the slot, and the second is forced or refused.
-WAIT_S = {2: 30.0, 3: 0.1}
+SLOT_WAIT_S = {2: WAIT_S, 3: 0.1}
 MAIN = "from txvbcast.cli.main import main; main()"
 _API = {"url": "https://127.0.0.1:1", "vm": "vm-1"}
 #: The policy and options of each platform's adapter. None of them is started.
@@ -51,23 +52,25 @@ class EntryPointTests(EmbeddedCase):
     timeout = 240
 
     async def begin_change(self, k: int, **flags: bool) -> None:
-        await self.services[k - 1].begin_change("snapshot", 600.0, wait=WAIT_S[k], **flags)
+        await self.services[k - 1].begin_change("snapshot", 600.0, wait=SLOT_WAIT_S[k], **flags)
 
     async def block(self, k: int, **flags: bool) -> None:
         with contextlib.suppress(Unsafe):
-            await self.stack.enter_async_context(self.services[k - 1].inactive("snapshot", wait=WAIT_S[k], **flags))
+            await self.stack.enter_async_context(
+                self.services[k - 1].inactive("snapshot", wait=SLOT_WAIT_S[k], **flags)
+            )
 
     async def post(self, k: int, **flags: bool) -> None:
-        body = {"kind": "snapshot", "expected_ms": 600_000, "wait_ms": round(WAIT_S[k] * 1000), **flags}
+        body = {"kind": "snapshot", "expected_ms": 600_000, "wait_ms": round(SLOT_WAIT_S[k] * 1000), **flags}
         api = Api(f"http://{self.configs[k - 1].listen.http}")
-        await deferToThread(api.send, "POST", "/v1/inactive", body=body, wait_s=60)
+        await deferToThread(api.send, "POST", "/v1/inactive", body=body, wait_s=2 * WAIT_S)
 
     async def vbcast(self, words: str, k: int) -> None:
         """Start a command, and wait for its announcement. ``{file}`` exists until the votes have been counted."""
         file = Path(self.mktemp()).absolute()
         file.touch()
         arguments = ["-c", MAIN, "--node", str(self.configs[k - 1].listen.http)]
-        arguments += shlex.split(words.format(wait=f"{WAIT_S[k]}s", file=file))
+        arguments += shlex.split(words.format(wait=f"{SLOT_WAIT_S[k]}s", file=file))
         exited = getProcessOutputAndValue(sys.executable, arguments, os.environ, stdinBytes=b"<domain/>")
         self.stack.push_async_callback(lambda: exited)
         self.stack.callback(file.unlink)

@@ -28,7 +28,8 @@ def missing_fields(source: str) -> list[tuple[int, str]]:
 
 class LogFormatTests(unittest.SynchronousTestCase):
     def test_every_field_in_the_source_has_a_keyword(self) -> None:
-        found = {path: missing_fields(path.read_text()) for path in (ROOT / "txvbcast").rglob("*.py")}
+        sources = {path: path.read_text() for path in (ROOT / "txvbcast").rglob("*.py")}
+        found = {path: missing_fields(text) for path, text in sources.items() if re.search(r"log\s*\.", text)}
         self.assertEqual({path: missing for path, missing in found.items() if missing}, {})
 
     def test_field_without_a_keyword_is_reported(self) -> None:

@@ -9,6 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.patience import WAIT_S
 from txvbcast.monotonic import MonotonicReactor, with_monotonic_timers
 
 
@@ -46,7 +47,7 @@ class MonotonicReactorTests(SynchronousTestCase):
         self.wall.pump([3600, -3600])
         self.reactor.callLater(2, self.fire)
         self.reactor.start_watching()
-        self.wall.from_thread.get(timeout=60)()
+        self.wall.from_thread.get(timeout=WAIT_S)()
         self.run_for(5)
         self.assertEqual(self.fired, [2, 3])
 

@@ -21,6 +21,7 @@ from twisted.plugin import getPlugins
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.patience import WAIT_S
 from tests.tiers import extended
 
 
@@ -218,14 +219,14 @@ class ScriptTests(unittest.TestCase):
         chosen = self.root / "a python"
         environment = {**os.environ, "PYTHON": str(chosen)}
         command = [str(self.root / "scripts/test")]
-        ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+        ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual(ran.returncode, 1)
         self.assertIn(f"is required; tried: {chosen}. Install it", ran.stderr)
         self.assertFalse((self.root / ".venv").exists())
         made = self.root / "made"
         chosen.write_text(f'#!/bin/sh\ncase "$*" in "-m venv"*) echo "$*" >"{made}"; exit 1 ;; esac\n')
         chosen.chmod(0o755)
-        ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+        ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual((ran.returncode, made.read_text()), (1, f"-m venv --clear {self.root}/.venv\n"), ran.stderr)
 
     def with_program(self, name: str, script: str) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.threads import deferToThread
 
+from tests.patience import WAIT_S
 from tests.test_service import EmbeddedCase
 from txvbcast import Unsafe
 
@@ -18,13 +19,13 @@ class QueuedAbsenceTests(EmbeddedCase):
 
     async def start(self) -> None:
         await super().start()
-        await self.services[1].begin_change("snapshot", 600.0, wait=30.0)
+        await self.services[1].begin_change("snapshot", 600.0, wait=WAIT_S)
         self.service = self.services[2]
         self.absences = self.service.driver.absences
         await self.until(lambda: self.absences.is_announced(2))
 
     def post(self, **fields: Any) -> HTTPConnection:
-        connection = HTTPConnection(str(self.configs[2].listen.http), timeout=30)
+        connection = HTTPConnection(str(self.configs[2].listen.http), timeout=WAIT_S)
         self.addCleanup(connection.close)
         connection.request("POST", "/v1/inactive", json.dumps({"kind": "snapshot", "wait_ms": 600_000, **fields}))
         return connection

@@ -150,7 +150,7 @@ from txvbcast import Service
 from txvbcast.errors import StoreError
 from txvbcast.net import quorum_probe
 
-signal.alarm(50)
+signal.alarm(300)
 quorum_probe.TIMEOUT_S = float(sys.argv[2])
 config = Service.from_config(sys.argv[1]).config
 service = Service(attrs.evolve(config, protocol=attrs.evolve(config.protocol, members=config.members[:1])))

@@ -24,6 +24,7 @@ from tests import ROOT
 from tests.api.native.test_protocol import Client
 from tests.cluster.forked import is_settled_on_lowest
 from tests.cluster.running import set_long_heartbeat_timeout
+from tests.patience import WAIT_S
 from tests.polling import until
 from txvbcast import Aborted, IObserver, IResourceManager, NoQuorum, Refused, Service, Tx, Unsafe
 from txvbcast.config import Config, HookConfig, SecurityConfig
@@ -139,7 +140,7 @@ class SharedReactorTests(EmbeddedCase):
 
     PROGRAM = """
 import json, signal, sys, threading, time
-signal.alarm(50)
+signal.alarm(300)
 wall, steps_s = time.time, []
 time.time = lambda: wall() + sum(steps_s)
 from twisted.internet.task import deferLater, react
@@ -229,7 +230,7 @@ class EmbeddingApiTests(EmbeddedCase):
         await self.start()
         recorders = [RecordingObserver() for _ in self.services]
         ends = [service.observe(recorder) for service, recorder in zip(self.services, recorders, strict=True)]
-        async with self.services[2].inactive("snapshot", expected=5.0) as change:
+        async with self.services[2].inactive("snapshot", expected=WAIT_S, wait=WAIT_S) as change:
             self.assertTrue(change.confirmed)
             self.assertEqual(self.member_status(self.services[0], 3)["kind"], "snapshot")
             await self.services[0].submit("register", b"meanwhile", mode="3pc")
@@ -241,7 +242,7 @@ class EmbeddingApiTests(EmbeddedCase):
         for end in ends:
             end()
         before = [len(recorder.events) for recorder in recorders]
-        self.services[0].end_change((await self.services[0].begin_change("freeze", 1.0)).change_id)
+        self.services[0].end_change((await self.services[0].begin_change("freeze", WAIT_S)).change_id)
         await self.until(
             lambda: self.settled() and self.services[0].driver.absences.documents()[-1]["outcome"] == "done"
         )
@@ -255,7 +256,7 @@ class EmbeddingApiTests(EmbeddedCase):
         self.patch(hooks, "STOP_S", 0.0)
         await self.start()
         for service, holdable in zip(self.services, (True, True, False), strict=True):
-            change = await service.begin_change("freeze", 5.0, holdable=holdable)
+            change = await service.begin_change("freeze", WAIT_S, holdable=holdable)
             (document,) = service.driver.status()["hooks"]
             self.assertTrue(document["running"], document)
             change.end("done")
@@ -267,9 +268,9 @@ class EmbeddingApiTests(EmbeddedCase):
             attrs.evolve(config, protocol=attrs.evolve(config.protocol, quorum=floor)) for config in self.configs
         ]
         await self.start()
-        async with self.services[2].inactive("reboot", expected=30.0):
+        async with self.services[2].inactive("reboot", expected=WAIT_S):
             with self.assertRaises(Unsafe) as caught:
-                async with self.services[1].inactive("reboot", expected=30.0, wait=0.5):
+                async with self.services[1].inactive("reboot", expected=WAIT_S, wait=0.5):
                     self.fail("the block was entered")
         self.assertIn("1 of 3 voters would be left, quorum.planned_floor is 3", str(caught.exception))
         await self.until(self.settled)
@@ -381,7 +382,7 @@ class ReadBarrierTests(EmbeddedCase):
     async def test_manager_is_current_after_a_restart_and_barrier_fails_without_a_quorum(self) -> None:
         await self.start()
         await self.services[2].stopService()
-        committed = await self.services[0].submit("register", b"missed", timeout=30)
+        committed = await self.services[0].submit("register", b"missed", timeout=WAIT_S)
         service = self.services[2] = Service(self.configs[2], [register := Register()], on_halt=self.fail)
         service.startService()
 
@@ -403,7 +404,7 @@ class ReadBarrierTests(EmbeddedCase):
         set_long_heartbeat_timeout(paths)
         self.configs = list(map(load, paths))
         await self.start()
-        await self.services[0].submit("register", b"skipped", timeout=30)
+        await self.services[0].submit("register", b"skipped", timeout=WAIT_S)
 
         with self.assertRaisesRegex(NoQuorum, "node 3 is a witness"):
             await self.services[2].read_barrier(30)

@@ -9,6 +9,7 @@ from twisted.logger import capturedLogs
 from twisted.trial import unittest
 
 from tests.node.database import Database, Table
+from tests.patience import WAIT_S
 from tests.polling import until
 from txvbcast import NoQuorum, OutcomeUnknown, Service
 from txvbcast.admin_client.status_fields import complete
@@ -42,7 +43,7 @@ class DatabaseServiceTests(unittest.TestCase):
     async def serve(self, database: Database) -> Service:
         service = self.start(database)
         await service.listening
-        await service.submit("table", b"a", "2pc", timeout=30)
+        await service.submit("table", b"a", "2pc", timeout=WAIT_S)
         return service
 
     async def test_overlapping_stops_share_one_shutdown(self) -> None:
@@ -85,7 +86,7 @@ class DatabaseServiceTests(unittest.TestCase):
         database = Database()
         service = await self.serve(database)
         database.go_down()
-        pending = service.submit("table", b"b", timeout=30)
+        pending = service.submit("table", b"b", timeout=WAIT_S)
         await until(lambda: database.waiting)
         await service.stopService()
         self.failureResultOf(pending, OutcomeUnknown)
@@ -139,7 +140,7 @@ class DatabaseServiceTests(unittest.TestCase):
         service = await self.serve(database)
         database.held.add("commit")
         with capturedLogs() as events:
-            pending = service.submit("table", b"b", timeout=50)
+            pending = service.submit("table", b"b", timeout=WAIT_S)
             await until(lambda: service.status()["databases"][0]["pending_ms"] >= 700)
         state, detail, notes = self.reports(service)
         self.assertEqual(state, "warning")

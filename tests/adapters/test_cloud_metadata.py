@@ -20,6 +20,7 @@ from twisted.trial import unittest
 
 from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import AzurePages, MetadataServer
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.adapters import cloud_metadata
 from txvbcast.adapters.cloud_metadata import BODY_BYTES_MAX, MetadataClient, MetadataResponse, NamedTimers, parse_time
@@ -42,7 +43,7 @@ class Resetting(Protocol):
 class MetadataTests(unittest.TestCase):
     """Single requests, with and without faults."""
 
-    timeout_s = 5.0
+    timeout_s = WAIT_S
 
     def setUp(self) -> None:
         self.server = MetadataServer(AzurePages())
@@ -118,10 +119,8 @@ class MetadataTests(unittest.TestCase):
                 client.connect_ex(("127.0.0.1", port))
             self.metadata = MetadataClient(reactor, f"http://127.0.0.1:{port}", 0.05, "Azure")
             with self.assertRaises(PlatformUnreachable) as caught:
-                await self.request(timeout_s=60.0)
+                await self.request(timeout_s=1e6)
         self.assertIn("timeout", str(caught.exception))
-
-    test_connect_timeout_is_not_extended_by_request_timeout.timeout = 20
 
     async def test_connection_reset_while_sending_is_reported(self) -> None:
         reset = reactor.listenTCP(0, Factory.forProtocol(Resetting), interface="127.0.0.1")

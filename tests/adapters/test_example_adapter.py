@@ -15,6 +15,7 @@ from zope.interface.verify import verifyObject
 
 from tests import ROOT
 from tests.adapters.recording_sink import RecordingSink, adapter_context
+from tests.patience import WAIT_S
 from txvbcast.interfaces import Clearance, IChangeAdapter, IChangeAdapterFactory
 
 EXAMPLE = ROOT / "examples" / "adapter.py"
@@ -105,5 +106,5 @@ class PluginTests(unittest.SynchronousTestCase):
         (folder / "twisted" / "plugins").mkdir(parents=True)
         shutil.copy(EXAMPLE, folder / "twisted" / "plugins" / "markers_plugin.py")
         code = f"import sys; sys.path[:0] = [{str(folder)!r}, {str(EXAMPLE.parent.parent)!r}]\n" + FIND
-        ran = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, timeout=60)
+        ran = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual((ran.stdout, ran.returncode), ("/run/maintenance\n", 0), ran.stderr)

@@ -22,6 +22,7 @@ from tests import ROOT
 from tests.adapters.libvirt_daemons import libvirt, require
 from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.docs.pages import DOCS, blocks
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.adapters.polling import BACK_OFF_S_MAX
 
@@ -101,7 +102,7 @@ class MissingTests(unittest.TestCase):
             "import sys; sys.modules['libvirt'] = None; from tests.adapters.recording_sink import adapter_context\n"
             "from txvbcast.adapters import BUILT_IN; BUILT_IN['libvirt'].make({}, adapter_context(None))"
         )
-        ran = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60)
+        ran = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=WAIT_S)
         (reports,) = ran.stderr.splitlines()[-1:]
         self.assertRegex(
             reports, "^ValueError: this adapter needs a library that is not installed: .*libvirt.*; see docs/adapters"

@@ -24,6 +24,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.blackbox.machine import failure, isolated
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, generation, pause, uevents, vmclock
 from txvbcast.adapters.pause import Clocks, PauseAdapter
@@ -277,7 +278,7 @@ class PauseDetectionTests(PauseCase):
     def test_real_steal_time_is_a_percentage(self) -> None:
         steal = pause._Steal("/proc/stat")
         steal.sample()
-        until_s = time.monotonic() + 20
+        until_s = time.monotonic() + WAIT_S
         while (percent := steal.percent()) is None and time.monotonic() < until_s:
             pass
         assert percent is not None
@@ -780,7 +781,7 @@ class VmclockPageTests(PauseCase):
         self.addCleanup(writer.wait)
         self.addCleanup(writer.kill)
         read: set[vmclock.VmclockReading] = set()
-        until_s = time.monotonic() + 40
+        until_s = time.monotonic() + WAIT_S
         while len(read) < 5000 and time.monotonic() < until_s:
             try:
                 read.add(page.read())

@@ -13,6 +13,7 @@ from twisted.internet.threads import deferToThread
 
 from tests import ROOT
 from tests.cli.test_kv_commands import STREAM, KeyCase
+from tests.patience import WAIT_S
 from txvbcast import __version__
 from txvbcast.cli.connection.failover import apis
 from txvbcast.cli.kv.watch_command import VARIABLE_BYTES_MAX
@@ -69,7 +70,7 @@ class KeyTests(KeyCase):
         self.addCleanup(os.close, terminal)
         for key in ("line", "b"):
             command = [sys.executable, "-m", "txvbcast.cli.main", "kv", "get", key, "--node", self.url]
-            await deferToThread(subprocess.run, command, stdout=terminal, cwd=ROOT, check=True, timeout=25)
+            await deferToThread(subprocess.run, command, stdout=terminal, cwd=ROOT, check=True, timeout=WAIT_S)
         shown = b""
         while not shown.endswith(b"other\r\n"):
             shown += await deferToThread(os.read, reader, 100)

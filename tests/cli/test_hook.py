@@ -18,6 +18,7 @@ from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
 from tests.cli.test_commands import CliCase, until
+from tests.patience import WAIT_S
 from txvbcast.cli.absences import hook
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
@@ -151,6 +152,7 @@ class BeginTests(HookCase):
             def connectionMade(self) -> None:
                 connections.append(self)
 
+        self.patience.restore()
         node = f"http://127.0.0.1:{self.listen(Factory.forProtocol(Silent))}"
         code, err = await self.hook("migrate", "begin", options=("--bound", "200ms"), node=node)
         self.assertEqual((code, self.notes()), (0, []))
@@ -306,7 +308,7 @@ class InstallTests(HookCase):
 
         def run() -> subprocess.CompletedProcess[bytes]:
             environment = {"PATH": "/usr/bin:/bin", "HOME": "/", "LC_ALL": "C"}
-            return subprocess.run([self.path, *words], input=XML, capture_output=True, env=environment, timeout=60)
+            return subprocess.run([self.path, *words], input=XML, capture_output=True, env=environment, timeout=WAIT_S)
 
         ran = await deferToThread(run)
         return ran.returncode, ran.stdout, ran.stderr.decode()

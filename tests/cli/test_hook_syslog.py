@@ -8,6 +8,7 @@ import sys
 from twisted.trial import unittest
 
 from tests.net.samples import free_port
+from tests.patience import WAIT_S
 
 #: Runs ``vbcast`` with a ``syslog`` that never returns, as when the queue of its socket is full.
 _STALLED = """\
@@ -26,7 +27,7 @@ sys.exit(main())
 class StalledSyslogTests(unittest.SynchronousTestCase):
     def assert_warns_and_exits(self, *words: str) -> None:
         command = [sys.executable, "-c", _STALLED, "--node", f"127.0.0.1:{free_port()}", "hook", *words]
-        done = subprocess.run(command, input="", capture_output=True, text=True, timeout=60)
+        done = subprocess.run(command, input="", capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("vbcast hook", done.stdout)
 

@@ -11,6 +11,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cli.test_commands import CliCase
+from tests.patience import WAIT_S
 
 PROGRAM = """\
 import sys
@@ -47,7 +48,9 @@ class ImportTests(CliCase):
         """Run a command. Return the libraries and the modules of other layers that it has loaded."""
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "VBCAST_NODE": self.url.removeprefix("http://")}
         command = [sys.executable, "-c", PROGRAM, *words]
-        ran = await deferToThread(subprocess.run, command, env=environment, capture_output=True, text=True, timeout=25)
+        ran = await deferToThread(
+            subprocess.run, command, env=environment, capture_output=True, text=True, timeout=WAIT_S
+        )
         self.assertEqual(ran.returncode, 0, ran.stderr)
         names = (name for name in ran.stderr.split() if not name.startswith(("txvbcast.cli", "txvbcast.admin_client")))
         return {name if name.startswith("txvbcast") else name.partition(".")[0] for name in names} - {

@@ -9,6 +9,7 @@ from typing import Any
 from twisted.internet.threads import deferToThread
 
 from tests.cli.test_commands import CliCase
+from tests.patience import WAIT_S
 from tests.test_service import EmbeddedCase
 from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import CommandError
@@ -43,6 +44,7 @@ class CommandTests(CliCase):
 
     async def test_short_timeout_expires_with_little_grace(self) -> None:
         """A 500 ms timeout must expire within a second, including the command's startup time."""
+        self.patience.restore()
         self.assertLessEqual(http_client.GRACE_S, 0.25)
         url = self.canned(None, closes=False)
         await self.fails(4, "kv", "put", "k", "v", "--timeout", "500ms", says="did not respond in time", node=url)
@@ -55,9 +57,10 @@ class CommandTests(CliCase):
             if host == "slow.example":
                 if kwargs.get("flags"):
                     raise OSError("it is a name")
-                answer.wait(50.0)
+                answer.wait(WAIT_S)
             return resolve(host, *args, **kwargs)
 
+        self.patience.restore()
         self.patch(http_client.socket, "getaddrinfo", slow)
         says = "DNS lookup of slow.example timed out"
         await self.fails(3, "kv", "put", "k", "v", "--timeout", "50ms", says=says, node="http://slow.example:1")

@@ -19,6 +19,7 @@ from tests import ROOT
 from tests.client.forking_program import KEYS
 from tests.client.test_client import ClientCase, FakeNodeCase
 from tests.client.test_session import SessionCase
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.client import BadRequest, ClientClosed, Unreachable, blocking, connect
 from txvbcast.client.effects import DeliverFailed
@@ -203,7 +204,7 @@ class ThreadTests(FakeNodeCase):
 
     async def test_concurrent_calls_each_get_their_own_result_and_timeout(self) -> None:
         client = await deferToThread(blocking.connect, self.endpoint)
-        waiting = [deferToThread(client.submit, "kv", b"%d" % k, timeout=50.0) for k in range(5)]
+        waiting = [deferToThread(client.submit, "kv", b"%d" % k, timeout=WAIT_S) for k in range(5)]
         await self.until(lambda: len(self.submits()) == 5)
         with self.assertRaises(NoQuorum):
             await deferToThread(client.get, "k", timeout=0.1)
@@ -217,7 +218,7 @@ class ThreadTests(FakeNodeCase):
     async def test_close_from_another_thread_wakes_all_waiting_calls(self) -> None:
         client = await deferToThread(blocking.connect, self.endpoint)
         events = await deferToThread(client.events)
-        asking: list[Deferred[Any]] = [deferToThread(client.get, "k", timeout=50.0) for _ in range(3)]
+        asking: list[Deferred[Any]] = [deferToThread(client.get, "k", timeout=WAIT_S) for _ in range(3)]
         listening = deferToThread(events.wait)
         await self.until(lambda: sum(isinstance(each, wire.GetKeys) for node in self.nodes for each in node.got) == 3)
         await deferToThread(client.close)
@@ -236,14 +237,14 @@ class ThreadTests(FakeNodeCase):
             if kwargs.get("flags"):
                 raise OSError("not a numeric address")
             asked.append(host)
-            answer.wait(50.0)
+            answer.wait(WAIT_S)
             return resolve("127.0.0.1", *args, **kwargs)
 
         self.patch(socket, "getaddrinfo", slow)
         with self.assertRaises(Unreachable):
             await deferToThread(blocking.connect, "tcp:slow.example:1", timeout=0.1)
         port = self.endpoint.rpartition(":")[2]
-        connecting = deferToThread(blocking.connect, f"tcp:slow.example:{port}", timeout=50.0)
+        connecting = deferToThread(blocking.connect, f"tcp:slow.example:{port}", timeout=WAIT_S)
         await self.until(lambda: len(asked) == 2)
         answer.set()
         await deferToThread((await connecting).close)

@@ -7,11 +7,10 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_single_node import SingleNodeCase
+from tests.patience import WAIT_S
 from txvbcast import NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.client import ClientClosed, footprints, held_writes, results, steps
 from txvbcast.wire.kv import put_payload
-
-TIMEOUT_S = 50
 
 
 class CallOrderTests(SingleNodeCase):
@@ -24,7 +23,7 @@ class CallOrderTests(SingleNodeCase):
     def hold_reads(self, client):
         """Submit a write that ends when ``self.vote`` fires."""
         self.vote = Deferred()
-        return client.submit("register", b"slow", "2pc", timeout=TIMEOUT_S)
+        return client.submit("register", b"slow", "2pc", timeout=WAIT_S)
 
     async def test_calls_that_are_awaited_in_order_have_the_results_of_sequential_calls(self):
         client, random, model = await self.connect(), Random(0), {}
@@ -43,16 +42,16 @@ class CallOrderTests(SingleNodeCase):
                     return client.txn([steps.when(key, version=0)]), lambda got: got.succeeded, key not in model
                 case 3:
                     existed = model.pop(key, None) is not None
-                    return client.delete(key, timeout=TIMEOUT_S), lambda got: got.found_version > 0, existed
+                    return client.delete(key, timeout=WAIT_S), lambda got: got.found_version > 0, existed
                 case 4:
-                    call = client.txn(then=[steps.delete_prefix(key[0])], timeout=TIMEOUT_S)
+                    call = client.txn(then=[steps.delete_prefix(key[0])], timeout=WAIT_S)
                     return call, lambda got: got.results[0], len([model.pop(name) for name in below])
                 case 5:
                     model.update({} if other in model else {key: value})
-                    call = client.txn([steps.when(other, version=0)], [steps.put(key, value)], timeout=TIMEOUT_S)
+                    call = client.txn([steps.when(other, version=0)], [steps.put(key, value)], timeout=WAIT_S)
                     return call, lambda got: got.succeeded, other not in model
             model[key] = value
-            return client.put(key, value, timeout=TIMEOUT_S), lambda got: got.ok, True
+            return client.put(key, value, timeout=WAIT_S), lambda got: got.ok, True
 
         for number in range(15):
             for call, read, expected in [create(b"%d.%d" % (number, offset)) for offset in range(12)]:
@@ -60,13 +59,13 @@ class CallOrderTests(SingleNodeCase):
 
     async def test_only_writes_to_the_keys_of_a_held_read_wait(self):
         client = await self.connect()
-        lease = await client.lease(60, TIMEOUT_S)
+        lease = await client.lease(60, WAIT_S)
         await client.put("job", "old", lease=lease)
         self.hold_reads(client)
         job, status = client.get("job"), client.status()
-        waiting = [client.put("job", str(number), timeout=TIMEOUT_S) for number in range(1500)]
+        waiting = [client.put("job", str(number), timeout=WAIT_S) for number in range(1500)]
         client.delete("job").close()
-        client.put("job", "last", timeout=TIMEOUT_S).addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+        client.put("job", "last", timeout=WAIT_S).addErrback(lambda failure: failure.trap(CancelledError)).cancel()
         later, elsewhere = client.get("job"), client.get("raw")
         await gatherResults([client.put("jobs", ""), client.lease(), lease.keep_alive()])
         await client.submit("kv", put_payload("raw", "1"))
@@ -85,7 +84,7 @@ class CallOrderTests(SingleNodeCase):
         with self.assertRaisesRegex(NoQuorum, "earlier read of its keys: nothing was sent"):
             await client.put("k", "late", timeout=0.01)
         self.patch(held_writes, "WAITING_BYTES_MAX", 100)
-        write = client.put("k", "1", timeout=TIMEOUT_S)
+        write = client.put("k", "1", timeout=WAIT_S)
         self.failureResultOf(client.put("k", "2"), Overloaded)
         read.close()
         self.assertEqual((await write).found_version, 0)

@@ -15,6 +15,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.client.asyncio_loop import LoopThread
+from tests.patience import WAIT_S
 from tests.test_service import EmbeddedCase
 from tests.tiers import extended
 from txvbcast.client import (
@@ -83,7 +84,7 @@ class MethodTests(ClientCase):
         """Exercise the client's methods. ``call`` invokes one and returns its result."""
         self.assertEqual((client.node_id, client.cluster_id), (1, self.configs[0].cluster_id))
         first = await call(client.submit, "register", b"one")
-        second = await call(client.submit, "register", b"two", mode="3pc", timeout=2.0)
+        second = await call(client.submit, "register", b"two", mode="3pc", timeout=WAIT_S)
         self.assertEqual((first.result, second.result, second.index), (b"", b"one", 0))
         again = await call(client.submit, "register", b"two", request_id=f"{client.session}#2")
         self.assertEqual(again, second)
@@ -422,7 +423,7 @@ class ConnectionFaultTests(FakeNodeCase):
         """Check that a batch survives back pressure, a reset, a close and malformed data."""
         payloads = [b"%d" % k + bytes(2**20) for k in range(20)]
         self.nodes[-1].tcp.pauseProducing()  # the payloads exceed the kernel's buffers
-        waiting = submit("kv", payloads, timeout=30.0)
+        waiting = submit("kv", payloads, timeout=WAIT_S)
         await deferLater(reactor, 0.1)
         self.nodes[-1].tcp.resumeProducing()
         await self.until(lambda: sum(len(each.payloads) for each in self.submits()) == 20)
@@ -480,7 +481,7 @@ class ConnectionFaultTests(FakeNodeCase):
         client = await deferToThread(blocking.connect, self.endpoint)
         self.nodes[-1].tcp.abortConnection()
         await self.until(lambda: self.nodes[-1].tcp.disconnected)
-        waiting = deferToThread(client.submit, "kv", b"x", timeout=30.0)
+        waiting = deferToThread(client.submit, "kv", b"x", timeout=WAIT_S)
         await self.until(lambda: len(self.submits()) == 1)
         self.nodes[-1].send(wire.Committed(self.submits()[0].batch, 0, 1, 0, (b"",)))
         await waiting
@@ -515,5 +516,5 @@ class OfflineTests(unittest.SynchronousTestCase):
 
     def test_importing_the_client_installs_no_reactor(self) -> None:
         code = "import sys, txvbcast.client, txvbcast.client.blocking; print('twisted.internet.reactor' in sys.modules)"
-        ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+        ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual(ran.stdout, "False\n", ran.stderr)

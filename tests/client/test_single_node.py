@@ -18,6 +18,7 @@ from twisted.trial import unittest
 
 from tests.client.test_client import ClientCase
 from tests.cluster.running import set_long_heartbeat_timeout
+from tests.patience import WAIT_S
 from tests.test_service import Register
 from tests.tiers import extended
 from txvbcast import Aborted, ConfigError, Mode, OutcomeUnknown, Service
@@ -189,7 +190,7 @@ class DeferredTests(SingleNodeCase):
         await self.start()
         client = await self.client()
         lease = await client.lease()
-        write = client.submit("register", b"slow", "2pc", timeout=50, request_id="slow")
+        write = client.submit("register", b"slow", "2pc", timeout=WAIT_S, request_id="slow")
         reads = [client.outcome("slow"), client.get("k"), client.items(), client.txn(then=[steps.get("k")])]
         awaited_later, renewal = client.get("k"), lease.keep_alive()
         await self.until(lambda: renewal.called)

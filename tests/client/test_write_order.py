@@ -5,10 +5,10 @@ from random import Random
 from twisted.internet.defer import Deferred, gatherResults
 
 from tests.client.test_single_node import SingleNodeCase
+from tests.patience import WAIT_S
 from txvbcast.client import steps
 from txvbcast.wire.kv import put_payload
 
-TIMEOUT_S = 50
 KEYS = "abcde"
 
 
@@ -30,14 +30,14 @@ class WriteOrderTests(SingleNodeCase):
     def hold_reads(self, client):
         """Submit a write that ends when ``self.vote`` fires."""
         self.vote = Deferred()
-        return client.submit("register", b"slow", "2pc", timeout=TIMEOUT_S)
+        return client.submit("register", b"slow", "2pc", timeout=WAIT_S)
 
     async def test_random_calls_that_are_awaited_in_order_commit_in_order(self):
         client = await self.connect()
         for seed in range(15):
             random = Random(seed)
             plan = [(random.choice(KEYS), random.random() < 0.6) for _ in range(10)]
-            calls = [client.put(key, "", timeout=TIMEOUT_S) if is_put else client.get(key) for key, is_put in plan]
+            calls = [client.put(key, "", timeout=WAIT_S) if is_put else client.get(key) for key, is_put in plan]
             results = [await call for call in calls]
             versions = [result.version for result, (_, is_put) in zip(results, plan, strict=True) if is_put]
             self.assertEqual(versions, sorted(versions), seed)
@@ -54,7 +54,7 @@ class WriteOrderTests(SingleNodeCase):
                     calls.append(client.get(key))
                     read_keys.add(key)
                     continue
-                calls.append(client.put(key, str(number), timeout=TIMEOUT_S))
+                calls.append(client.put(key, str(number), timeout=WAIT_S))
                 if kind == "awaited put":
                     calls[-1].addCallback(lambda result: result)
                 is_held = key in read_keys | held_keys or (late and kind == "put")
@@ -69,24 +69,24 @@ class WriteOrderTests(SingleNodeCase):
 
     async def test_awaited_write_does_not_overtake_one_whose_read_has_started(self):
         client = await self.connect()
-        read, _ = client.get("config"), client.put("config", "", timeout=TIMEOUT_S)
-        await client.put("ready", "", timeout=TIMEOUT_S)
+        read, _ = client.get("config"), client.put("config", "", timeout=WAIT_S)
+        await client.put("ready", "", timeout=WAIT_S)
         self.assertEqual(self.sent, [put_payload("config", ""), put_payload("ready", "")])
         self.assertIsNone(await read)
 
     async def test_submit_sends_a_held_write_to_its_key_in_order_with_earlier_ones(self):
         client, payloads = await self.connect(), [put_payload(*each) for each in ("a1", "b1", "b2")]
-        calls = [client.get("a"), *(client.put(key, "1", timeout=TIMEOUT_S) for key in "ab")]
-        await gatherResults([*calls, client.submit("kv", payloads[2], timeout=TIMEOUT_S)])
+        calls = [client.get("a"), *(client.put(key, "1", timeout=WAIT_S) for key in "ab")]
+        await gatherResults([*calls, client.submit("kv", payloads[2], timeout=WAIT_S)])
         self.assertEqual(self.sent, payloads)
 
     async def test_submit_many_sends_only_the_writes_that_it_depends_on_past_a_stalled_read(self):
         client = await self.connect()
         slow, read = self.hold_reads(client), client.items("")
-        other, *writes = [client.put(key, "1", timeout=TIMEOUT_S) for key in "ab"]
-        writes.append(client.txn(then=[steps.put("b", "2"), steps.put("c", "2")], timeout=TIMEOUT_S))
-        await client.submit_many("kv", [b"malformed"], timeout=TIMEOUT_S)
-        await client.submit_many("kv", [put_payload("c", "3")], timeout=TIMEOUT_S)
+        other, *writes = [client.put(key, "1", timeout=WAIT_S) for key in "ab"]
+        writes.append(client.txn(then=[steps.put("b", "2"), steps.put("c", "2")], timeout=WAIT_S))
+        await client.submit_many("kv", [b"malformed"], timeout=WAIT_S)
+        await client.submit_many("kv", [put_payload("c", "3")], timeout=WAIT_S)
         self.assertEqual({each.key: each.value for each in await client.items("")}, {"b": b"2", "c": b"3"})
         self.vote.callback(True)
         await gatherResults([slow, read, other, *writes])

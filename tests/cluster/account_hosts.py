@@ -19,9 +19,10 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.cluster.embedded import reactor
-from tests.cluster.forked import POLL_INTERVAL_S, WAIT_S, is_settled_on_lowest
+from tests.cluster.forked import POLL_INTERVAL_S, is_settled_on_lowest
 from tests.cluster.running import LONG_TIMEOUT_S
 from tests.docs.pages import DOCS, blocks
+from tests.patience import WAIT_S
 from txvbcast import Service
 from txvbcast.cli.main import root
 from txvbcast.client import Credentials, connect

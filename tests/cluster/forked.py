@@ -16,14 +16,13 @@ from typing import Any, Final
 
 import attrs
 
+from tests.patience import WAIT_S
 from tests.runner.forking import NODE_MODULES, ForkedProcess, ForkServer
 from tests.tiers import THOROUGH
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 
 #: The interval is long enough that polling adds no noticeable load to the cluster.
 POLL_INTERVAL_S: Final = 0.1
-#: How long a test waits for a condition by default. It is reached only if the test fails.
-WAIT_S: Final = 90.0
 
 
 def _startup_variables() -> dict[str, str]:

@@ -17,13 +17,14 @@ from typing import Any
 import attrs
 
 from tests.api.http.http_connection import Connection
+from tests.patience import WAIT_S
 from txvbcast.admin_client.exit_codes import TYPE_PREFIX
 from txvbcast.wire.kv import put_payload
 
 #: The timeout that is sent with each transaction.
 TIMEOUT_S = 5.0
-#: How long the client waits for a response before it treats the outcome as unknown.
-ANSWER_S = TIMEOUT_S + 10.0
+#: How much longer the client waits for a response before it treats the outcome as unknown.
+GRACE_S = 10.0
 #: The number of connections to a node that are opened concurrently. Without a limit, a slow node would be slowed down
 #: further by one TLS handshake for each new transaction.
 CONNECTING_MAX = 4
@@ -132,7 +133,7 @@ class Load:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._stopping = True
-        self._thread.join(ANSWER_S + TIMEOUT_S)
+        self._thread.join(2 * WAIT_S)
         gc.unfreeze()
         if self._thread.is_alive():
             raise TimeoutError("the load did not stop")
@@ -156,7 +157,7 @@ class Load:
         marks = [since_s, *times, until_s]
         return max(later - earlier for earlier, later in itertools.pairwise(marks))
 
-    def wait_committed(self, count: int, timeout_s: float = 90.0) -> float:
+    def wait_committed(self, count: int, timeout_s: float = WAIT_S) -> float:
         """Wait for ``count`` more commits, and return the monotonic time.
 
         :raises TimeoutError: if that takes longer than ``timeout_s``.
@@ -213,7 +214,7 @@ class Load:
             return UNREACHABLE, {"detail": str(error)}
         try:
             request = connection.ask("POST", "/v1/tx", submission.body())
-            status, _, content = await asyncio.wait_for(request, ANSWER_S)
+            status, _, content = await asyncio.wait_for(request, submission.timeout_s + GRACE_S)
         except (OSError, EOFError, TimeoutError) as error:
             connection.close()
             return UNKNOWN, {"detail": repr(error)}

@@ -19,8 +19,9 @@ import attrs
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cluster.forked import POLL_INTERVAL_S, WAIT_S, ForkedCluster, ForkedNode, can_fork, fork
+from tests.cluster.forked import POLL_INTERVAL_S, ForkedCluster, ForkedNode, can_fork, fork
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
+from tests.patience import WAIT_S
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.config.file import load as load_config
 from txvbcast.deploy.init_files import CERTS
@@ -367,7 +368,9 @@ class ClusterCase(unittest.TestCase):
 
     def _keys(self, node_id: int) -> list[dict[str, Any]]:
         """Return the contents of a node's key-value store."""
-        return self.cluster[node_id].api.get("/v1/kv", {"prefix": "", "consistency": "local"}).to_json()["items"]
+        return (
+            self.cluster[node_id].api.get("/v1/kv", {"prefix": "", "consistency": "local"}, WAIT_S).to_json()["items"]
+        )
 
     def _check_stores_equal(self) -> None:
         first, *others = sorted(self.cluster.nodes)

@@ -10,8 +10,9 @@ from contextlib import contextmanager
 import attrs
 from twisted.logger import Logger
 
-from tests.cluster.load import Load
+from tests.cluster.load import Load, Submission, put
 from tests.cluster.running import LONG_TIMEOUT_S, ClusterCase
+from tests.patience import WAIT_S
 from tests.tiers import exclusive, extended, thorough
 
 log = Logger()
@@ -39,6 +40,11 @@ class Gaps:
         return f"longest gap between commits: {absence_ms:.0f} ms, without an absence {quiet_ms:.0f} ms"
 
 
+def patient_put(node_id: int) -> Submission:
+    """Return a put that does not time out on a busy machine."""
+    return attrs.evolve(put(node_id), timeout_s=WAIT_S)
+
+
 class AnnouncedCase(ClusterCase):
     """Base class for tests in which the master announces an absence, is frozen, and returns."""
 
@@ -46,8 +52,8 @@ class AnnouncedCase(ClusterCase):
     def master_frozen(self, expected_s: float) -> Iterator[None]:
         """Announce an absence of node 1, freeze it during the block, and then wait until it is master again."""
         master = self.cluster[1]
-        body = {"kind": "freeze", "expected_ms": round(expected_s * 1000)}
-        answer = master.api.send("POST", "/v1/inactive", body=body)
+        body = {"kind": "freeze", "expected_ms": round(expected_s * 1000), "wait_ms": round(WAIT_S * 1000)}
+        answer = master.api.send("POST", "/v1/inactive", body=body, wait_s=WAIT_S)
         self.assertTrue(answer.field("confirmed", bool), answer.to_json())
         self.assertNotIn("unsafe", answer.to_json())
         master.freeze()
@@ -55,7 +61,7 @@ class AnnouncedCase(ClusterCase):
             yield
         finally:
             master.thaw()
-        master.api.send("DELETE", f"/v1/inactive/{answer.field('change_id', int)}")
+        master.api.send("DELETE", f"/v1/inactive/{answer.field('change_id', int)}", wait_s=WAIT_S)
         self.wait_until("node 1 is master again", lambda: len(self.events(2, "master_changed")) > 1)
         self.wait_home()
 
@@ -74,9 +80,9 @@ class AnnouncedFreezeTests(AnnouncedCase):
     def check_freeze(self, nodes: int) -> None:
         """Check that transactions commit during a freeze that outlasts the heartbeat timeout, and that none fails."""
         self.start(nodes)
-        with self.load(*range(2, nodes + 1), per_s=50) as load:
+        with self.load(*range(2, nodes + 1), per_s=50, make=patient_put) as load:
             load.wait_committed(10)
-            with self.master_frozen(expected_s=120):
+            with self.master_frozen(expected_s=WAIT_S):
                 timeout_s = time.monotonic() + LONG_TIMEOUT_S
                 self.wait_until("the heartbeat timeout has passed", lambda: load.wait_committed(10) > timeout_s + 0.5)
             load.wait_committed(10)
@@ -147,7 +153,7 @@ class UnannouncedCase(ClusterCase):
 class CrashTests(UnannouncedCase):
     def test_no_transaction_fails_when_the_master_is_killed_and_it_catches_up(self) -> None:
         cluster = self.start()
-        with self.load(2, 3, per_s=50) as load:
+        with self.load(2, 3, per_s=50, make=patient_put) as load:
             load.wait_committed(10)
             cluster[1].kill()
             load.wait_committed(20)

@@ -9,6 +9,7 @@ from functools import partial
 from twisted.logger import FileLogObserver, Logger, capturedLogs, formatEvent
 from twisted.trial import unittest
 
+from tests.patience import WAIT_S
 from txvbcast.daemon.log_queue import LogQueue
 
 
@@ -20,7 +21,7 @@ class StalledFile(io.StringIO):
         self.thawed = threading.Event()
 
     def write(self, text: str) -> int:
-        self.thawed.wait(60)
+        self.thawed.wait(WAIT_S)
         if "unwritable" in text:
             raise BrokenPipeError
         return super().write(text)

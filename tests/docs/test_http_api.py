@@ -16,6 +16,7 @@ from twisted.trial import unittest
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, blocks, rows
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.api.http.problems import KINDS
 from txvbcast.config import EVENT_KINDS
@@ -99,7 +100,7 @@ class HttpTests(unittest.SynchronousTestCase):
 
     def check(self, example: Example, where: Any) -> None:
         """Send an example's request, and compare the response with the documented one."""
-        connection = http.client.HTTPSConnection(where.hostname, where.port, timeout=20, context=self.tls)
+        connection = http.client.HTTPSConnection(where.hostname, where.port, timeout=WAIT_S, context=self.tls)
         connection.request(example.method, example.target, example.body or None)
         response = connection.getresponse()
         body = response.read().decode()

@@ -8,6 +8,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import CancelledError
 from twisted.trial import unittest
 
+from tests.patience import WAIT_S
 from txvbcast.runtime.disk_calls import DiskCalls
 
 
@@ -20,7 +21,7 @@ class DiskCallsTests(unittest.TestCase):
     async def test_cancelled_call_holds_up_the_next_until_it_returns_and_a_waiting_one_is_dropped(self) -> None:
         calls, thawed, ran = DiskCalls(reactor), threading.Event(), []
         self.addCleanup(thawed.set)
-        stalled = calls.run(lambda: ran.append(thawed.wait(60)))
+        stalled = calls.run(lambda: ran.append(thawed.wait(WAIT_S)))
         dropped = calls.run(lambda: ran.append("dropped"))
         for each in (stalled, dropped):
             each.cancel()

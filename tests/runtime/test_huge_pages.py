@@ -9,6 +9,7 @@ from pathlib import Path
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
+from tests.patience import WAIT_S
 from txvbcast.runtime.huge_pages import PAGE_BYTES, PAGES_MAX, heap_pages, wait_for_spare_cpu
 
 SETTINGS = "sys/kernel/mm/transparent_hugepage"
@@ -90,7 +91,7 @@ PR_SET_THP_DISABLE = 41
 ctypes.CDLL(None).prctl(PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 assert not heap_pages()
 """
-        subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+        subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)
 
     def test_python_without_ctypes_is_supported(self) -> None:
         program = """
@@ -99,4 +100,4 @@ sys.modules["_ctypes"] = None
 from txvbcast.runtime.huge_pages import use_huge_pages
 use_huge_pages()
 """
-        subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+        subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)

@@ -9,6 +9,7 @@ from queue import SimpleQueue
 
 from twisted.trial import unittest
 
+from tests.patience import WAIT_S
 from txvbcast.store.deleter import CHUNK_BYTES, WAITING_MAX, Deleter
 from txvbcast.store.space import Space
 
@@ -27,7 +28,7 @@ class DeleterTests(unittest.SynchronousTestCase):
         for name in ("missing", "linked", "own"):
             deleter.delete(folder / name)
         self.assertEqual(os.listdir(folder), ["copy"])
-        self.assertEqual([sizes.get(timeout=60) for _ in range(2)], [2 * CHUNK_BYTES, CHUNK_BYTES])
+        self.assertEqual([sizes.get(timeout=WAIT_S) for _ in range(2)], [2 * CHUNK_BYTES, CHUNK_BYTES])
         self.assertEqual((folder / "copy").stat().st_size, 5 * CHUNK_BYTES)
 
     def test_file_is_freed_at_once_on_a_nearly_full_disk(self) -> None:
@@ -40,7 +41,7 @@ class DeleterTests(unittest.SynchronousTestCase):
         deleter = Deleter(calls.put)
         self.addCleanup(deleter.stop)
         deleter.delete(path)
-        self.assertEqual(calls.get(timeout=60), "close")
+        self.assertEqual(calls.get(timeout=WAIT_S), "close")
 
     def test_backlog_is_deleted_at_once_and_only_its_last_files_shrink_in_steps(self) -> None:
         folder = Path(self.mktemp())
@@ -50,18 +51,18 @@ class DeleterTests(unittest.SynchronousTestCase):
             path.touch()
             os.truncate(path, chunks * CHUNK_BYTES)
         sizes, queued = SimpleQueue(), threading.Event()
-        self.patch(os, "ftruncate", lambda descriptor, size: (sizes.put(size), queued.wait(60)))
+        self.patch(os, "ftruncate", lambda descriptor, size: (sizes.put(size), queued.wait(WAIT_S)))
         deleter = Deleter(sizes.put)
         self.addCleanup(deleter.stop)
         self.addCleanup(queued.set)
         deleter.delete_later(folder / "first")
-        self.assertEqual(sizes.get(timeout=60), CHUNK_BYTES)
+        self.assertEqual(sizes.get(timeout=WAIT_S), CHUNK_BYTES)
         for path in backlog:
             deleter.delete_later(path)
         deleter.delete_later(folder / "last")
         queued.set()
         expected = [CHUNK_BYTES] * (WAITING_MAX - 1) + [2 * CHUNK_BYTES, CHUNK_BYTES]
-        self.assertEqual([sizes.get(timeout=60) for _ in expected], expected)
+        self.assertEqual([sizes.get(timeout=WAIT_S) for _ in expected], expected)
         self.assertEqual(os.listdir(folder), [])
 
     def test_failure_of_a_deferred_deletion_is_reported(self) -> None:

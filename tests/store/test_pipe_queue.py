@@ -9,6 +9,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
+from tests.patience import WAIT_S
 from txvbcast.store.pipe_queue import PipeQueue, ReactorPipeQueue
 
 
@@ -25,7 +26,7 @@ class PipeQueueTests(unittest.TestCase):
         thread.start()
         for number in range(5000):
             queue.put(number)
-        thread.join(60)
+        thread.join(WAIT_S)
         self.assertEqual(taken, list(range(5000)))
 
     def test_put_does_not_block_when_pipe_is_full(self) -> None:

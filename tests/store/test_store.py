@@ -27,6 +27,7 @@ from twisted.logger import LogLevel, formatEvent, globalLogPublisher
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.patience import WAIT_S
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries, entry, make_format_1, members_entry
 from tests.tiers import extended, thorough
 from txvbcast.core.effects import Persist
@@ -793,7 +794,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             store, _ = self.open()
             copier = store._writer._checkpoints
             copying = mock.Mock(wraps=copier._connection)
-            copying.execute.side_effect = lambda statement: resume.wait(30)
+            copying.execute.side_effect = lambda statement: resume.wait(WAIT_S)
             copier._connection = copying
             for seq in range(1, 11):
                 await self.written(store, seq, entries=entries(seq, seq))

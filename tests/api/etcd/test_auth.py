@@ -17,6 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.servers import etcd
 from tests.api.fake_node import FakeNode
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.proto.messages import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
@@ -113,7 +114,7 @@ class Theirs:
                 self.tokens[auth.user] = self.call_json("auth/authenticate", login, NOBODY)["token"]
             request.add_header("Authorization", self.tokens[auth.user])
         try:
-            with urllib.request.urlopen(request, timeout=30) as response:
+            with urllib.request.urlopen(request, timeout=WAIT_S) as response:
                 return json.loads(response.read())
         except urllib.error.HTTPError as error:
             document = json.loads(error.read())

@@ -25,6 +25,7 @@ from wsproto.events import AcceptConnection, Request, TextMessage
 
 from tests.cli.test_join import JoinCase
 from tests.cluster.embedded import until
+from tests.patience import WAIT_S
 from tests.security.etcd_ca import NO_SIGNING, EtcdCa, addresses
 from tests.tiers import extended
 from tests.tools import tool
@@ -37,7 +38,6 @@ from txvbcast.security.credentials import CredentialFiles
 from txvbcast.security.identity import NodeIdentity, UserIdentity, uri_of
 from txvbcast.service import certificates
 
-TIMEOUT_S = 60
 PUT = "/v3/kv/put", {"key": "aw=="}
 USERS = "/v3/auth/user/list", {}
 #: etcd's errors for a caller without a user, and for one without the permission.
@@ -107,13 +107,13 @@ class EtcdPortCase(JoinCase):
     def connect(self, files: CredentialFiles | None, port: int = 0) -> http.client.HTTPConnection:
         """Return a connection with this certificate, or without TLS."""
         if files is None:
-            connection = http.client.HTTPConnection("127.0.0.1", port or self.etcd_port, TIMEOUT_S)
+            connection = http.client.HTTPConnection("127.0.0.1", port or self.etcd_port, WAIT_S)
         else:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.load_verify_locations(files.ca)
             context.load_cert_chain(files.certificate, files.key)
             connection = http.client.HTTPSConnection(
-                "127.0.0.1", port or self.etcd_port, timeout=TIMEOUT_S, context=context
+                "127.0.0.1", port or self.etcd_port, timeout=WAIT_S, context=context
             )
         self.addCleanup(connection.close)
         return connection
@@ -272,8 +272,8 @@ class EtcdctlTests(EtcdPortCase):
         tls = f"--cacert={self.app.ca}", f"--cert={self.app.certificate}", f"--key={self.app.key}"
         endpoint = f"--endpoints={'http' if is_plain else 'https'}://127.0.0.2:{self.etcd_port}"
         command = [tool("etcdctl"), endpoint, *(() if is_plain else tls), *map(str, words)]
-        command[1:1] = f"--dial-timeout={TIMEOUT_S}s", f"--command-timeout={TIMEOUT_S}s"
-        ran = await deferToThread(subprocess.run, command, capture_output=True, text=True, timeout=TIMEOUT_S)
+        command[1:1] = f"--dial-timeout={WAIT_S}s", f"--command-timeout={WAIT_S}s"
+        ran = await deferToThread(subprocess.run, command, capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual(ran.returncode, 0, (words, ran.stderr))
         return ran.stdout
 
@@ -378,7 +378,7 @@ class PolicyTests(EtcdPortCase):
                 if not incoming.write(connection.recv(65536)):
                     raise ConnectionError
 
-        with socket.create_connection(("127.0.0.1", self.etcd_port), TIMEOUT_S) as connection:
+        with socket.create_connection(("127.0.0.1", self.etcd_port), WAIT_S) as connection:
             complete(tls.do_handshake)
             tls.write(b"GET /version HTTP/1.1\r\nHost: node\r\n\r\n")
             with contextlib.suppress(ConnectionError):

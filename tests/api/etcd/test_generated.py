@@ -12,12 +12,12 @@ from google.protobuf.compiler.plugin_pb2 import CodeGeneratorRequest, CodeGenera
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from twisted.trial.unittest import TestCase
 
+from tests.patience import WAIT_S
 from txvbcast.api.etcd.proto.descriptors import DESCRIPTOR_SET, files
 
 REWRITE = "TXVBCAST_REWRITE_PROTOS"
 DIRECTORY = DESCRIPTOR_SET.parent
 STUBS = DIRECTORY / "messages.pyi"
-TIMEOUT_S = 300
 
 MISSPELT = """\
 from messages import PutRequest, RangeRequest, RequestOp
@@ -34,7 +34,7 @@ def compile_descriptors(output: Path) -> bytes:
     """Compile the ``.proto`` files to a descriptor set."""
     sources = sorted(path.name for path in DIRECTORY.glob("*.proto"))
     command = [sys.executable, "-m", "grpc_tools.protoc", "-I.", f"--descriptor_set_out={output}", *sources]
-    subprocess.run(command, cwd=DIRECTORY, check=True, timeout=TIMEOUT_S)
+    subprocess.run(command, cwd=DIRECTORY, check=True, timeout=WAIT_S)
     return output.read_bytes()
 
 
@@ -49,7 +49,7 @@ def generate_stubs() -> bytes:
         field.type_name = package.sub("", field.type_name)
     request = CodeGeneratorRequest(file_to_generate=[merged.name], proto_file=[merged], parameter="quiet")
     command = [sys.executable, "-m", "mypy_protobuf.main"]
-    response = subprocess.check_output(command, input=request.SerializeToString(), timeout=TIMEOUT_S)
+    response = subprocess.check_output(command, input=request.SerializeToString(), timeout=WAIT_S)
     (stubs,) = CodeGeneratorResponse.FromString(response).file
     return stubs.content.encode()
 
@@ -57,7 +57,7 @@ def generate_stubs() -> bytes:
 class GeneratedFileTests(TestCase):
     """Tests of the files that are committed so that installing needs no protobuf compiler."""
 
-    timeout = TIMEOUT_S
+    timeout = WAIT_S
 
     def assert_current(self, path: Path, content: bytes) -> None:
         if os.environ.get(REWRITE):
@@ -74,6 +74,6 @@ class GeneratedFileTests(TestCase):
         (directory / STUBS.name).write_bytes(STUBS.read_bytes())
         (directory / "misspelt.py").write_text(MISSPELT)
         command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--cache-dir", os.devnull, "misspelt.py"]
-        output = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT_S).stdout
+        output = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=WAIT_S).stdout
         errors = re.findall(r"^(\S+): error", output, re.MULTILINE)
         self.assertEqual(errors, [f"misspelt.py:{line}" for line in range(3, 8)], output)

@@ -14,6 +14,7 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 from google.protobuf.message import DecodeError
 from twisted.trial.unittest import TestCase
 
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from tests.tools import tool
 from txvbcast.api.etcd.method import streaming, unary
@@ -137,7 +138,7 @@ class MessagesTests(TestCase):
         )
         ours = "import txvbcast.api.etcd.proto.messages\n"
         for program in (theirs + ours, ours + theirs):
-            subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+            subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)
 
 
 class MethodBindingTests(TestCase):

@@ -16,6 +16,7 @@ from twisted.trial import unittest
 
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import Services, put
+from tests.patience import WAIT_S
 from tests.security.certified import TOKEN, Users, directory, shown
 from tests.security.samples import CLUSTER
 from tests.tiers import extended
@@ -27,7 +28,6 @@ from txvbcast.api.listeners.listener_set import ListenerSet
 from txvbcast.security.access import NOBODY, OPEN, AuthContext, Open, Trust
 
 reactor: Any = _reactor
-TIMEOUT_S = 30
 
 
 def program(name: str, package: str) -> str:
@@ -66,7 +66,7 @@ class TlsCase(unittest.TestCase):
         """Run a command, and return its exit code and combined output."""
 
         def run() -> tuple[int, str]:
-            ran = subprocess.run(args, capture_output=True, text=True, timeout=TIMEOUT_S)
+            ran = subprocess.run(args, capture_output=True, text=True, timeout=WAIT_S)
             return ran.returncode, ran.stdout + ran.stderr
 
         return await deferToThread(run)
@@ -86,7 +86,7 @@ class EtcdctlTests(TlsCase):
         self.etcdctl = tool("etcdctl")
         super().setUp()
 
-    async def put(self, endpoint: str, *args: str, timeout_s: float = TIMEOUT_S) -> tuple[int, str]:
+    async def put(self, endpoint: str, *args: str, timeout_s: float = WAIT_S) -> tuple[int, str]:
         timeouts = (f"--dial-timeout={timeout_s}s", f"--command-timeout={timeout_s}s")
         return await self.run_program(self.etcdctl, f"--endpoints={endpoint}", *timeouts, *args, "put", "k", "v")
 
@@ -119,7 +119,7 @@ class GrpcTests(TlsCase):
                     in_memory_port.PUT, method.request.SerializeToString, method.response.FromString
                 )
                 try:
-                    return stub.with_call(put(), metadata=metadata, timeout=TIMEOUT_S)[1].code()
+                    return stub.with_call(put(), metadata=metadata, timeout=WAIT_S)[1].code()
                 except grpc.RpcError as error:
                     self.output = error.details()  # type: ignore[attr-defined]
                     return error.code()  # type: ignore[attr-defined]

@@ -15,6 +15,7 @@ from twisted.trial.unittest import TestCase
 
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import Services, deleted, put, read
+from tests.patience import WAIT_S
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.etcd.proto.messages import (
     DeleteRangeRequest,
@@ -27,14 +28,13 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 
 reactor: Any = _reactor
-TIMEOUT_S = 60
 POLL_INTERVAL_S = 0.001
 
 
 class GrpcioTests(TestCase):
     """The client runs in a thread, and the port in the reactor."""
 
-    timeout = TIMEOUT_S
+    timeout = WAIT_S
 
     def setUp(self) -> None:
         self.services = Services()

@@ -15,6 +15,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 from twisted.web.resource import Resource
 
+from tests.patience import WAIT_S
 from tests.security.certified import Users, directory, shown
 from tests.security.samples import CLUSTER
 from txvbcast.api.http.site import ApiSite
@@ -24,7 +25,6 @@ from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.users import Users as RealUsers
 
 reactor: Any = _reactor
-TIMEOUT_S = 30
 
 
 class WhoAmI(Resource):
@@ -65,9 +65,9 @@ class ListenerCase(unittest.TestCase):
         """Send a GET request, and return the status, body and headers."""
 
         def get() -> tuple[int, str, Any]:
-            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_S)
             if tls is not None:
-                connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT_S, context=tls.context)
+                connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=WAIT_S, context=tls.context)
             try:
                 connection.request("GET", "/", headers=headers)
                 response = connection.getresponse()
@@ -102,7 +102,7 @@ def client_hello() -> bytes:
 
 def exchange(port: int, *chunks: bytes) -> bytes:
     """Send the chunks to a port, and return all that it sends until it closes.  This blocks, so use a thread."""
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
+    with socket.create_connection(("127.0.0.1", port), WAIT_S) as connection:
         for piece in chunks:
             connection.sendall(piece)
         response = b""

@@ -11,10 +11,9 @@ from twisted.internet.threads import deferToThread
 
 from tests import ROOT
 from tests.client.test_tls import TlsCase
+from tests.patience import WAIT_S
 from tests.security.certified import NOW, TOKEN, program
 from txvbcast.service import api_servers
-
-TIMEOUT_S = 30
 
 
 class TlsOnlyNodeTests(TlsCase):
@@ -26,7 +25,7 @@ class TlsOnlyNodeTests(TlsCase):
         def run() -> tuple[int, str]:
             command = [sys.executable, "-m", "txvbcast.cli.main", *words]
             known = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), **environment}
-            ran = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=known, cwd=ROOT)
+            ran = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, env=known, cwd=ROOT)
             return ran.returncode, ran.stdout + ran.stderr
 
         return await deferToThread(run)
@@ -62,7 +61,7 @@ class TlsOnlyNodeTests(TlsCase):
 
         def shown() -> bytes | None:
             with (
-                socket.create_connection((address.host, address.port), TIMEOUT_S) as tcp,
+                socket.create_connection((address.host, address.port), WAIT_S) as tcp,
                 context.wrap_socket(tcp) as tls,
             ):
                 return tls.getpeercert(binary_form=True)
