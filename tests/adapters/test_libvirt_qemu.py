@@ -486,7 +486,7 @@ class HookTests(DaemonCase, ClusterCase):
     @thorough
     async def test_offline_migration_leaves_no_change_in_progress(self) -> None:
         cluster = await deferToThread(self.start)
-        await self.install("5s", cluster[2].api.url)
+        await self.install("30s", cluster[2].api.url, "--expect", "10m")
         flags = libvirt.VIR_MIGRATE_OFFLINE | libvirt.VIR_MIGRATE_PERSIST_DEST | libvirt.VIR_MIGRATE_PEER2PEER
 
         def move_description() -> None:

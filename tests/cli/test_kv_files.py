@@ -16,6 +16,7 @@ from twisted.internet import reactor
 from twisted.internet.task import deferLater
 
 from tests.cli.test_commands import CliCase, until
+from tests.patience import WAIT_S
 from tests.test_service import EmbeddedCase
 from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
@@ -305,7 +306,7 @@ class ClusterTests(EmbeddedCase):
         largest = self.configs[0].protocol.limits.payload - len(put_payload("large", b"x" * 70_000)) + 70_000
         values = {**VALUES, "large": os.urandom(largest)}
         for key, value in values.items():
-            await self.services[0].submit("kv", put_payload(key, value))
+            await self.services[0].submit("kv", put_payload(key, value), timeout=WAIT_S)
         path = self.mktemp()
         await self.vbcast(1, "kv", "export", path)
         lines = [json.loads(line) for line in Path(path).read_bytes().splitlines()]

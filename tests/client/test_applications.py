@@ -173,7 +173,7 @@ class ForkTests(ClientCase):
             *map(self.endpoint, (1, 2, 3)),
         ]
         ran = await deferToThread(
-            subprocess.run, words, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=50
+            subprocess.run, words, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=WAIT_S
         )
         self.assertEqual((ran.returncode, ran.stderr), (0, ""))
         return {name: facts for name, *facts in map(str.split, ran.stdout.splitlines())}
@@ -256,7 +256,7 @@ class SignalTests(ClientCase):
         await self.start()
         words = [sys.executable, str(ROOT / "tests" / "client" / "interrupted_program.py"), self.endpoint(1)]
         ran = await deferToThread(
-            subprocess.run, words, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=50
+            subprocess.run, words, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=WAIT_S
         )
         self.assertEqual((ran.stdout.split(), ran.stderr), (["True", "in-use", "None"], ""))
 
