@@ -23,7 +23,7 @@ from txvbcast.api.grpc.framing import MessageReader, prefix
 from txvbcast.api.listeners import response_budget, send_queue, watch_memory
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.native.kv import KeyQueries
-from txvbcast.kv import event_index, executor, history, watch_backlog, watch_cursor, watches
+from txvbcast.kv import event_index, executor, history, watch_backlog, watch_cursor, watch_delivery, watches
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.service import KeyValueService
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
@@ -40,8 +40,8 @@ LIMITS = (
     (watches, "EVENTS_PER_TURN", (5, 60)),
     (watches, "BATCHES_PER_TURN", (1,)),
     (watches, "CHEAP_WORK", (0, 30)),
-    (watches, "TURN_WORK", (1, 1)),
-    (watches, "BYTES_PER_WORK", (4,)),
+    (watch_delivery, "TURN_WORK", (1, 1)),
+    (watch_delivery, "BYTES_PER_WORK", (4,)),
     (watches, "HURRY_WORK_MAX", (100,)),
     (watches, "QUIET_CHANGES", (7,)),
     (watch_cursor, "CHANGES_AT_ONCE", (3,)),
@@ -284,7 +284,7 @@ class Run:
             self.steps = None
         store = self.kv.store
         self.counts["hidden compactions"] += self.compacts_at > store.compacted_at == store.revision
-        self.counts["feeds"] += len(self.service.watches._feeds)
+        self.counts["feeds"] += len(self.service.watches._delivery.feeds)
         if self.service.debts.claim(watch_cursor.ENTRY, self.seq):
             self.counts["debts"] += 1
 
