@@ -148,6 +148,24 @@ class EtcdTests(StalledCase):
         [event] = json.loads("".join(each.data for each in pieces))["result"]["events"]
         self.assertEqual(b64decode(event["kv"]["value"]), VALUE)
 
+    def test_websocket_is_not_read_until_its_last_piece_is_sent(self) -> None:
+        self.put()
+        self.side.connect()
+        client, transport = WSConnection(ConnectionType.CLIENT), self.side.transport
+        client.receive_data(self.side.feed(client.send(events.Request("node", "/v3/watch"))))
+        write = transport.write
+        self.patch(transport, "write", lambda data: (write(data), transport.producer.pauseProducing()))
+        self.side.feed(client.send(events.TextMessage('{"create_request": {"key": "aw==", "start_revision": 2}}')))
+        transport.producer.resumeProducing()
+        self.side.clock.advance(0)
+        self.side.feed(client.send(events.TextMessage('{"progress_request": {}}')))
+        self.assertGreater(self.budget.used_bytes, len(VALUE))
+        while self.budget.used_bytes:
+            self.assertEqual(transport.producerState, "paused")
+            transport.producer.resumeProducing()
+        transport.producer.resumeProducing()
+        self.assertEqual(transport.producerState, "producing")
+
 
 class SlowSocket(Socket):
     """A connection whose buffer is full after every large write, until its client reads."""

@@ -138,10 +138,11 @@ class WebSocket:
     # --- connection events ---
 
     def ready(self) -> None:
-        """Resume reading and sending, because the send buffer has drained."""
-        self._transport.resumeProducing()
+        """Resume sending, because the send buffer has drained. Resume reading too, unless it fills up again."""
         if self._call is not None:
             self._call.ready()
+        if not self.is_full:  # the responses to further requests would pile up after the queued ones
+            self._transport.resumeProducing()
 
     def lost(self) -> None:
         """End the call, because the client has disconnected."""
