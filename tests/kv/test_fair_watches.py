@@ -213,6 +213,54 @@ class WriterTests(FairCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
 
+class CongestionTests(FairCase):
+    def fill(self, unit: Unit = REVISION) -> list[Sink]:
+        """Write until the store is congested, and return the watches that cause that."""
+        crowd = [self.watch(BUSY, unit) for _ in range(4 * CROWD)]
+        for _ in range(60):
+            self.put(b"busy/a", VALUE)
+            turn(self.clock)
+            if self.node.kv.is_congested():
+                return crowd
+        raise self.failureException("the store was never congested")
+
+    def check_paced_writer(self, unit: Unit) -> None:
+        crowd = self.fill(unit)
+        for _ in range(20):
+            while self.node.kv.is_congested():
+                self.assertTrue(turn(self.clock))
+            self.put(b"busy/a", VALUE)
+        self.clock.advance(0)
+        self.assertEqual({tuple(sink.revisions) for sink in crowd}, {tuple(range(2, self.service.revision + 1))})
+
+    def test_writer_that_waits_while_the_store_is_congested_ends_no_watch(self) -> None:
+        self.check_paced_writer(REVISION)
+
+    def test_writer_that_waits_ends_no_watch_by_log_entry(self) -> None:
+        self.check_paced_writer(ENTRY)
+
+    def test_clients_that_do_not_read_cause_no_congestion(self) -> None:
+        for sink in self.fill():
+            sink.is_full = True
+        self.clock.advance(0)
+        for _ in range(60):
+            self.assertFalse(self.node.kv.is_congested())
+            self.put(b"busy/a", VALUE)
+
+    def test_congestion_ends_with_the_watches(self) -> None:
+        for sink in self.fill():
+            sink.watch.cancel()
+        self.assertFalse(self.node.kv.is_congested())
+
+    def test_own_writer_waits_until_the_congestion_has_ended(self) -> None:
+        self.fill()
+        self.put(b"busy/a", VALUE)
+        response = Deferred.fromCoroutine(self.service.execute(PutOp(b"busy/a", VALUE)))
+        response.addCallback(lambda _: self.node.kv.is_congested())
+        self.clock.advance(0)
+        self.assertFalse(self.successResultOf(response))
+
+
 class FairQueueTests(SynchronousTestCase):
     def test_items_get_equal_work_and_removed_ones_none(self) -> None:
         queue, costs, served = FairQueue[str](), {"cheap": 1, "costly": 10, "removed": 1}, []

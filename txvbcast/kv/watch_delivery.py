@@ -33,7 +33,7 @@ TURN_WORK: Final = 1000
 
 @attrs.define(eq=False)
 class Feed:
-    """Delivers the events of a costly group in place of the dispatcher, until it has reached the store's revision.
+    """A reader that serves a costly group in place of the dispatcher, until it has reached the store's revision.
 
     :ivar number: orders feeds reproducibly.
     :ivar cursor: the position after the batch that is being delivered.
@@ -246,7 +246,7 @@ class Delivery:
             self._batches_read += 1
             read_work -= SEND_WORK  # batches_max limits that part
         waited_work, watch.work = max(0, watch.work), send_work + batch.examined
-        if send_work > waited_work + TURN_WORK and self.queue.waiting:  # it has passed the others too cheaply
+        if send_work > waited_work + TURN_WORK and self.queue.waiting:  # it was queued for a smaller batch
             self.schedule(watch)
             return SEND_WORK + VISIT_WORK + read_work
         encode_work = self._advance(watch, cursor, batch)

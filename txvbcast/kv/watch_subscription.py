@@ -39,7 +39,7 @@ class WatchSink(Protocol):
 
 
 class WatchGate(Protocol):
-    """Decides when there is memory for a watch's next batch."""
+    """The memory limit of a watch, which decides when it may take its next batch."""
 
     @property
     def has_previous(self) -> bool:
@@ -77,8 +77,8 @@ class OpenGate:
 class Cohort:
     """The watches whose progress is reported together, such as those of one stream.
 
-    :ivar behind: those that are behind.
-    :ivar groups: their number in each group, by its ``id``.
+    :ivar behind: the watches that are behind.
+    :ivar groups: the number of watches in each group, by its ``id``.
     """
 
     behind: set[Watch] = attrs.field(factory=set)
