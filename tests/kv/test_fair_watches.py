@@ -24,7 +24,7 @@ from txvbcast.wire.kv_operations import PutOp, encode_command
 from txvbcast.wire.messages import Mode
 
 CROWD = 100
-#: The node sends ten such values per reactor turn, and 120 more when writers pay.
+#: The node sends ten such values per reactor turn, and 30 more when writers pay, or 120 if it is congested.
 VALUE = bytes(watches.EVENTS_PER_TURN // 10 * watches.BYTES_PER_WORK)
 BUSY = with_prefix(b"busy/")
 
@@ -229,7 +229,9 @@ class CongestionTests(FairCase):
         for _ in range(20):
             while self.node.kv.is_congested():
                 self.assertTrue(turn(self.clock))
+            sent = len(self.calls)
             self.put(b"busy/a", VALUE)
+            self.assertLessEqual(len(self.calls) - sent, 30)
         self.clock.advance(0)
         self.assertEqual({tuple(sink.revisions) for sink in crowd}, {tuple(range(2, self.service.revision + 1))})
 
@@ -256,6 +258,7 @@ class CongestionTests(FairCase):
         self.fill()
         self.put(b"busy/a", VALUE)
         response = Deferred.fromCoroutine(self.service.execute(PutOp(b"busy/a", VALUE)))
+        self.assertNoResult(response)
         response.addCallback(lambda _: self.node.kv.is_congested())
         self.clock.advance(0)
         self.assertFalse(self.successResultOf(response))
