@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.test_many_watches import GAP, Sink
+from tests.tiers import cpu_bound, extended
 from txvbcast.config import KvConfig
 from txvbcast.core import participant
 from txvbcast.errors import Committed
@@ -39,6 +40,8 @@ class ShortHistory(Watcher):
         node.kv_config = KvConfig(history_bytes=4 * len(VALUE))
 
 
+@extended
+@cpu_bound
 class BackpressureCase(SynchronousTestCase):
     """The key history has room for two overwrites, and the watch backlog for another 40."""
 

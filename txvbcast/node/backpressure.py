@@ -17,8 +17,8 @@ from txvbcast.node.pacer import PAUSE_S
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.messages import Decide, Propose
 
-#: The longest wait of one flight or entry that is next in line. A node sends about a gigabyte in that time, and a write
-#: that follows a costly one still meets the default timeout.
+#: The longest wait of one flight or entry that is next in line. A node sends up to a gigabyte in that time, and a write
+#: that follows two costly ones still meets the default timeout.
 WAIT_S_MAX: Final = 2.0
 #: A master admits flights without waiting while the held ones exceed this size. Each also counts ``MESSAGE_BYTES``.
 HELD_BYTES_MAX: Final = 64 << 20
@@ -26,10 +26,10 @@ MESSAGE_BYTES: Final = 512
 
 
 class Backpressure:
-    """Decides when a node with congested watches takes its next log entry.
+    """The pace at which a node with congested watches takes log entries.
 
     A master holds only the messages that make it append a flight. The protocol lets later messages overtake them, as
-    it does when the master's disk is full, and a node's flights keep their order.
+    they do while the master waits for its disk, and a node's flights keep their order.
 
     :param step: passes an input to the replica.
     :ivar signals: for each key-value store, a function that returns whether its watches are congested.
@@ -116,6 +116,7 @@ class Backpressure:
 
         Their number doubles while they cause no congestion, so that steady writers cannot keep the queue in use.
         """
+        self._timer = self._clock.callLater(PAUSE_S, self._poll) if self.held else None
         view, now_s = self._view, self._clock.seconds()
         is_congested = self._is_congested()
         if is_congested:
@@ -129,7 +130,6 @@ class Backpressure:
                     break
                 self._admit(next(iter(self.held)))
             self._admitted_s, self._admitted_seq, self._window = now_s, view.tail, 2 * self._window
-        self._timer = self._clock.callLater(PAUSE_S, self._poll) if self.held else None
 
     def _admit(self, peer: int) -> None:
         messages = self.held.pop(peer)
