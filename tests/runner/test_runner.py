@@ -225,7 +225,8 @@ class RunnerTests(unittest.TestCase):
             class T(unittest.TestCase):
                 def test_computes_until_it_has_normal_priority(self):
                     os.sched_setaffinity(0, [{min(os.sched_getaffinity(0))}])
-                    while os.nice(0) > {os.nice(0)}: pass
+                    until_s = time.monotonic() + {WAIT_S}
+                    while os.nice(0) > {os.nice(0)}: self.assertLess(time.monotonic(), until_s)
             """
         self.add_module("sim/test_job", source)
         with subprocess.Popen(busy(WAIT_S), stdout=subprocess.DEVNULL) as other:
