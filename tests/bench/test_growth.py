@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from twisted.trial import unittest
 
 from tests.tiers import extended
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import turnover
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.growth import GrowthStage, grown_by
@@ -39,8 +42,13 @@ class TurnoverTests(unittest.SynchronousTestCase):
 
     def test_restart_does_not_wait_for_a_handback(self) -> None:
         with local_nodes() as nodes:
-            nodes.wait_until_settled()
-            nodes.cluster[1].api.send("POST", "/v1/master", body={"to": 2}, wait_s=60)
+
+            def has_moved() -> bool:
+                with suppress(CommandError):  # a move times out after three heartbeat timeouts
+                    nodes.cluster[1].api.send("POST", "/v1/master", body={"to": 2}, wait_s=60)
+                return nodes.cluster.master() == 2
+
+            nodes.cluster.wait("node 2 is master", has_moved, interval_s=0.5)
             self.assertGreater(restart(nodes), 0)
             self.assertTrue(nodes.cluster.settled())
 
