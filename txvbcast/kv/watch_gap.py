@@ -17,7 +17,7 @@ from txvbcast.wire.kv_values import KeyEvent
 
 
 def may_cross_gap(store: KvStore, key_range: KeyRange, revision: int) -> bool:
-    """Return whether a watch from a ``revision`` before the key history is worth a :class:`GapCrossing`."""
+    """Return whether a watch from a ``revision`` before the key history might resume without missing an event."""
     return key_range.is_single and revision >= store.uncompacted_from
 
 
