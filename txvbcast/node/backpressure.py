@@ -15,7 +15,7 @@ from txvbcast.core.inputs import Input, Received
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.pacer import PAUSE_S
 from txvbcast.runtime.clock import Clock, Timer
-from txvbcast.wire.messages import Decide, Propose
+from txvbcast.wire.messages import Decide, Order, Propose, Standing
 
 #: The longest wait of one flight or entry that is next in line. A node sends up to a gigabyte in that time, and a write
 #: that follows two costly ones still meets the default timeout.
@@ -49,6 +49,7 @@ class Backpressure:
         self._window = 1  # the number of flights to admit next
         self._paused_s: float | None = None  # since when the next entry has waited
         self._committed, self._committed_s = 0, 0.0  # the master's watermark, and since when it has held up an entry
+        self._change_seq = 0  # of the latest ORDER that changes a standing or the members
 
     def _is_congested(self) -> bool:
         for is_congested in self.signals:  # noqa: SIM110 - this runs for every entry, and a generator is slower
@@ -69,10 +70,26 @@ class Backpressure:
             now_s = self._clock.seconds()
             if self._paused_s is None:
                 self._paused_s = now_s
-            if not self._is_commit_overdue(now_s) and now_s < self._paused_s + WAIT_S_MAX:
+            if not (self._is_commit_overdue(now_s) or now_s >= self._paused_s + WAIT_S_MAX or self._lacks_change()):
                 return True
         self._paused_s = None
         return False
+
+    def on_change_ordered(self, order: Order) -> None:
+        """Let no entry wait until the log has this change of a standing or of the members."""
+        self._change_seq = order.seq
+
+    def _lacks_change(self) -> bool:
+        """Return whether this node's log lacks an absence or another change, whose commit may need this node.
+
+        An absence cannot wait for the watches, because its member may be paused at any moment. The master sends no
+        ORDERs to a follower that is far behind, so announcements count too.
+        """
+        view = self._view
+        absent = [k for k in view.member_ids if view.standing_of(k) is Standing.INACTIVE]
+        if view.is_away:
+            absent.append(view.node_id)
+        return view.tail < self._change_seq or not all(map(view.is_absence_applied, absent))
 
     def _is_commit_overdue(self, now_s: float) -> bool:
         """Return whether the master's entries have stopped committing, perhaps because this node lags."""

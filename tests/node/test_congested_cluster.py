@@ -1,0 +1,71 @@
+"""A cluster keeps its guarantees while nodes are congested, in simulations that force the congestion signal."""
+
+from __future__ import annotations
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from txvbcast.core import participant
+from txvbcast.errors import Committed
+from txvbcast.node import apply_loop
+from txvbcast.sim.world import World
+from txvbcast.wire.messages import Standing
+
+#: The interval of a congested node's polls. The production value would make these tests slow.
+POLL_S = 0.01
+PAYLOAD = b"k=" + bytes(1000)
+
+
+class LaggingFollowerTests(SynchronousTestCase):
+    """A follower discards ORDERs once two entries are waiting."""
+
+    def form(self, nodes: int) -> None:
+        self.patch(apply_loop, "FETCH_BYTES_MAX", 2 * len(PAYLOAD))
+        self.world = World(1, nodes)
+        self.world.run_until(self.world.quiet, 30.0, "the cluster is idle", every_s=0.05)
+        self.master = self.world.master()
+        self.followers = sorted(self.world.nodes.keys() - {self.master})
+        self.prompt_s = self.world.config.heartbeat.timeout_s / 2
+
+    def lag(self, *followers: int, writes: int = 10) -> None:
+        """Congest followers for good, and let their logs fall behind the master's."""
+        for node in followers:
+            self.world.nodes[node].driver.backpressure.signals = [lambda: True]
+            self.world.nodes[node].driver.slice_pause_s = POLL_S
+        for _ in range(writes):
+            self.world.submit(self.master, PAYLOAD, timeout_s=30.0)
+            self.world.run(0.03)
+        tail = self.world.nodes[self.master].driver.view.tail
+        self.assertTrue(all(self.world.nodes[node].driver.view.tail < tail for node in followers))
+
+    def announce(self, node: int) -> None:
+        """Announce an absence, check that the cluster records it promptly, and pause the node."""
+        begun = self.world.nodes[node].driver.absences.begin("migrate_out", expected_s=20.0)
+        self.world.run(self.prompt_s)
+        self.successResultOf(begun)
+        self.assertIs(self.world.nodes[node].driver.view.applied_table[node].standing, Standing.INACTIVE)
+        self.world.freeze(node)
+
+    def check_write(self, node: int) -> None:
+        outcome = self.world.submit(node, b"k=small")
+        self.world.run(self.prompt_s)
+        self.assertIsInstance(outcome.answer, Committed)
+
+    def test_follower_of_two_nodes_announces_without_waiting_for_its_watches(self) -> None:
+        self.form(2)
+        self.lag(*self.followers)
+        self.announce(*self.followers)
+        self.check_write(self.master)
+
+    def test_master_hands_over_although_all_followers_lag(self) -> None:
+        self.form(3)
+        self.lag(*self.followers)
+        self.announce(self.master)
+        self.assertIn(self.world.master(), self.followers)
+
+    def test_follower_catches_up_when_the_other_one_announces(self) -> None:
+        self.patch(participant, "LAGGING_BYTES_MAX", 2 * len(PAYLOAD))  # the master then sends it no ORDERs
+        self.form(3)
+        self.lag(self.followers[0], writes=30)
+        self.announce(self.followers[1])
+        tails = {node.driver.view.tail for node in self.world.nodes.values()}
+        self.assertEqual(len(tails), 1)
