@@ -5,9 +5,10 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.core import participant
-from txvbcast.errors import Committed
-from txvbcast.node import apply_loop
+from txvbcast.errors import Committed, Overloaded
+from txvbcast.node import apply_loop, backpressure
 from txvbcast.sim.world import World
+from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Standing
 
 #: The interval of a congested node's polls. The production value would make these tests slow.
@@ -31,8 +32,8 @@ class LaggingFollowerTests(SynchronousTestCase):
         for node in followers:
             self.world.nodes[node].driver.backpressure.signals = [lambda: True]
             self.world.nodes[node].driver.slice_pause_s = POLL_S
-        for _ in range(writes):
-            self.world.submit(self.master, PAYLOAD, timeout_s=30.0)
+        for number in range(writes):
+            self.world.submit(self.master, PAYLOAD + b"%d" % number, timeout_s=30.0)
             self.world.run(0.03)
         tail = self.world.nodes[self.master].driver.view.tail
         self.assertTrue(all(self.world.nodes[node].driver.view.tail < tail for node in followers))
@@ -69,3 +70,32 @@ class LaggingFollowerTests(SynchronousTestCase):
         self.announce(self.followers[1])
         tails = {node.driver.view.tail for node in self.world.nodes.values()}
         self.assertEqual(len(tails), 1)
+
+    def test_follower_that_has_lagged_for_long_rejects_transactions_until_it_has_caught_up(self) -> None:
+        """It would otherwise accept the writes of a user whose removal it has not fetched."""
+        self.form(3)
+        follower = self.followers[0]
+        self.lag(follower)
+        self.assertIsNone(self.world.submit(follower, b"k=early", timeout_s=60.0).answer)
+        self.world.run(backpressure.LAG_S_MAX * (1 + 1 / backpressure.LAG_SAMPLES))
+        for number in range(4):
+            self.assertIsInstance(self.world.submit(follower, b"late=%d" % number).answer, Overloaded)
+            self.world.run(backpressure.WAIT_S_MAX)
+        driver = self.world.nodes[follower].driver
+        forwarded = driver.submit("kv", put_payload("a", b""), timeout_s=60.0, origin=self.master)
+        driver.backpressure.signals = []
+        self.world.run_until(self.world.quiet, 5.0, "the cluster is idle", every_s=0.05)
+        self.successResultOf(forwarded)
+        self.check_write(follower)
+        self.world.check()
+
+    def test_follower_that_stays_a_little_behind_accepts_transactions(self) -> None:
+        self.form(3)
+        follower = self.followers[0]
+        self.world.nodes[follower].driver.backpressure.signals = [lambda: True]
+        self.world.nodes[follower].driver.slice_pause_s = POLL_S
+        self.world.submit(self.master, b"k=first")
+        for _ in range(6):
+            self.assertIsNone(self.world.submit(follower, b"k=next", timeout_s=60.0).answer)
+            self.world.run(backpressure.WAIT_S_MAX + 0.1)
+            self.assertTrue(self.world.nodes[follower].driver.backlog.is_active)
