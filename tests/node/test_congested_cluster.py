@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from random import Random
+
+import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.core import participant
 from txvbcast.errors import Committed, Overloaded
 from txvbcast.node import apply_loop, backpressure
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.options import Options
+from txvbcast.sim.slices import SlowApplies
+from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Standing
@@ -99,3 +109,64 @@ class LaggingFollowerTests(SynchronousTestCase):
             self.assertIsNone(self.world.submit(follower, b"k=next", timeout_s=60.0).answer)
             self.world.run(backpressure.WAIT_S_MAX + 0.1)
             self.assertTrue(self.world.nodes[follower].driver.backlog.is_active)
+
+
+class RandomCongestion(SlowApplies):
+    """Congests each node for half of the time, until the faults end. The checks allow for it as for slices.
+
+    :ivar holds: the number of steps that a node has taken while it held messages.
+    :ivar pauses: likewise, while an entry was waiting.
+    """
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, longest_s=1.0)
+        self.holds = self.pauses = 0
+        self._periods = Random(f"congestion {seed}")
+        self._is_over = False
+
+    def on_world(self, world: Cluster) -> None:
+        self.world, world.longest_apply_s = world, 1.0
+
+    def on_life(self, node: SimNode) -> None:
+        is_on, until_s = False, 0.0
+
+        def is_congested() -> bool:
+            nonlocal is_on, until_s
+            if (now_s := self.world.clock.seconds()) >= until_s:
+                is_on, until_s = not is_on, now_s + self._periods.uniform(0.0, self._periods.choice((0.02, 0.2, 1.0)))
+            return is_on and not self._is_over
+
+        node.driver.backpressure.signals, node.driver.slice_pause_s = [is_congested], POLL_S
+
+    def on_step(self, node: SimNode, event: object, effects: object) -> None:
+        self.holds += bool(node.driver.backpressure.held)
+        self.pauses += node.driver.backpressure.is_paused
+
+    def on_fault(self, what: str) -> None:
+        self._is_over |= what == "peace"
+
+
+@extended
+@cpu_bound
+class RandomRunTests(SynchronousTestCase):
+    def run_seeds(self, seeds: Iterable[int], count: int, has_bookings: bool) -> None:
+        """Run the first ``count`` seeds whose verdict does not depend on the speed of the nodes."""
+        self.patch(backpressure, "PAUSE_S", POLL_S)
+        self.patch(apply_loop, "FETCH_BYTES_MAX", 3000)
+        runs = []
+        for seed in seeds:
+            options = Options.draw(seed)
+            if options.lasting or options.starved or options.platforms or bool(options.bookings) != has_bookings:
+                continue
+            runs.append(RandomCongestion(seed))
+            options = attrs.evolve(options, rate=min(options.rate, 40), seconds=min(options.seconds, 12), aimed=False)
+            Swarm(seed, options, runs[-1:]).run()
+            if len(runs) == count:
+                break
+        self.assertGreater(min(sum(run.holds for run in runs), sum(run.pauses for run in runs)), 0)
+
+    def test_invariants_hold_under_faults(self) -> None:
+        self.run_seeds(range(1000), 30 if THOROUGH else 2, has_bookings=False)
+
+    def test_no_seat_is_sold_twice(self) -> None:
+        self.run_seeds(range(1000), 15 if THOROUGH else 1, has_bookings=True)
