@@ -19,7 +19,7 @@ from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.kv import decode_operations
 from txvbcast.wire.kv_operations import UpdateLeases
-from txvbcast.wire.messages import Forward, Grant, Handoff, Order, QuorumCheck, Read, Start, Stored
+from txvbcast.wire.messages import Fetch, Forward, Grant, Handoff, Order, QuorumCheck, Read, Start, Stored
 
 #: The moments that a node's effect or outgoing message marks.
 MARKS: Final[dict[type, str]] = {
@@ -31,6 +31,7 @@ MARKS: Final[dict[type, str]] = {
     Stored: "write",
     Read: "request",
     Forward: "request",
+    Fetch: "fetch",
     ReadLog: "transfer",
     ReadSnapshot: "transfer",
     Install: "transfer",
@@ -46,10 +47,11 @@ MOMENTS: Final = {
     "request": "isolated",
     "write": "left_behind",
     "transfer": "links_reset",
+    "fetch": "suspended",
     "expiry": "disks_slow",
 }
 #: The moments that occur only during the recovery from another fault.
-AFTERMATH: Final = ("term", "resumption", "transfer")
+AFTERMATH: Final = ("term", "resumption", "transfer", "fetch")
 #: The longest wait for a moment or a recovery, in heartbeat timeouts.
 WAIT_TIMEOUTS: Final = 10
 USUAL_FAULT_SHARE: Final = 0.5

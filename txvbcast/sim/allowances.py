@@ -11,7 +11,7 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.cpu import STEP_S
 from txvbcast.sim.machines import MachineFaults, Machines
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.scarcity import Scarcity
+from txvbcast.sim.scarcity import LOAD_MAX, WRITE_TIMEOUT_S, Scarcity
 
 #: The time to recover from several faults at once: heartbeat timeouts, plus a multiple of the injected slowness.
 RECOVERY_TIMEOUTS = 10
@@ -41,12 +41,16 @@ class Allowances:
         self._timeout_s = world.config.heartbeat.timeout_s
         self._faults: dict[int, set[MachineFaults]] = {}
         self._backlog_s: dict[int, float] = {}
+        self._recovered_s: dict[int, float] = {}  # when each machine last had to be current
         self.reset()
 
     def reset(self) -> None:
         """Forget the faults that have ended."""
         self._faults = {node_id: set() for node_id in self._machines.faults}
         self._backlog_s = dict.fromkeys(self._faults, 0.0)
+        current = (k for k in self._machines.connected() - self._machines.cut_nodes() if self.load(k) <= LOAD_MAX)
+        now_s = self._world.clock.seconds()
+        self._recovered_s.update({k: now_s for k in current if not self._machines.faults[k].active()})
         self.leaders.clear()
         self.note_faults()
 
@@ -121,12 +125,21 @@ class Allowances:
                 STEP_S * STEPS_PER_ENTRY * (len(world.applied[tail:]) + len(node.cpu.waiting)) / scarcity.cpu_quota
             )
         if scarcity.bytes_per_s:
-            size_bytes = log_bytes(world, tail) + world.network.queued_bytes(node_id)
-            size_bytes += sum(_waiting_bytes(other) for other in world.alive if other is not node)
+            size_bytes = log_bytes(world, tail)
             if any(disk.begin > tail for disk in world.disks.values()):
                 size_bytes += scarcity.ballast_bytes + sum(len(each.payload) for each in world.outcomes)
+            queued_bytes = world.network.queued_bytes(node_id)
+            queued_bytes += sum(_waiting_bytes(other) for other in world.alive if other is not node)
+            # Nodes that fill a link with copies must not gain time by it.
+            size_bytes += min(queued_bytes, size_bytes + self._offered_bytes(node_id))
             work_s += size_bytes / scarcity.bytes_per_s
         return work_s / (1 - self.load(node_id))
+
+    def _offered_bytes(self, node_id: int) -> int:
+        """Return the size of the writes that clients have submitted, and that may not have reached a machine yet."""
+        since_s = max(0.0, self._recovered_s.get(node_id, 0.0) - WRITE_TIMEOUT_S)
+        steady_bytes = round(self._scarcity.load_bytes_per_s * (self._world.clock.seconds() - since_s))
+        return steady_bytes + sum(len(each.payload) for each in self._world.outcomes if each.began_s >= since_s)
 
 
 def _waiting_bytes(node: SimNode) -> int:

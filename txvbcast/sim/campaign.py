@@ -49,6 +49,8 @@ class Result:
     :ivar standings: the number of reported changes of a member's status, by new status.
     :ivar marks: the coverage probes (markers in rare code paths) that the run hit.
     :ivar exemptions: how often each limit of the product excused the cluster. ``none`` counts the full verdicts.
+    :ivar checks_due: how often each check that can be skipped was due.
+    :ivar checks_skipped: how often it was skipped.
     """
 
     seed: int
@@ -64,6 +66,8 @@ class Result:
     epochs: int = 0
     marks: frozenset[CoverageProbe] = frozenset()
     exemptions: Mapping[str, int] = attrs.field(factory=dict)
+    checks_due: Mapping[str, int] = attrs.field(factory=dict)
+    checks_skipped: Mapping[str, int] = attrs.field(factory=dict)
 
     @property
     def lost(self) -> bool:
@@ -117,6 +121,16 @@ class CampaignResult:
         return reached
 
 
+def skipped_checks(results: Iterable[Result]) -> str:
+    """Describe how often these runs skipped each check, as in ``service 3 of 20 (15%)``."""
+    due, skipped = Counter[str](), Counter[str]()
+    for result in results:
+        due.update(result.checks_due)
+        skipped.update(result.checks_skipped)
+    shares = (f"{name} {skipped[name]} of {due[name]} ({skipped[name] / due[name]:.0%})" for name in sorted(due))
+    return ", ".join(shares) or "none"
+
+
 #: A function that simulates a seed. Its second argument says whether this is a soak run.
 Task = Callable[[int, bool], Result]
 
@@ -154,6 +168,8 @@ def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = (), op
         counters.epochs,
         reach.reached,
         world.exemptions,
+        world.checks_due,
+        world.checks_skipped,
     )
 
 
@@ -184,11 +200,16 @@ class _CriticalEvents:
 # --- workers ------------------------------------------------------------------------------
 
 
-def _work(pipe: Connection, soak: bool, task: Task) -> None:
-    """Run a worker's main loop: receive seeds and send results until the pipe closes."""
+def prepare_process() -> None:
+    """Set up a process that only simulates seeds: discard its log, and tune its garbage collector."""
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
     gc.freeze()  # exclude the imported modules from garbage collection
     gc.set_threshold(GARBAGE_OBJECTS)  # collect rarely, since each simulated cluster is freed as a whole
+
+
+def _work(pipe: Connection, soak: bool, task: Task) -> None:
+    """Run a worker's main loop: receive seeds and send results until the pipe closes."""
+    prepare_process()
     with suppress(EOFError):
         while True:
             pipe.send(task(pipe.recv(), soak))

@@ -51,6 +51,8 @@ class Cluster:
     :ivar dedup_limits: the limits of the deduplication tables. Set them before any node starts, as in a watcher's
         ``on_world``.
     :ivar exemptions: how often each limit of the product has excused the cluster; see :mod:`txvbcast.sim.verdict`.
+    :ivar checks_due: how often each check that can be skipped was due.
+    :ivar checks_skipped: how often it was skipped.
     :ivar given_up: the members whose disk an operator has declared lost.
     :ivar lost_disks: the nodes' former disks, as they were when they were replaced.
     :ivar reverted_disks: the IDs of the disks that were replaced by an earlier copy of themselves.
@@ -99,6 +101,8 @@ class Cluster:
         self.leases_config = LeasesConfig()
         self.dedup_limits = DEDUP_LIMITS
         self.exemptions: Counter[str] = Counter()
+        self.checks_due: Counter[str] = Counter()
+        self.checks_skipped: Counter[str] = Counter()
         self.mean_sync_s = sum(disk_s) / 2
         self.longest_apply_s = 0.0  # of one transaction
         self.given_up: set[int] = set()
@@ -154,6 +158,11 @@ class Cluster:
     def violated(self, violation: Violation) -> None:
         """Raise ``violation`` in a separate call from the virtual clock, so that no Deferred can swallow it."""
         self.clock.post(0.0, _raise, violation)
+
+    def count_check(self, name: str, is_skipped: bool) -> None:
+        """Count a check that is due, for the summary of a run."""
+        self.checks_due[name] += 1
+        self.checks_skipped[name] += is_skipped
 
     def note(self, fault: str) -> None:
         """Report an injected fault to the watchers, as one line of text."""

@@ -844,7 +844,24 @@ def left(injector: FaultInjector, node_id: int) -> None:
 
 @_fault
 def moved(injector: FaultInjector, node_id: int) -> None:
-    """Request a handover to this node, as an operator would."""
+    """Request a handover to this node, as an operator would. Sometimes the node lags, and clients write meanwhile."""
+    world, random = injector.world, injector.random
+    master, timeout_s = world.master(), world.config.heartbeat.timeout_s
+    if master not in (0, node_id) and random.random() < 0.5:
+        world.disk_factor[node_id] = random.uniform(0.5, 2.5) * timeout_s / world.mean_sync_s
+        injector.later(timeout_s / 4, world.disk_factor.update, {node_id: 1.0})
+        _write(injector, master)
+        for other in world.serving:
+            injector.later(random.uniform(0.0, timeout_s), _write, injector, other)
+    _request_handover(injector, node_id)
+
+
+def _write(injector: FaultInjector, node_id: int) -> None:
+    if node_id in injector.world.serving and injector.able(node_id) and not injector.faults_stopped:
+        injector.world.submit(node_id, b"during a handover %d" % len(injector.world.outcomes))
+
+
+def _request_handover(injector: FaultInjector, node_id: int) -> None:
     asked = injector.random.choice(list(injector.world.nodes))
     if injector.knows(asked, node_id):
         moving = injector.world.nodes[asked].driver.move_master(node_id)
@@ -872,6 +889,6 @@ def _repeat_handovers(injector: FaultInjector, absent: int, moves: int) -> None:
     world = injector.world
     to = injector.random.choice([other for other in injector.others(absent) if other != world.master()] or [absent])
     if injector.able(to) and to in world.serving:
-        moved(injector, to)
+        _request_handover(injector, to)
         world.submit(to, b"%.6f" % world.clock.seconds())
     injector.later(injector.world.config.heartbeat.interval_s, _repeat_handovers, injector, absent, moves - 1)

@@ -70,7 +70,7 @@ class KvClients(Watcher):
         self._acknowledged: list[tuple[bytes, str, Committed]] = []
         self._is_stopped = False
         self.rate = min(2 * options.rate, RATE_MAX)
-        self.watchers = (self._check, self._leases, self)
+        self.watchers = (self._check, self._leases.suspensions, self._leases, self)
         self.on_acknowledged: Callable[[SimNode], None] = lambda node: None
         weights: dict[Request, float] = {
             self._get: 3,
@@ -289,13 +289,13 @@ class KvClients(Watcher):
     # --- leases and watches ---
 
     async def _ask_lessor(self, node: SimNode, lease: int, renews: bool) -> None:
-        service, asked_s = self._services[node], self.world.clock.seconds()
+        service, request = self._services[node], self._leases.suspensions.now()
         timeout_s = self._random.choice([None, self._timeout_s()])
         if renews:
             time = await self._leases.renewing(node, lease, service.keep(lease, timeout_s))
         else:
             time = await service.look_up(lease, timeout_s)
-        self._leases.check_response(node, lease, asked_s, time, renews)
+        self._leases.check_response(node, lease, request, time, renews)
 
     async def _tend_watches(self, node: SimNode) -> None:
         """Open a watch on a node, resume another node's watch there, or change how a client reads its watch."""

@@ -34,6 +34,10 @@ CRITICAL_MAGNITUDES = (-1.0, 0.0)
 #: The part of its time that remains to a run on thin links after the migration with which it begins.
 AFTER_MIGRATION = 0.5
 
+#: The fraction of the rounds beyond the product's limits that stay so. The others are repaired until they are within.
+HOPELESS_SHARE = 0.25
+#: The time for which the faults stay beyond those limits before such a repair.
+OUTAGE_S = 2.5
 #: The kinds of fault: the fields of a machine's faults, the loss of its connections, and announcements.
 KINDS = (*attrs.fields_dict(MachineFaults), "connections_dropped", "announced")
 
@@ -100,14 +104,31 @@ class LastingFaults:
         for step in steps:
             step()
             world.run(random.choice([0.0, 0.002, 0.02, 0.3, 1.0]))
+        self._avoid_limits()
         silence = self._silence if self._has_announced and not verdict.may_take_votes else None
         margin_s = silence.margin_s(began_s, verdict.allowances) if silence else 0.0
-        exemption = verdict.check(lambda nodes: random.choice([nodes, [random.choice(nodes)]]))
+        exemption = self._judge(lambda nodes: random.choice([nodes, [random.choice(nodes)]]))
+        is_compared = False
         if silence and exemption is not Exemption.LONG_STOPS:
             silence.add_round(began_s, margin_s)
+            is_compared = self._compared is not None
         elif silence and not self._scarcity.scarce_nodes:
             silence.compare_standstill(verdict)
+            is_compared = True
+        if self._has_announced:
+            world.count_check("silent replay", not is_compared)
         return exemption
+
+    def _judge(self, choose_writers: Callable[[list[int]], Sequence[int]] = list) -> Exemption | None:
+        return self._verdict.check(choose_writers)
+
+    def _avoid_limits(self) -> None:
+        """Usually end faults of machines until the cluster must serve, because an excused round shows little."""
+        if self._verdict.limit() and self._active_faults() and self._random.random() >= HOPELESS_SHARE:
+            self._world.run(OUTAGE_S)
+            while self._verdict.limit() and (active := self._active_faults()):
+                node_id, kind = self._random.choice(active)
+                self._repair(node_id, kind)
 
     def _run_rounds(self, seconds: float) -> None:
         world, random = self._world, self._random
@@ -115,13 +136,15 @@ class LastingFaults:
         while world.clock.seconds() < seconds:
             steps = random.choices([self._impair_some, self._repair_some], [3, 1], k=random.randint(1, 3))
             exemption = self._run_round([*steps[1:], self._repair_some] if exemption else steps)
+            if exemption is Exemption.OVERLOAD and not self._active_faults():
+                break  # no repair ends that
         self._repair_all()
 
     def _repair_all(self) -> None:
         for node_id in self._world.present:
             self._machines.repair(node_id)
             self._end_absence(node_id)
-        self._verdict.check()
+        self._judge()
 
     def _migrate(self) -> None:
         """Let a machine with a thin link stutter, pause until it has a large backlog, and return with interruptions."""
@@ -191,17 +214,22 @@ class LastingFaults:
 
     def _repair_some(self) -> None:
         """End one kind of fault, on one machine or on all."""
-        active = [(k, kind) for k, faults in self._machines.faults.items() for kind in faults.active()]
-        active += [(k, "announced") for k in self._ends]
+        active = [*self._active_faults(), *((k, "announced") for k in self._ends)]
         if not active:
             return
         one, kind = self._random.choice(active)
         for node_id in [one] if self._random.random() < 0.3 else [k for k, each in active if each == kind]:
-            self._world.note(f"repaired at node {node_id}: {kind}")
-            if kind == "announced":
-                self._end_absence(node_id)
-            else:
-                self._change(node_id, {kind: getattr(MachineFaults(), kind)})
+            self._repair(node_id, kind)
+
+    def _active_faults(self) -> list[tuple[int, str]]:
+        return [(k, kind) for k, faults in self._machines.faults.items() for kind in faults.active()]
+
+    def _repair(self, node_id: int, kind: str) -> None:
+        self._world.note(f"repaired at node {node_id}: {kind}")
+        if kind == "announced":
+            self._end_absence(node_id)
+        else:
+            self._change(node_id, {kind: getattr(MachineFaults(), kind)})
 
     def _change(self, node_id: int, changes: dict[str, Any]) -> None:
         self._machines.change(node_id, **changes)

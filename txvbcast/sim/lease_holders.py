@@ -16,7 +16,8 @@ from twisted.python.failure import Failure
 
 from txvbcast.config import LeasesConfig
 from txvbcast.errors import Committed
-from txvbcast.kv.lessor import TAKEOVER_KINDS, Lessor
+from txvbcast.kv.lessor import Lessor
+from txvbcast.sim.checks.suspensions import Renewal, Suspensions
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -31,48 +32,48 @@ from txvbcast.wire.kv_operations import (
     encode_command,
 )
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.messages import Entry, Flight, LeaseTime, Mode, Standing
+from txvbcast.wire.messages import Entry, Flight, LeaseTime, Mode
 
 #: The TTL of every lease. Holders renew three times per TTL.
 TTL_S: Final = 3
 #: The longest time for which a lease's expiry can be suspended while its holder's node is absent.
 HOLD_MAX_S: Final = 8.0
-#: The longest time that the master may take to commit an expiry that it decided before the holder's absence began.
-DECIDED_S: Final = 2.5
 
 
 @attrs.define(eq=False)
 class Holder:
     """A client that holds a lease and runs on a node's machine.
 
-    :ivar until_s: the time until which the client may rely on its lease, or 0 if it has none.
+    :ivar renewal: its latest successful request, or None if it has no lease.
     :ivar expired_s: the time at which the lease expired.
     """
 
     node: SimNode
     lease: int
-    until_s: float = 0.0
+    renewal: Renewal | None = None
     expired_s: float = inf
 
 
 class Holders(Watcher):
     """A watcher that runs a lease holder for each node, and checks every lease expiry.
 
-    :param is_slow: whether machines may be slow. An expiry from before an absence may then commit at any time.
+    :param hold_max_s: the cluster's ``leases.hold_max``, or None to leave it as it is.
     """
 
-    def __init__(self, is_slow: bool = False) -> None:
-        self._is_slow = is_slow
+    def __init__(self, hold_max_s: float | None = HOLD_MAX_S) -> None:
+        self._hold_max_s = hold_max_s
+        self._suspensions = Suspensions()
         self._numbers = iter(range(1, 1 << 31))
         self._holders: dict[int, Holder] = {}
         self._seen = 0
         self.ended = 0
 
     def on_world(self, world: Cluster) -> None:
-        """Shorten the time for which absences suspend a lease, unless the run must notice a needless suspension."""
         super().on_world(world)
-        if not self._is_slow:
-            world.leases_config = LeasesConfig(hold_max_s=HOLD_MAX_S)
+        world.watchers.add(self._suspensions)
+        self._suspensions.on_world(world)
+        if self._hold_max_s is not None:
+            world.leases_config = LeasesConfig(hold_max_s=self._hold_max_s)
 
     def on_life(self, node: SimNode) -> None:
         """Schedule the start of the node's lease holder."""
@@ -83,13 +84,13 @@ class Holders(Watcher):
         """Request a new lease, and keep renewing it once it is granted."""
         holder = Holder(node, next(self._numbers))
         self._holders[holder.lease] = holder
-        asked_s = self.world.clock.seconds()
+        request = self._suspensions.now()
 
         def granted(answer: Committed | Failure) -> None:
             if isinstance(answer, Failure) or decode_outcome(answer.result).failure:
                 node.clock.callLater(1.0, self._begin, node, clock)
                 return
-            holder.until_s = asked_s + TTL_S
+            holder.renewal = request
             key = encode_command(PutOp(b"%d" % holder.lease, b"", holder.lease))
             node.driver.submit("kv", key).addErrback(lambda failure: None)
             self._renew(holder, clock)
@@ -98,15 +99,15 @@ class Holders(Watcher):
         node.driver.submit("kv", grant, Mode.BROADCAST, TTL_S).addBoth(granted)
 
     def _renew(self, holder: Holder, clock: Lessor) -> None:
-        asked_s = self.world.clock.seconds()
+        request = self._suspensions.now()
 
         def renewed(answer: LeaseTime | Failure) -> None:
             if isinstance(answer, Failure) or not answer.full_s:
                 holder.node.clock.callLater(0.1, self._begin, holder.node, clock)
                 return
-            if holder.expired_s < asked_s and holder.lease in self._holders:
+            if holder.expired_s < request.asked_s and holder.lease in self._holders:
                 self.world.violated(Violation(f"invariant 44: node {holder.node.node_id} renewed an expired lease"))
-            holder.until_s = asked_s + TTL_S
+            holder.renewal = request
             holder.node.clock.callLater(TTL_S / 3, self._renew, holder, clock)
 
         clock.keep(holder.lease).addBoth(renewed)
@@ -130,26 +131,22 @@ class Holders(Watcher):
                 for lease in command.leases if isinstance(command, ExpireLeases) else command.expired:
                     self.ended += 1
                     if lease in self._holders:
-                        self._check(self._holders[lease], node)
+                        self._check(self._holders[lease])
 
     def _on_grant(self, lease: int) -> None:
         """Let an expired lease be granted again, because the holder in a reverted machine reuses IDs."""
         if self.world.lossy and lease in self._holders:
             self._holders[lease].expired_s = inf
 
-    def _check(self, holder: Holder, node: SimNode) -> None:
+    def _check(self, holder: Holder) -> None:
         now_s = holder.expired_s = self.world.clock.seconds()
-        if now_s < holder.until_s:
+        if holder.renewal is None:
+            return
+        if (early_s := holder.renewal.asked_s + TTL_S - now_s) > 0:
             raise Violation(
-                f"invariant 31: the lease of a client on node {holder.node.node_id} expired "
-                f"{holder.until_s - now_s:.3f} s early"
+                f"invariant 31: the lease of a client on node {holder.node.node_id} expired {early_s:.3f} s early"
             )
-        member = node.driver.replica.peers[holder.node.node_id].core
-        away_s = node.clock.seconds() - member.since_s
-        is_held = member.standing is Standing.INACTIVE and member.kind not in TAKEOVER_KINDS and not member.stalled_disk
-        is_held = is_held and (holder.node.running or not member.is_copying)
-        if is_held and not self._is_slow and DECIDED_S < away_s < HOLD_MAX_S:
-            raise Violation(f"a lease expired during the announced absence of its holder's node {holder.node.node_id}")
+        self._suspensions.check_expiry(holder.lease, TTL_S, holder.renewal)
 
 
 def _commands(flight: Flight) -> Iterator[object]:

@@ -8,13 +8,15 @@ from txvbcast.core.membership_table import next_disk_id
 from txvbcast.errors import Unsafe
 from txvbcast.sim.checks.bootstraps import Bootstraps
 from txvbcast.sim.faults import NODES_MAX, FaultInjector
-from txvbcast.sim.reverts import Reverts, VmSnapshot
+from txvbcast.sim.reverts import HISTORY_INVARIANTS, Reverts, VmSnapshot
 from txvbcast.sim.verdict import Exemption
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 
-#: The invariants that hold even if the nodes no longer agree on who the members are.
-DETECTION = frozenset({33, 34, 35, 47, 48})
+#: The invariants that may fail once the nodes disagree on who the members are: those of the history, and progress.
+SPLIT_INVARIANTS = HISTORY_INVARIANTS | {15, 25, 29, 30, 31, 38, 40, 44, 46}
+#: The fraction of reverts after which a member that joined later is cut from one of the reverted machines.
+CUT_SHARE = 0.6
 #: The time within which healthy machines must complete a membership change.
 CHANGE_S = 30.0
 
@@ -27,16 +29,21 @@ class MemberReverts(Reverts):
         self._bootstraps = Bootstraps()
         self._removed: dict[int, VmSnapshot] = {}
         self._has_later_changes = False
+        self._later_members: list[int] = []
         self._watch(self._bootstraps)
 
     def exemption(self, violation: Violation) -> Exemption | None:
-        if violation.invariant in DETECTION:
-            return None
+        if violation.invariant not in SPLIT_INVARIANTS:
+            return super().exemption(violation)
         if self._bootstraps.has_missed_members:
             return Exemption.LATER_MEMBERS_UNLINKED
         if self._has_lost_all_copies and self._has_later_changes:
             return Exemption.ALL_COPIES_REVERTED
         return super().exemption(violation)
+
+    def _end_excuses(self) -> None:
+        super()._end_excuses()
+        self._bootstraps.has_missed_members = False
 
     def _choose_victims(self) -> list[int]:
         for _ in range(self._random.choice([0, 1, 1, 2, 3])):
@@ -51,9 +58,11 @@ class MemberReverts(Reverts):
         if count:
             self._repair_all()
             self._await(world.settled)
+        earlier = set(world.present)
         for _ in range(count):
             self._change_members()
             self._has_later_changes = True
+        self._later_members = sorted(world.present.keys() - earlier)
         self._removed = {k: self._snapshots.pop(k) for k in sorted(world.removed) if k in self._snapshots}
 
     def _draw_change(self) -> ChangeMember:
@@ -74,8 +83,10 @@ class MemberReverts(Reverts):
         world.change_member(asked, change).addErrback(lambda failure: failure.trap(Unsafe)).addCallback(results.append)
         self._await(lambda: bool(results) and world.settled())
         self._machines.on_members_changed()
-        table = world.nodes[world.master()].driver.view.table
-        self._verdict.on_members_changed({member.node_id for member in table.members if member.role is Role.LEARNER})
+        learners = self._verdict.learners
+        if results != [Unsafe]:
+            learners = learners | {change.member} if change.role is Role.LEARNER else learners - {change.member}
+        self._verdict.on_members_changed(learners)
 
     def _await(self, condition: Callable[[], bool]) -> None:
         world = self._world
@@ -89,9 +100,13 @@ class MemberReverts(Reverts):
         super()._note_losses(is_detected and not self._has_later_changes)
 
     def _resume(self, has_generation: bool) -> None:
-        world = self._world
+        world, random = self._world, self._random
+        if self._later_members and self._snapshots and random.random() < CUT_SHARE:
+            later, first = random.choice(self._later_members), min(self._snapshots)  # the first to claim an epoch
+            world.note(f"cut_from at node {later}: {first}")
+            self._change(later, {"cut_from": first})
         for node_id, snapshot in self._removed.items():
-            if self._random.random() < 0.5:
+            if random.random() < 0.5:
                 world.note(f"reverted_removed at node {node_id}")
                 disk_id = next_disk_id(snapshot.disk.disk_id, str(world.clock.calls))
                 world.revert(node_id, snapshot.disk.copy(disk_id))

@@ -32,33 +32,20 @@ from txvbcast.wire.messages import Mode
 
 #: The faults that add and remove members. ``Options.comings`` enables them independently of the other faults.
 MEMBER_FAULTS = frozenset({"joined", "left"})
-#: The fault that makes disks lose committed entries, the kinds of fault injected in runs that include it, and the
-#: fraction of all runs that include it.
+#: The fault that makes disks lose committed entries, and the kinds of fault injected in runs that include it.
 LOSSY_FAULT = "rolled_back"
 LOSSY_RUN_FAULTS = ("crashed", "isolated", LOSSY_FAULT, "split")
-LOSSY_SHARE = 0.06
-#: The fault of the runs that check progress during confirmed absences, and the fraction of all runs that do so.
+#: The fault of the runs that check progress during confirmed absences.
 CONFIRMED_FAULT = "queued"
-CONFIRMED_SHARE = 0.06
-#: The fault of the runs that check progress while inactive nodes keep running, and the fraction of such runs.
+#: The fault of the runs that check progress while inactive nodes keep running.
 EVACUATION_FAULT = "evacuated"
-EVACUATION_SHARE = 0.06
 #: The faults that affect links but not datagrams, and the fraction of runs that have some in addition to their others.
 LINK_FAULTS = ("connections_dropped", "small_mtu", "tcp_blocked")
 LINK_SHARE = 0.3
-#: The fraction of runs whose faults last until the cluster's progress has been checked.
-LASTING_SHARE = 0.4
-#: The fraction of those runs that have the usual cluster sizes and quorum rules.
+#: The fraction of the runs with lasting faults that have the usual cluster sizes and quorum rules.
 DEFAULTS_SHARE = 0.7
-#: The fraction of those runs in which machines are also reverted to VM snapshots.
-REVERTS_SHARE = 0.4
-#: The fraction of the runs with reverts in which members also join and leave.
-MEMBER_REVERTS_SHARE = 0.6
-#: The share of runs with overlapping operations of a platform, and of the other runs whose absences have traits.
-PLATFORM_SHARE = 0.1
+#: The fraction of runs whose absences have traits, apart from those that always have them.
 TRAITS_SHARE = 0.4
-#: The fraction of the remaining runs in which the master is throttled, or its usual successor is slow.
-STARVED_SHARE = 0.12
 #: The fraction of runs whose clients also compact the key-value store and defragment their nodes.
 COMPACTIONS_SHARE = 0.2
 #: The fraction of runs with clients of the key-value store, and of those with passing faults that also aim some.
@@ -77,10 +64,19 @@ THIN_QUEUE_BYTES = 500_000
 #: The ``leases.hold_max`` whose end a verdict can await, and the fraction of runs with lasting faults that have it.
 SHORT_HOLD_S = 1.5
 SHORT_HOLD_SHARE = 0.7
-#: The fraction of all runs in which rivals compete for seats.
-BOOKINGS_SHARE = 0.2
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
+#: The kind of run for each seed, in turn, so that even a short campaign has every kind. The length is a prime, so
+#: that every nth seed has them all too.
+ROTATION = (
+    *("passing", "platforms", "passing", "passing", "passing", "bookings", "passing", "passing", "lasting"),
+    *("member reverts", "passing", "bookings", "starved", "lasting", "confirmed", "lossy", "bookings", "passing"),
+    *("passing", "reverts", "evacuations", "lasting", "bookings", "starved", "member reverts", "lasting", "platforms"),
+    *("passing", "bookings", "confirmed", "member reverts", "lasting", "starved", "passing", "bookings", "passing"),
+    *("reverts", "lossy", "lasting", "bookings", "evacuations"),
+)
+#: The situations of the ``starved`` runs. Each group has its turn, and within it each situation.
+SITUATIONS = (MOVING, STAYING, OCCASIONS)
 
 
 @attrs.frozen
@@ -218,21 +214,24 @@ class Options:
             checkpoint_ms=None if soak else Random(f"lease checkpoints {seed}").choice([None, None, 300, 700]),
             pin_s=None if soak else Random(f"log pins {seed}").choice([None, None, 0.2, 1.0]),
         )
-        if may_book and not soak and (bookings := Random(f"booking mode {seed}")).random() < BOOKINGS_SHARE:
-            return options._draw_bookings(bookings)
-        if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE:
-            return options.with_lossy_disks()
-        if not soak and Random(f"confirmed absences {seed}").random() < CONFIRMED_SHARE:
-            return options.with_confirmed_absences()
-        if not soak and Random(f"evacuations {seed}").random() < EVACUATION_SHARE:
-            return options.with_evacuations()
-        if not soak and (lasting := Random(f"lasting faults {seed}")).random() < LASTING_SHARE:
-            return options._draw_lasting(lasting)
-        if not soak and (platforms := Random(f"platforms {seed}")).random() < PLATFORM_SHARE:
-            return options.with_platform_operations(rolls_back=platforms.random() < 0.2)
-        if not soak and (starved := Random(f"starved masters {seed}")).random() < STARVED_SHARE:
-            situation = starved.choice(starved.choice([MOVING, STAYING, OCCASIONS]))
-            return options.with_starved_master(situation, nodes=starved.choice([3, 3, 4, 5]))
+        turn, slot = divmod(seed, len(ROTATION))
+        match kind := "passing" if soak else ROTATION[slot]:
+            case "bookings" if may_book:
+                return options._draw_bookings(Random(f"booking mode {seed}"))
+            case "lossy":
+                return options.with_lossy_disks()
+            case "confirmed":
+                return options.with_confirmed_absences()
+            case "evacuations":
+                return options.with_evacuations()
+            case "lasting" | "reverts" | "member reverts":
+                return options._draw_lasting(Random(f"lasting faults {seed}"), kind)
+            case "platforms":
+                return options.with_platform_operations(rolls_back=Random(f"platforms {seed}").random() < 0.2)
+            case "starved":
+                group = SITUATIONS[ROTATION[:slot].count(kind) % len(SITUATIONS)]
+                size = Random(f"starved masters {seed}").choice([3, 3, 4, 5])
+                return options.with_starved_master(group[turn % len(group)], size)
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
             options = options.with_scarcity(Scarcity.draw(scarce, nodes))
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
@@ -263,14 +262,14 @@ class Options:
         quiet = attrs.evolve(self, rate=1.0, retries=0.0, programs=0, kv_clients=False, compactions=False, aimed=False)
         return attrs.evolve(quiet, bookings=bookings, vote_s=min(self.vote_s, 0.02), upgraded=False)
 
-    def _draw_lasting(self, random: Random) -> Options:
+    def _draw_lasting(self, random: Random, kind: str) -> Options:
         has_defaults = random.random() < DEFAULTS_SHARE
         options = self.with_default_quorum(nodes=random.choice([3, 3, 3, 5])) if has_defaults else self
-        options = options.with_reverts() if random.random() < REVERTS_SHARE else options.with_lasting_faults()
+        options = options.with_lasting_faults() if kind == "lasting" else options.with_reverts()
         if random.random() < SHORT_HOLD_SHARE:
             options = attrs.evolve(options, hold_max_s=SHORT_HOLD_S)
         if options.reverts:
-            return attrs.evolve(options, comings=random.random() < MEMBER_REVERTS_SHARE)
+            return attrs.evolve(options, comings=kind == "member reverts")
         if random.random() < SCARCE_LASTING_SHARE and options.nodes <= SCARCE_NODES_MAX:
             options = attrs.evolve(
                 options, queue_bytes=THIN_QUEUE_BYTES if random.random() < 0.5 else QueueConfig().max_bytes

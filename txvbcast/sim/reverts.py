@@ -15,6 +15,7 @@ from txvbcast.core.inputs import ChangeBegan, Input
 from txvbcast.errors import Committed
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.histories import NoFalseAlarm
+from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.reads import ReadCheck
 from txvbcast.sim.checks.reverts import IntactDisks, RevertEvidence
 from txvbcast.sim.faults import FaultInjector
@@ -26,9 +27,10 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import PutOp, encode_command
 
-#: The invariants that hold after any revert, as long as the logs have not diverged: progress, and the detection.
-NEVER_EXCUSED = frozenset({15, 25, 29, 30, 31, 33, 34, 35, 38, 40})
-
+#: The invariants that a lost or forked history violates: agreement, outcomes, reads and the managers' calls.
+HISTORY_INVARIANTS = frozenset({1, 3, 5, 16, 18, 21, 23})
+#: The fraction of reverts with a new VM generation. Without one, a revert of all machines is rarely noticed.
+GENERATION_SHARE, GENERATION_SHARE_OF_ALL = 0.5, 0.8
 _REPEATED_REQUEST = encode_command(PutOp(b"lock", b"local client"))
 
 
@@ -99,18 +101,49 @@ class Reverts(LastingFaults):
         self._after_snapshots()
         for _ in range(random.choice([1, 1, 2])):
             self._impair_for_a_while()
-            self._revert(has_generation=random.random() < 0.5)
+            share = GENERATION_SHARE_OF_ALL if self._reverts_all_voters else GENERATION_SHARE
+            self._revert(has_generation=random.random() < share)
             if random.random() < 0.7:
-                self._verdict.check()
+                self._avoid_limits()
+                self._judge()
         self._run_rounds(seconds)
 
     def exemption(self, violation: Violation) -> Exemption | None:
-        """Return the limit of the product that excuses a violation, if there is one."""
-        if violation.invariant in NEVER_EXCUSED:
+        """Return the limit of the product of which a violation is a consequence, if there is one.
+
+        A revert can only lose or fork the history since the VM snapshots, and only until the cluster has recovered.
+        """
+        is_consequence = violation.invariant in HISTORY_INVARIANTS or (not violation.invariant and self._has_forked())
+        saved_seq = min((each.disk.committed for each in self._snapshots.values()), default=0)
+        if not is_consequence or self._has_forked(saved_seq):
             return None
         if self._has_lost_all_copies:
             return Exemption.ALL_COPIES_REVERTED
         return Exemption.ACTED_UNAWARE if self._evidence.has_acted_unaware else None
+
+    def _has_forked(self, seq: int | None = None) -> bool:
+        """Return whether a disk has committed another entry than the cluster, up to ``seq`` if that is given."""
+        world = self._world
+        logs = (world.disks[k].entries[: world.disks[k].committed] for k in world.present)
+        return any(ours != theirs for log in logs for ours, theirs in zip(world.applied[:seq], log, strict=False))
+
+    def _judge(self, choose_writers: Callable[[list[int]], Sequence[int]] = list) -> Exemption | None:
+        world, count = self._world, len(self._world.applied)
+        exemption = super()._judge(choose_writers)
+        has_one_history = all(world.disks[k].entries[:count] == world.applied[:count] for k in world.present)
+        if not exemption and not self._verdict.reverted and has_one_history:
+            newest = max(world.serving.values(), key=lambda node: node.driver.applied)
+            check_outcomes(world.outcomes, newest.recorder.applied)  # while a request that was repeated has an excuse
+            self._end_excuses()
+        return exemption
+
+    def _end_excuses(self) -> None:
+        self._has_lost_all_copies = False
+        self._evidence.on_recovered()
+
+    @property
+    def _reverts_all_voters(self) -> bool:
+        return self._snapshots.keys() >= self._world.present.keys() - self._verdict.learners
 
     def _choose_victims(self) -> list[int]:
         return self._draw_machines(is_fatal=self._random.random() < 0.4)

@@ -17,6 +17,8 @@ from txvbcast.sim.network import PACKET_BYTES
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 
+#: The fraction of a machine's capacity up to which it must catch up.
+LOAD_MAX = 0.6
 #: The interval and the timeout of the steady load's writes.
 WRITE_INTERVAL_S = 0.2
 WRITE_TIMEOUT_S = 10.0
@@ -57,6 +59,8 @@ class Scarcity:
             drawn = attrs.evolve(drawn, write_bytes=random.choice([12_000, 20_000]), ballast_bytes=300_000)
             load = random.choice([0.3, 0.3, 0.35, 0.4, 0.45, 0.59, 0.8])
             drawn = attrs.evolve(drawn, bytes_per_s=round(drawn.load_bytes_per_s / load))
+        if drawn.load(drawn.scarce_nodes[0], nodes) > LOAD_MAX and random.random() < 2 / 3:
+            return attrs.evolve(drawn, scarce_nodes=(random.choice(every),))  # the others must still serve
         return drawn
 
     @property
@@ -125,7 +129,7 @@ class Resources(Watcher):
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
         scarcity, others = self.scarcity, world.further_managers
-        state = Random(0).randbytes(scarcity.ballast_bytes)
+        state = Random(0).randbytes(max(1, scarcity.ballast_bytes))  # an empty state would prevent snapshots
         world.further_managers = lambda: [*others(), Ballast(state)]
         for node_id in scarcity.scarce_nodes:
             world.clock.post(0.0, world.note, f"scarce at node {node_id}")

@@ -18,6 +18,7 @@ from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.leaks import leaks
 from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.checks.read_progress import ReadsProgress
+from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
 from txvbcast.sim.cluster import Cluster
@@ -119,7 +120,7 @@ class Swarm:
         is_slowed = any(isinstance(watcher, SlowApplies) for watcher in watchers)  # that is a second fault
         progress = (WritesCommit(),) if options.must_commit and not is_slowed else ()
         has_holders = any(isinstance(watcher, Holders) for watcher in watchers)
-        holders = (Holders(is_slow=True),) if options.lasting and not has_holders else ()
+        holders = (Holders(hold_max_s=None),) if options.lasting and not has_holders else ()
         self.compactions = Compactions(Random(f"compactions {seed}"))
         loses_nothing = not (options.lossy or options.reverts)
         compactions = (self.compactions,) if options.compactions and loses_nothing else ()
@@ -128,7 +129,8 @@ class Swarm:
         reads = (ReadsProgress(),) if loses_nothing else ()
         self.bookings = BookingRun(seed, options.bookings, CLIENT_CONDITIONS) if options.bookings else None
         bookings = self.bookings.watchers if self.bookings else ()
-        clients = (self._clients, *remote, *compactions, *kv_clients, *bookings, *reads)
+        self._log_sizes = LogSizes()
+        clients = (self._log_sizes, self._clients, *remote, *compactions, *kv_clients, *bookings, *reads)
         self.world = self._make_world((self._windows, self._timers, *clients, *progress, *holders, *watchers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
@@ -149,6 +151,7 @@ class Swarm:
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),
             lossy=options.lossy or (options.lasting and options.reverts),
+            strict=True,
         )
 
     def run(self) -> World:
@@ -157,6 +160,7 @@ class Swarm:
         :raises Violation: if an invariant is violated, or the cluster makes no progress after the faults end.
         """
         self._remote.begin()
+        self.world.count_check("single steps", self.world.lossy)
         if self.options.lasting and self.options.reverts:
             return self._run_reverts()
         if self.options.lasting:
@@ -206,6 +210,7 @@ class Swarm:
             if exemption is None:
                 raise
             self.world.exemptions[exemption.value] += 1
+            self.world.count_check("end of the run", is_skipped=True)
             self.is_excused = True
         self.world.exemptions.update(Exemption.FALSE_ABORT.value for _ in self.world.falsely_aborted)
         return self.world
@@ -223,6 +228,7 @@ class Swarm:
         world.network.conditions = attrs.evolve(self.options.conditions, link_break=0.0)
         if self.options.lossy:  # Only an operator can choose between diverged histories if none has a quorum.
             world.run(LOSSY_END_TIMEOUTS * world.config.heartbeat.timeout_s)
+            world.count_check("end of the run", is_skipped=True)
             return world
         self._settle("a settled cluster and a response for every client")
         self._check_idle()
@@ -231,6 +237,7 @@ class Swarm:
             self._check_idle()
         self._check_progress()
         world.check()
+        world.count_check("end of the run", is_skipped=False)
         return world
 
     def _inject(self) -> None:
@@ -281,7 +288,7 @@ class Swarm:
     def _unfinished(self) -> Iterator[str]:
         yield from self._kv_clients.unfinished()
         yield from self.bookings.unfinished() if self.bookings else ()
-        yield from (f"invariant 46: {leak}" for leak in leaks(self.world))
+        yield from (f"invariant 46: {leak}" for leak in (*leaks(self.world), *self._log_sizes.oversized()))
 
     def _check_progress(self) -> None:
         """Check that every node can serve a read and commit a transaction in every mode."""

@@ -11,17 +11,16 @@ import attrs
 from txvbcast.api.http.health import why_not_ready
 from txvbcast.config import QueueConfig
 from txvbcast.errors import Committed
-from txvbcast.sim.allowances import RECOVERY_TIMEOUTS, Allowances
+from txvbcast.sim.allowances import RECOVERY_TIMEOUTS, Allowances, log_bytes
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.machines import Machines
 from txvbcast.sim.network import PACKET_BYTES
-from txvbcast.sim.scarcity import Scarcity
+from txvbcast.sim.scarcity import LOAD_MAX, Scarcity
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 from txvbcast.wire.messages import Mode
 
-#: The fraction of a machine's capacity up to which it must catch up, and up to which the cluster must become calm.
-LOAD_MAX = 0.6
+#: The fraction of a machine's capacity up to which the cluster must become calm.
 CALM_LOAD_MAX = 0.5
 #: The period in which no request to a calm cluster fails, in heartbeat timeouts.
 CALM_TIMEOUTS = 10
@@ -94,6 +93,7 @@ class Verdict:
         self._timeout_s = world.config.heartbeat.timeout_s
         self._steady: list[Request] = []
         self._majority = set(world.present)
+        self._may_lack_vote: set[int] = set()
         self._writers: Sequence[int] = ()
         self._polls = 0
         self._was_ready: set[int] = set()
@@ -109,6 +109,15 @@ class Verdict:
     def note_slowness(self) -> None:
         """Allow for the machines' current slowness until the cluster has next recovered."""
         self.allowances.note_faults()
+        impaired = {k for k, faults in self._machines.faults.items() if faults.active() or self.allowances.load(k)}
+        self._may_lack_vote |= impaired | self.absent | self.returning | self.reverted
+        if self._world.config.quorum.last_man_standing:  # any member can look silent to an impaired master
+            self._may_lack_vote |= self._world.present.keys()
+
+    def limit(self) -> Exemption | None:
+        """Return the limit of the product that the current faults exceed, if there is one."""
+        self.note_slowness()
+        return self._exemption(self._able())
 
     @property
     def recovery_s(self) -> float:
@@ -133,19 +142,24 @@ class Verdict:
         self._writers, self._steady = choose_writers(serving) if serving else (), []
         self._wait(lambda: False, RECOVERY_TIMEOUTS * self._timeout_s)
         self._check_lone_masters()
-        if exemption := self._await_service(serving, began_s):
-            if exemption is Exemption.OVERLOAD:
-                self._check_overloaded()
-            if exemption is not Exemption.LONG_STOPS or not self._check_between_stops():
-                world.exemptions[exemption.value] += 1
-            return exemption
-        if self._writers:
-            self._check_abandoned_lease()
-            self._check_calm(first_seq)
-        world.exemptions["none"] += 1
-        self.reverted -= {k for k in able[Exemption.LONG_SYNCS] & self.reverted if self._is_voter(k)}
-        self.allowances.reset()
-        return None
+        exemption = self._await_service(serving, began_s)
+        world.count_check("service", exemption is not None)
+        if exemption is Exemption.OVERLOAD:
+            self._check_overloaded()
+        has_committed = exemption is Exemption.LONG_STOPS and self._check_between_stops()
+        has_writers = not exemption and bool(self._writers)
+        world.count_check("abandoned lease", not (has_writers and self._check_abandoned_lease()))
+        world.count_check("calm", not (has_writers and self._check_calm(first_seq)))
+        if not has_committed:
+            world.exemptions[exemption.value if exemption else "none"] += 1
+        if not exemption:
+            # A member that had to become ready has no excuse for lacking its vote.
+            ready = set(serving) - self.absent
+            voting = {k for k in able[Exemption.LONG_SYNCS] if k in ready or self._is_voter(k)}
+            self.reverted -= voting
+            self._may_lack_vote -= voting
+            self.allowances.reset()
+        return exemption
 
     def commits(self) -> bool:
         """Return whether a write through any connected node commits within the time for one request."""
@@ -176,11 +190,16 @@ class Verdict:
         }
 
     def _voters(self) -> set[int]:
-        """Return the members whose majority must commit. Only the nodes' status tells which votes were taken."""
+        """Return the members whose majority must commit.
+
+        Those are the configured voters, apart from any that have lost their vote after an injected absence or fault.
+        """
+        voters = self._world.present.keys() - self.learners
         views = [self._world.nodes[k].driver.view for k in sorted(self._machines.connected())]
         if not self.may_take_votes or not views:
-            return self._world.present.keys() - self.learners
-        return set(max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters)
+            return voters
+        remaining = max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters
+        return (voters - self._may_lack_vote).union(remaining)
 
     def _can_commit(self, machines: set[int], voters: set[int]) -> bool:
         """Return whether one of these machines can be the master, and reaches a majority among them."""
@@ -227,8 +246,11 @@ class Verdict:
     def _lengthen_short_log(self, serving: Sequence[int]) -> bool:
         """Restore the default log retention if a node lags by more than a reduced one. Return whether that was so."""
         world, queue = self._world, QueueConfig()
+        lags = (log_bytes(world, len(world.disks[node_id].entries)) for node_id in serving)
+        if world.config.queue == queue or max(lags, default=0) <= world.config.queue.max_bytes:
+            return False
         journals = [world.nodes[node_id].driver.replica.journal for node_id in serving]
-        if world.config.queue == queue or all(one.tail >= other.begin for one in journals for other in journals):
+        if all(one.tail >= other.begin for one in journals for other in journals):
             return False
         world.exemptions[Exemption.SHORT_LOG.value] += 1
         world.config = attrs.evolve(world.config, queue=queue)
@@ -301,7 +323,9 @@ class Verdict:
     def _check_overloaded(self) -> None:
         """Require a commit if the load is the only limit, because it stays below the capacity."""
         machines, until_s = self._machines, self._world.clock.seconds() + self.recovery_s
-        if self.reverted or machines.cut_nodes() or any(faults.active() for faults in machines.faults.values()):
+        is_skipped = bool(self.reverted) or any(faults.active() for faults in machines.faults.values())
+        self._world.count_check("commit under overload", is_skipped)
+        if is_skipped:
             return
         while not self.commits():
             if self._world.clock.seconds() > until_s:
@@ -329,7 +353,9 @@ class Verdict:
     def _check_between_stops(self) -> bool:
         """Require a commit if a majority runs together for the recovery time. Return whether a write committed."""
         world, machines, able = self._world, self._machines, self._able(between_stops=True)
-        if self._exemption(able):
+        exemption = self._exemption(able)
+        world.count_check("commit between stops", exemption is not None)
+        if exemption:
             return False
         began_s, working = world.clock.seconds(), able[Exemption.LONG_SYNCS]
         self._writers, self._steady = sorted(working - world.witnesses), []
@@ -344,11 +370,11 @@ class Verdict:
             raise self.violation(f"invariant 25: nothing commits, although a majority has run for {within_s:.1f} s")
         return _has_commit(self._steady)
 
-    def _check_calm(self, first_seq: int) -> None:
-        """Require a period without a failed request, and few terms since ``first_seq``, if the machines permit it."""
+    def _check_calm(self, first_seq: int) -> bool:
+        """Require a period without a failed request, and few terms since ``first_seq``. Return False if skipped."""
         world, allowances, calm_s = self._world, self.allowances, CALM_TIMEOUTS * self._timeout_s
         if not allowances.is_steady() or max(map(allowances.load, self._machines.connected())) > CALM_LOAD_MAX:
-            return
+            return False
 
         def is_calm() -> bool:
             streaks = [list(each) for is_good, each in groupby(self._steady, lambda r: r.error() == "") if is_good]
@@ -357,13 +383,14 @@ class Verdict:
 
         self._wait(is_calm, self.recovery_s + calm_s)
         if self._exemption(self._able()):
-            return
+            return False
         if not is_calm():
             errors = [each.error() or "no result" for each in self._steady if each.error() != ""]
             raise self.violation(f"invariant 38: no {calm_s:.1f} s pass without a failed request: {errors[-3:]}")
         terms = len({entry.epoch for entry in world.applied[max(0, first_seq - 1) :]}) - 1
         if terms > len(world.present) + EXTRA_TERMS:
             raise self.violation(f"invariant 38: {terms} terms have begun, although the faults have not changed")
+        return True
 
     def _may_suspend_leases(self) -> bool:
         """Return whether a member is absent on request, other than in a copy during which it responds promptly."""
@@ -371,12 +398,13 @@ class Verdict:
         is_prompt = not (self.allowances.slowness_s(machines.faults) or machines.cut_nodes() or self.reverted)
         return bool(away - (self.copied & machines.connected() if is_prompt else set()))
 
-    def _check_abandoned_lease(self) -> None:
+    def _check_abandoned_lease(self) -> bool:
+        """Require that a lease which nobody renews ends on time. Return False if that check is skipped."""
         world = self._world
         held_s = world.leases_config.hold_max_s if self._may_suspend_leases() else 0.0
         if held_s > PATIENCE_TIMEOUTS * self._timeout_s:
             world.exemptions[Exemption.LEASES_SUSPENDED.value] += 1
-            return
+            return False
         node, lease = world.nodes[self._writers[0]], LEASE_IDS + self._polls
         kv, command = node.kv_managers[0], encode_command(GrantLease(lease, TTL_S))
         grants: list[Committed] = []
@@ -394,6 +422,7 @@ class Verdict:
         if not has_ended() and not self._exemption(self._able()):
             problem = "has lasted" if grants else "could not be granted"
             raise self.violation(f"invariant 31: an abandoned lease of {TTL_S} s {problem} for {within_s:.1f} s")
+        return has_ended()
 
     def _request(
         self, node_id: int, mode: Mode | None, size_bytes: int = PACKET_BYTES, timeout_s: float = 0.0

@@ -20,6 +20,7 @@ class World(Cluster):
 
     :param watchers: observers of the cluster, in addition to the invariant checks.
     :param lossy: whether disks may silently lose committed entries.
+    :param strict: whether to add the checks of random runs, which assume that no test forges a message or a file.
     """
 
     def __init__(
@@ -34,11 +35,12 @@ class World(Cluster):
         upgraded: bool = False,
         witnesses: frozenset[int] = frozenset(),
         lossy: bool = False,
+        strict: bool = False,
     ) -> None:
         conditions = conditions or Conditions()
         super().__init__(Callbacks(Watcher), seed, nodes, conditions, disk_s, config, vote_delay, upgraded, witnesses)
         self.lossy = lossy
-        for watcher in (*all_checks(lossy), *watchers):
+        for watcher in (*all_checks(lossy, strict), *watchers):
             self.watchers.add(watcher)
             watcher.on_world(self)
         self.start()

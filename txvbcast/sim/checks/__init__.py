@@ -9,11 +9,14 @@ from __future__ import annotations
 from txvbcast.sim.checks.absences import AbsenceCheck
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.bounds import EqualSnapshots, LimitCheck
+from txvbcast.sim.checks.confirmations import Confirmations
+from txvbcast.sim.checks.duties import Duties
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
 from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.promises import Promises
 from txvbcast.sim.checks.reads import ReadCheck
+from txvbcast.sim.checks.retention import MergedSnapshots, RetainedForAbsent
 from txvbcast.sim.checks.reverts import IntactDisks
 from txvbcast.sim.checks.standings import StandingCheck
 from txvbcast.sim.checks.starvation import StarvationCheck
@@ -26,11 +29,12 @@ from txvbcast.sim.watch import Watcher
 __all__ = ["Agreement", "Violation", "all_checks", "check_outcomes"]
 
 
-def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
+def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]:
     """Create a new set of all invariant checks for one simulated cluster.
 
     :param lossy: whether its disks may silently lose committed entries. The only invariant checked then is that nodes
         with diverged logs never join or serve side by side (23).
+    :param strict: whether to add the checks that need every message and file to come from the simulated nodes.
     """
     if lossy:
         return (SingleHistory(),)
@@ -44,5 +48,7 @@ def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
         Everywhere(facts),
         LimitCheck(facts),
         StarvationCheck(facts),
+        *((Confirmations(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
-    return (Steps(facts, checks), Agreement(), *checks, EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())
+    watchers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks(), *((MergedSnapshots(),) if strict else ()))
+    return (Steps(facts, checks), Agreement(), *checks, *watchers)

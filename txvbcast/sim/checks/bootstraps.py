@@ -1,46 +1,87 @@
-"""Invariants 47 and 48: a bootstrap passes over no linked node with a newer log, and promotes no learner needlessly."""
+"""Invariants 47 and 48: a bootstrap passes over no known node with a newer log, and promotes no learner needlessly."""
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
+from functools import reduce
 
 from txvbcast.core import epochs
-from txvbcast.core.effects import Effect, Persist
-from txvbcast.core.inputs import Input
+from txvbcast.core.effects import Effect, Persist, ResetLinks, Send
+from txvbcast.core.inputs import Input, PeerDown, PeerUp, Received
 from txvbcast.core.membership_table import NO_DISK
+from txvbcast.sim.checks.facts import MembersView
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.messages import Entry, MembersEntry, Role
+from txvbcast.wire.messages import Entry, MembersEntry, ProbeReply, Role
+
+#: The log epoch and the length of each linked peer's log, according to its Hello.
+Hellos = dict[int, tuple[int, int]]
 
 
 class Bootstraps(Watcher):
     """A check of each bootstrap entry that a candidate writes, in a run in which no disk is declared lost.
 
-    :ivar has_missed_members: whether nodes have bootstrapped without a member that had no link to the candidate.
+    A member counts as known if its Hello has reached the candidate, or a node that then replied to the pre-vote.
+
+    :ivar has_missed_members: whether nodes have bootstrapped from a log that predates the join of an unknown member.
     """
 
     def __init__(self) -> None:
         self.has_missed_members = False
+        self._hellos: dict[SimNode, Hellos] = defaultdict(dict)
+        self._sent: dict[tuple[int, int], deque[tuple[ProbeReply, Hellos]]] = defaultdict(deque)
+        self._reported: dict[SimNode, dict[int, Hellos]] = defaultdict(dict)
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        if type(event) is PeerUp:
+            self._hellos[node][event.peer] = event.identity.log_epoch, event.identity.stored
+        elif type(event) is PeerDown:
+            self._forget(node, event.peer)
+        elif type(event) is Received and type(event.message) is ProbeReply:
+            self._on_probe_reply(node, event.peer, event.message)
         for effect in effects:
-            if type(effect) is Persist and effect.log_epoch and epochs.master_of(effect.log_epoch) == node.node_id:
+            if type(effect) is ResetLinks:
+                for peer in effect.peers or tuple(self._hellos[node]):
+                    self._forget(node, peer)
+            elif type(effect) is Send and type(effect.message) is ProbeReply:
+                self._sent[node.node_id, effect.to].append((effect.message, dict(self._hellos[node])))
+            elif type(effect) is Persist and effect.log_epoch and epochs.master_of(effect.log_epoch) == node.node_id:
                 for entry in effect.entries[-1:]:
-                    if entry.epoch == effect.log_epoch and entry.members and not self.world.given_up:
-                        self._check_newer_logs(node, entry.seq, entry.members)
+                    if entry.epoch == effect.log_epoch and entry.members:
+                        self.world.count_check("bootstrap", bool(self.world.given_up))
+                        if not self.world.given_up:
+                            self._check_newer_logs(node, entry.seq, entry.members)
+
+    def _forget(self, node: SimNode, peer: int) -> None:
+        self._hellos[node].pop(peer, None)
+        self._reported[node].pop(peer, None)
+
+    def _on_probe_reply(self, node: SimNode, peer: int, reply: ProbeReply) -> None:
+        sent = self._sent[peer, node.node_id]
+        while sent:  # the earlier replies were lost with a link
+            message, hellos = sent.popleft()
+            if message == reply:
+                self._reported[node][peer] = hellos
+                return
 
     def _check_newer_logs(self, node: SimNode, seq: int, founding: MembersEntry) -> None:
         world, members = self.world, {row.node_id for row in founding.rows if row.disk_id != NO_DISK}
-        best = max((world.disks[k].log_epoch, len(world.disks[k].entries)) for k in members)
-        for peer in world.present.keys() - members:
-            hello = node.driver.replica.context.links.get(peer)
-            if hello is not None and (hello.log_epoch, hello.stored) > best and hello.stored >= seq:
-                raise Violation(
-                    f"invariant 47: node {node.node_id} bootstraps at seq {seq} with nodes {sorted(members)}, although "
-                    f"the linked node {peer} has a newer log of {hello.stored} entries"
-                )
-            self.has_missed_members = True
+        best = max((world.disks[k] for k in members), key=lambda disk: (disk.log_epoch, len(disk.entries)))
+        listed = reduce(MembersView.after, best.entries, MembersView.first(())).disks
+        links = {node.node_id: self._hellos[node], **self._reported[node]}
+        bootstrap = f"invariant 47: node {node.node_id} bootstraps at seq {seq} with nodes {sorted(members)}"
+        for peer in sorted(world.present.keys() - members):
+            for linked, hellos in links.items():
+                if hellos.get(peer, (0, 0)) > (best.log_epoch, len(best.entries)) and hellos[peer][1] >= seq:
+                    raise Violation(
+                        f"{bootstrap}, although node {peer}, which is linked to node {linked}, has a newer log of "
+                        f"{hellos[peer][1]} entries"
+                    )
+            if listed.get(peer, NO_DISK) != NO_DISK and not self.has_missed_members:
+                raise Violation(f"{bootstrap}, although their newest log lists node {peer}")
+        self.has_missed_members |= not members.issuperset(world.present)
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         is_own = epochs.master_of(entry.epoch) == node.node_id

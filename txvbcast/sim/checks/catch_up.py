@@ -112,10 +112,11 @@ class OneSnapshot(Watcher):
             return
         is_same_source = before.name.partition(":")[0] == chunk.name.partition(":")[0]
         is_restarted = is_same_source and before.offset + len(before.data) < before.size
-        if not self._can_transfer(is_restarted):
-            return
         grown_bytes = log_bytes(world, before.seq)
-        if grown_bytes < (SERVED_TIMES - 1) * world.config.queue.max_bytes:
+        is_retained = grown_bytes < (SERVED_TIMES - 1) * world.config.queue.max_bytes
+        is_skipped = not (is_retained and self._can_transfer(is_restarted))
+        world.count_check("second snapshot", is_skipped)
+        if not is_skipped:
             raise Violation(
                 f"invariant 39: node {node_id} had {before.offset + len(before.data)} of {before.size} bytes of "
                 f"snapshot {before.name}, and started over with {chunk.name}, but no fault explains it and the log "

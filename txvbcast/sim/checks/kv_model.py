@@ -43,11 +43,15 @@ class ModelResult:
 
 @attrs.define(eq=False)
 class ModelLease:
-    """One grant of a lease. ``grant`` is its number among all grants, which tells it from others with the same ID."""
+    """One grant of a lease. ``grant`` is its number among all grants, which tells it from others with the same ID.
+
+    :ivar checkpoint: the remaining time that the log records for the next master, if any.
+    """
 
     ttl_s: int
     grant: int = 0
     has_expired: bool = False
+    checkpoint: ops.LeaseCheckpoint | None = None
 
 
 @attrs.define(eq=False)
@@ -115,6 +119,9 @@ class KvModel:
             case ops.UpdateLeases() if (command.epoch, command.updates) == (epoch, self.lease_updates):
                 self.lease_updates += 1
                 self._expire(command.expired, command.grants, seq)
+                for lease, checkpoint in (*((each, None) for each in command.cleared), *command.checkpoints):
+                    if lease in self.leases and self.leases[lease].grant <= command.grants:
+                        self.leases[lease].checkpoint = checkpoint
         return ModelResult(self.revision)
 
     def _write_text_key(self, operation: Operation, seq: int) -> ModelResult:

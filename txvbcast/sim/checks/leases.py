@@ -11,30 +11,42 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.sim.checks.kv_model import KvModel, ModelLease
+from txvbcast.sim.checks.suspensions import Renewal, Suspensions
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
+from txvbcast.wire.kv_operations import LeaseCheckpoint
 from txvbcast.wire.messages import Entry, KeepLeases, LeaseTime, Message
 
 POLL_INTERVAL_S: Final = 0.23
 #: The time beyond its TTL for which an abandoned lease may last in a cluster that has nothing else to do.
 OVERDUE_S: Final = 3.0
+#: Checkpoints count whole milliseconds.
+ROUNDING_S: Final = 0.002
 
 
 @attrs.define(eq=False)
 class Lifetime:
     """The times of one grant of a lease.
 
-    :ivar promised_s: the time until which a client may rely on it.
+    :ivar renewal: the latest successful request. A client may rely on the lease for one TTL from then.
+    :ivar checkpoint: the remaining time that the log records, and has recorded since ``checkpointed_s``.
     :ivar idle_s: for how long the current master has been free to expire it, since the last request to renew it.
     """
 
     lease: ModelLease
     granted_s: float
-    promised_s: float
+    renewal: Renewal
     ended_s: float = inf
     idle_s: float = 0.0
+    checkpoint: LeaseCheckpoint | None = None
+    checkpointed_s: float = 0.0
+
+    @property
+    def promised_s(self) -> float:
+        """The time until which a client may rely on the lease."""
+        return self.renewal.asked_s + self.lease.ttl_s
 
 
 class LeaseCheck(Watcher):
@@ -42,10 +54,12 @@ class LeaseCheck(Watcher):
 
     :param ids: the leases to check. All requests to renew them must pass through :meth:`renewing`.
     :ivar live: those that exist.
+    :ivar suspensions: a watcher that the cluster needs too.
     """
 
     def __init__(self, model: KvModel, ids: Container[int]) -> None:
         self.live: dict[int, Lifetime] = {}
+        self.suspensions = Suspensions()
         self._renewals: list[tuple[SimNode, int]] = []
         self._model = model
         self._ids = ids
@@ -61,9 +75,14 @@ class LeaseCheck(Watcher):
             if leases.get(number) is not lifetime.lease:
                 self.live.pop(number).ended_s = now_s
                 self._check_promise(number, lifetime)
+                if lifetime.lease.has_expired:
+                    self.suspensions.check_expiry(number, lifetime.lease.ttl_s, lifetime.renewal)
+            elif lifetime.lease.checkpoint is not lifetime.checkpoint:
+                lifetime.checkpoint, lifetime.checkpointed_s = lifetime.lease.checkpoint, now_s
+                self._check_checkpoint(number, lifetime)
         for number, lease in leases.items():
             if number in self._ids and number not in self.live:
-                self.live[number] = Lifetime(lease, now_s, now_s + lease.ttl_s)
+                self.live[number] = Lifetime(lease, now_s, self.suspensions.now())
                 self._lifetimes[number].append(self.live[number])
         if entry.flight is None:  # a new term or an absence
             self._restart_waiting()
@@ -89,8 +108,9 @@ class LeaseCheck(Watcher):
         if number in self.live:
             self.live[number].idle_s = 0.0
 
-    def check_response(self, node: SimNode, number: int, asked_s: float, time: LeaseTime, renews: bool) -> None:
-        """Check the response to a request, sent at ``asked_s``, to renew a lease or to look it up."""
+    def check_response(self, node: SimNode, number: int, request: Renewal, time: LeaseTime, renews: bool) -> None:
+        """Check the response to a request to renew a lease or to look it up."""
+        asked_s = request.asked_s
         lifetimes = [each for each in self._lifetimes[number] if each.ended_s >= asked_s]
         if not time.full_s:
             if number in self.live and self.live[number].granted_s < asked_s:
@@ -101,8 +121,19 @@ class LeaseCheck(Watcher):
                 f"no such lease has existed since the request at {asked_s:.3f} s"
             )
         elif renews and len(lifetimes) == 1:
-            lifetimes[0].promised_s = max(lifetimes[0].promised_s, asked_s + time.full_s)
+            lifetimes[0].renewal = max(lifetimes[0].renewal, request, key=lambda each: each.asked_s)
             self._check_promise(number, lifetimes[0])
+            self._check_checkpoint(number, lifetimes[0])
+
+    def _check_checkpoint(self, number: int, lifetime: Lifetime) -> None:
+        """Check that a master which took over when the checkpoint was written would keep the latest promise."""
+        if lifetime.checkpoint is not None and number in self.live:
+            short_s = lifetime.promised_s - lifetime.checkpointed_s - lifetime.checkpoint.left_ms / 1000
+            if short_s > ROUNDING_S:
+                raise Violation(
+                    f"invariant 31: the log's checkpoint of lease {number} ends {short_s:.3f} s before the time that "
+                    "a client was promised"
+                )
 
     def _check_promise(self, number: int, lifetime: Lifetime) -> None:
         if lifetime.lease.has_expired and (early_s := lifetime.promised_s - lifetime.ended_s) > 0:

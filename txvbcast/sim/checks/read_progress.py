@@ -8,8 +8,9 @@ from typing import Final
 
 import attrs
 
+from txvbcast.core import epochs
 from txvbcast.core.effects import Effect, ReadFailed, ReadReady
-from txvbcast.core.inputs import Input, ReadRequested
+from txvbcast.core.inputs import Input, PeerUp, ReadRequested
 from txvbcast.errors import Committed
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import Outcome
@@ -27,7 +28,8 @@ class WaitingRead:
 
     :ivar fails_from_s: the node's local time from which the read may time out.
     :ivar counts_from_s: the time after which the next request must be sent to count in ``overtaken``.
-    :ivar epoch: the epoch in which those requests were counted. Unlike a write, a read starts over in each term.
+    :ivar epoch: the epoch in which those requests were counted. Unlike a write, a read starts over in each term, and
+        on each new link to the master.
     """
 
     began_s: float
@@ -48,6 +50,9 @@ class ReadsProgress(Watcher):
         if type(event) is ReadRequested and len(waiting) < node.driver.config.limits.pending:
             now_s = self.world.clock.seconds()
             waiting[event.ticket] = WaitingRead(now_s, node.driver.replica.context.now_s + event.timeout_s / 2, now_s)
+        elif type(event) is PeerUp and event.peer == epochs.master_of(node.driver.view.promised):
+            for read in waiting.values():
+                read.overtaken = 0
         for effect in effects if waiting else ():
             if type(effect) is ReadReady and effect.ticket in waiting:
                 self._on_served(node, waiting.pop(effect.ticket).began_s)

@@ -63,6 +63,12 @@ class RevertEvidence(Watcher):
             if received.get(disk.disk_id, (0, 0)) > (disk.log_epoch, len(disk.entries)):
                 self._lost[peer, disk.disk_id] = received[disk.disk_id]
 
+    def on_recovered(self) -> None:
+        """Forget the reverts so far, because all nodes have the cluster's log again and vote."""
+        self.has_acted_unaware = False
+        self._unaware.clear()
+        self._ordered.clear()
+
     def _is_unaware(self, node_id: int, disk_id: str) -> bool:
         return self._unaware.get(node_id) == disk_id
 

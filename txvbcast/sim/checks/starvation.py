@@ -21,7 +21,7 @@ PROBATION_S_FIRST, PROBATION_S_MAX = 15.0, 600.0
 class StarvationCheck(Check):
     """Rejects such a handover by an operator's choice, during a probation, or while a voter is away.
 
-    It does not trust the conditions in HANDOFF.
+    It does not trust the conditions in HANDOFF. It also checks that a successor can lead, and a chosen one stays.
     """
 
     def __init__(self, facts: Observations) -> None:
@@ -38,6 +38,8 @@ class StarvationCheck(Check):
 
     def _on_handoff(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Handoff)
+        if event.message.epoch in self._offered and not event.message.sticky:
+            raise Violation(f"invariant 49: node {node.node_id} was chosen to stay, but its HANDOFF lets it hand back")
         if event.message.epoch == node.driver.view.promised and event.message.epoch in self._offered:
             self._accepted[event.message.epoch] = self._offered[event.message.epoch]
 
@@ -46,6 +48,10 @@ class StarvationCheck(Check):
         if event["kind"] != "mastership" or event.get("role") != "handing_over" or term is None or term.plan is None:
             return
         now_s = self.world.clock.seconds()
+        if term.plan.to in self.world.witnesses or term.plan.to not in self.facts.views[node.node_id].members.voters:
+            raise Violation(f"invariant 49: node {node.node_id} hands over to node {term.plan.to}, which cannot lead")
+        if term.plan.why is HandoverWhy.HANDBACK and term.epoch in self._accepted:
+            raise Violation(f"invariant 49: node {node.node_id} hands back, although it was chosen to stay")
         if term.plan.why is HandoverWhy.OPERATOR:
             self._offered[view.promised] = now_s, inf
         if term.plan.why is not HandoverWhy.STARVED:

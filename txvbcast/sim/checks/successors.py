@@ -10,7 +10,7 @@ from math import inf
 
 import attrs
 
-from txvbcast.core.effects import Effect, Persist
+from txvbcast.core.effects import Effect, Persist, Send
 from txvbcast.core.inputs import Input, Received
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.term_state import HandoverPlan
@@ -19,7 +19,7 @@ from txvbcast.sim.machines import MachineFaults, Machines
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.messages import STARVATION_LEVEL, Handoff, HandoverWhy, Standing
+from txvbcast.wire.messages import STARVATION_LEVEL, Claim, Handoff, HandoverWhy, Standing
 
 #: A fault is reported after this long, and forgotten this long after its end.
 REPORTED_AFTER_S, FORGOTTEN_AFTER_S = 7.0, 13.0
@@ -57,6 +57,11 @@ class SuccessorCheck(Watcher):
         self._judged: dict[int, tuple[HandoverPlan, int]] = {}
         self._offered: set[int] = set()  # the epochs that a starved master has handed over
         self._relieved_s: dict[int, float] = {}  # when the successor received each of them
+        self._candidates: set[int] = set()  # the members that have claimed an epoch, or were chosen as successors
+        self._has_dropped_connections = False
+
+    def on_fault(self, what: str) -> None:
+        self._has_dropped_connections |= what.startswith("connections_dropped")
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         now_s, condition = self.world.clock.seconds(), self._condition(node.node_id)
@@ -64,6 +69,8 @@ class SuccessorCheck(Watcher):
             condition.writes, condition.written_s = condition.writes + 1, now_s
         if isinstance(event, Received) and isinstance(event.message, Handoff) and event.message.epoch in self._offered:
             self._relieved_s.setdefault(event.message.epoch, now_s)
+        if any(type(each) is Send and type(each.message) is Claim for each in effects):
+            self._candidates.add(node.node_id)
         term = node.driver.replica.term
         if term is None:
             return
@@ -75,6 +82,7 @@ class SuccessorCheck(Watcher):
             self._judged[node.node_id] = plan, plan.to
             self._check_choice(node, term, plan)
             self._check_flapping(node, term, plan)
+            self._candidates.add(plan.to)
         if plan.why is HandoverWhy.STARVED and term.successor:
             self._offered.add(node.driver.view.promised)
 
@@ -87,19 +95,31 @@ class SuccessorCheck(Watcher):
     def _check_choice(self, node: SimNode, term: MasterTerm, plan: HandoverPlan) -> None:
         me, replica, config = node.node_id, node.driver.replica, node.driver.config
         informed_s = self._began_s[term.epoch] + INFORMED_TIMEOUTS * config.heartbeat.timeout_s
-        if self.world.clock.seconds() < informed_s or replica.journal.table.level < STARVATION_LEVEL:
+        if not (fault := self._reportable_fault(plan.to)):
             return
-        if self._machines.cut_nodes() or not (fault := self._reportable_fault(plan.to)):
+        is_uninformed = self.world.clock.seconds() < informed_s or replica.journal.table.level < STARVATION_LEVEL
+        is_skipped = is_uninformed or bool(self._machines.cut_nodes())
+        self.world.count_check("unhealthy successor", is_skipped)
+        if is_skipped:
             return
         if plan.why is HandoverWhy.HANDBACK:  # the master could stay, unless it is slow too or the delay is configured
             others = [] if config.master.has_handback_delay else [me]
         else:
-            passed_over = replica.health.failed.passed_over
-            others = [k for k in replica.context.others if k not in passed_over and replica.election.can_take_over(k)]
+            others = [k for k in replica.context.others if self._could_take_over(node, k)]
         for node_id in others:
             standings = {replica.journal.table[node_id].standing, replica.peers[node_id].core.standing}
             if standings == {Standing.NORMAL} and self._is_healthy(node_id):
                 raise self._violation(me, plan, f"that node has {fault}, and node {node_id} is healthy")
+
+    def _could_take_over(self, master: SimNode, node_id: int) -> bool:
+        """Return whether a member is a voter that can lead. The master's doubts count only if a fault explains them."""
+        replica = master.driver.replica
+        if node_id in self.world.witnesses or not replica.journal.table[node_id].voter:
+            return False
+        if node_id in self._candidates and node_id in replica.health.failed.passed_over:
+            return False
+        is_impaired = self._condition(master.node_id).since_s > -inf or master.node_id in self._scarce_nodes
+        return not (is_impaired or self._has_dropped_connections) or replica.election.can_take_over(node_id)
 
     def _reportable_fault(self, node_id: int) -> str:
         """Describe a fault of a machine that the master must know of by now, or return an empty string."""

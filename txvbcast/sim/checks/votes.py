@@ -14,12 +14,13 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist, Release, ReplyCommitted, Send
 from txvbcast.core.inputs import Prepared, Received
+from txvbcast.core.journal import members_of
 from txvbcast.core.states import CoordinatorPhase
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
-from txvbcast.wire.messages import Entry, Flight, FlightId, Mode, Propose, Refusal, Standing, Vote
+from txvbcast.wire.messages import Decide, Entry, Flight, FlightId, Mode, Propose, Refusal, Standing, Vote
 
 _ABSENT: Final = ("node_inactive", "node_catching_up", "node_failed", "member_added", "member_removed")
 
@@ -32,11 +33,13 @@ class ObservedBallot:
         coordinator itself, unless it stands in beside a normal full member.
     :ivar step: the simulation step in which the flight was proposed.
     :ivar refused: for each member that voted in time, the offsets of the transactions that it rejected.
+    :ivar voted: the members whose vote has reached the coordinator at any time.
     """
 
     needed: set[int]
     step: int
     refused: dict[int, frozenset[int]] = attrs.field(factory=dict)
+    voted: set[int] = attrs.field(factory=set)
 
 
 class Votes(Check):
@@ -53,6 +56,7 @@ class Votes(Check):
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
             Propose: self._on_propose,
+            Decide: self._on_decide,
             Release: self._on_release,
             Notify: self._on_notify,
             Persist: self._on_persist,
@@ -70,6 +74,18 @@ class Votes(Check):
             cohort = table.normal if 0 < table.cohort_since <= flight.seen else frozenset()
             own = {context.me} if context.me in cohort or not table.can_lead(cohort) else set()
             self._ballots[flight.id] = ObservedBallot(normal - {context.me} | own, self.facts.step)
+
+    def _on_decide(self, node: SimNode, effect: Send) -> None:
+        """Check each copy of a decision, because the master may receive any one of them first."""
+        decide = effect.message
+        assert isinstance(decide, Decide)
+        ballot = self._ballots.get(decide.flight)
+        for member, refused in sorted(ballot.refused.items()) if ballot else ():
+            if refused if decide.accepted is None else refused.intersection(decide.accepted):
+                raise Violation(
+                    f"invariant 8: node {node.node_id} asks the master to append a transaction of batch "
+                    f"{decide.flight} that node {member} has rejected"
+                )
 
     def _on_vote(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Vote)
@@ -89,6 +105,7 @@ class Votes(Check):
         ballot = self._ballots.get(flight)
         if ballot is None:
             return
+        ballot.voted.add(peer)
         # A vote that was not required may arrive too late to count. It was in time if the flight is still voting.
         known = node.driver.replica.coordinator.in_progress.get(flight.number)
         voting = known is not None and known.core.flight.id == flight and known.core.phase is CoordinatorPhase.VOTING
@@ -113,17 +130,20 @@ class Votes(Check):
         ):
             for entry in persist.entries:
                 if entry.flight is not None and entry.flight.mode.voted:
-                    self._check_accepted(entry, entry.flight)
+                    self._check_accepted(node, entry, entry.flight)
 
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
         if apply.entry.flight is not None:
             self._ballots.pop(apply.entry.flight.id, None)
 
-    def _check_accepted(self, entry: Entry, flight: Flight) -> None:
+    def _check_accepted(self, node: SimNode, entry: Entry, flight: Flight) -> None:
         ballot = self._ballots.get(flight.id)
         if ballot is None:
             return  # already applied: this master does not yet know that it was replaced
         silent = ballot.needed - ballot.refused.keys()
+        if node.driver.replica.journal.applied_table.cohort_since:  # the log, and not the coordinator, names the voters
+            members = self.facts.views[node.node_id].members
+            silent |= set(filter(members.normal, members.standings)) - ballot.voted
         if silent:
             raise Violation(
                 f"invariant 8: transaction batch {flight.id} was appended at seq {entry.seq} before nodes "
@@ -139,7 +159,7 @@ class Votes(Check):
 
 
 class Everywhere(Check):
-    """A check that every running, normal member has stored a 3pc transaction before its client gets the response."""
+    """A check that every normal member has stored a 3pc transaction before its client gets the response."""
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {ReplyCommitted: self._on_reply}
@@ -148,10 +168,15 @@ class Everywhere(Check):
         entry = self.facts.log[reply.seq - 1]
         if entry.flight is None or entry.flight.mode is not Mode.THREE_PHASE:
             return
-        for other in self.facts.world.alive:
-            serves = other.driver.replica.own.is_present
-            if serves and self.facts.members.normal(other.node_id) and not self.facts.holds(other.node_id, entry):
-                raise Violation(
-                    f"invariant 10: node {node.node_id} reported a 3pc transaction as committed before node "
-                    f"{other.node_id} had stored it: {entry}"
-                )
+        facts = self.facts
+        # A member that has returned since then may not have been waited for.
+        changed = {node_id for later in facts.log[reply.seq :] for node_id in members_of(later)}
+        holders = {node_id for node_id, _ in facts.holders(entry, 0)}
+        lacking = {node_id for node_id in facts.members.standings if node_id not in changed | holders}
+        present = (other.node_id for other in facts.world.alive if other.driver.replica.own.is_present)
+        lacking.update(node_id for node_id in present if not facts.holds(node_id, entry))
+        for node_id in sorted(filter(facts.members.normal, lacking)):
+            raise Violation(
+                f"invariant 10: node {node.node_id} reported a 3pc transaction as committed before node {node_id} had "
+                f"stored it: {entry}"
+            )
