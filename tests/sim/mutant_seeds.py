@@ -22,8 +22,38 @@ FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
-#: The mutants that CI must find: the scored ones, and cheap ones for the other subjects of the checks.
-MAIN = (*SCORED,)
+#: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
+MAIN = (
+    *SCORED,
+    # the log, elections and disks
+    "one_is_enough",
+    "entry_skipped",
+    "acknowledged_before_sync",
+    "candidate_keeps_own_log",
+    "flight_ordered_twice",
+    "aborted_after_decide",
+    "third_phase_left_out",
+    "second_standing_before_first_commits",
+    "announcement_does_not_extend_timeout",
+    "any_disk_counts",
+    "chain_not_compared_in_hello",
+    "acknowledgements_not_remembered",
+    "log_not_retained_for_the_absent",
+    "log_is_never_compacted",
+    # lasting faults
+    "platform_takes_votes",
+    "any_round_keeps_pace",
+    "newer_snapshot_restarts_transfer",
+    "handover_is_delayed",
+    # bookings
+    "instance_votes_before_it_has_caught_up",
+    "attempt_is_aborted_like_a_request",
+    "coordinators_choose_their_own_voters",
+    "large_session_evicts_the_others",
+    # the choice of the master, and the key-value store
+    *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SCORED),
+    *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),
+)
 
 
 @attrs.frozen

@@ -39,6 +39,9 @@ CROWD_WATCHES: Final = 600
 CROWD_S: Final = 1.5
 #: The largest command that clients send only to lengthen the log.
 PADDING_BYTES_MAX: Final = 100_000
+#: The fraction of the runs with passing faults and snapshots that put a large key early. Merges then leave the oldest
+#: file of a snapshot alone, as in a large store.
+LARGE_KEY_SHARE: Final = 0.5
 #: The number of watches that clients keep open, per node.
 WATCHES_PER_NODE: Final = 2
 
@@ -92,9 +95,15 @@ class KvClients(Watcher):
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
         world.clock.post(0.5, self._load)
-        for burst in (self._bulk, self._crowd) if self._options.faults and not self._options.must_commit else ():
+        options = self._options
+        if not options.faults or options.must_commit:
+            return
+        for burst in (self._bulk, self._crowd):
             if self._random.random() < BURST_SHARE:
-                world.clock.post(self._random.uniform(1.0, self._options.seconds), self._send_anywhere, burst)
+                world.clock.post(self._random.uniform(1.0, options.seconds), self._send_anywhere, burst)
+        has_snapshots = options.state_bytes <= PADDING_BYTES_MAX
+        if has_snapshots and not options.scarcity.bytes_per_s and self._random.random() < LARGE_KEY_SHARE:
+            world.clock.post(1.4, self._send_anywhere, self._put_large_key)  # before the first fault
 
     def on_life(self, node: SimNode) -> None:
         if node.kv_managers:
@@ -281,6 +290,9 @@ class KvClients(Watcher):
             await self._write(node)
             await self._services[node].execute(ops.DeleteRangeOp(b"~" * self._options.state_bytes, b"\x7f"))
             await self._execute(node, ops.Compact(self._model.revision))
+
+    async def _put_large_key(self, node: SimNode) -> None:
+        await self._execute(node, ops.PutOp(b"e/large", bytes(PADDING_BYTES_MAX)))
 
     async def _bulk(self, node: SimNode) -> None:
         await self._execute(node, self._commands.bulk_put())
