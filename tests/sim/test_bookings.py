@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
-from tests.sim.mutants import MUTANTS, PROFILES, bookings
-from tests.tiers import cpu_bound, extended
+from tests.sim.mutants import bookings
+from tests.tiers import cpu_bound
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
@@ -120,17 +120,3 @@ class RunTests(unittest.SynchronousTestCase):
         first, second = (self.run_briefly(hosting=Hosting.EXTERNAL, keep_bytes=1000).world for _ in range(2))
         self.assertGreater(first.nodes[1].managers[-1].seq, 0)
         self.assertEqual(first.network.digest(), second.network.digest())
-
-    @extended
-    def test_runs_find_a_bug_in_each_promise(self):
-        for name in (
-            "instance_votes_before_it_has_caught_up",
-            "attempt_is_aborted_like_a_request",
-            "coordinators_choose_their_own_voters",
-            "large_session_evicts_the_others",
-        ):
-            mutant = MUTANTS[name]
-            with mutant.patch(), self.assertRaises(Violation) as caught:
-                for seed in (mutant.seed, *range(50)):
-                    Swarm(seed, PROFILES[mutant.profile]).run()
-            self.assertIn(caught.exception.invariant, mutant.trips, name)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
+from tests.sim.mutant_seeds import problems, replay
 from tests.sim.mutants import MUTANTS, PROFILES
-from tests.sim.test_mutants import hunt
-from tests.tiers import extended
 from txvbcast.sim.aimed_faults import AFTERMATH, MOMENTS
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.trace import TraceCounters
@@ -15,12 +14,6 @@ from txvbcast.sim.violations import Violation
 
 
 class KvClientTests(unittest.SynchronousTestCase):
-    def assert_mutants_are_found(self, profile: str) -> None:
-        finds = [hunt(name) for name, mutant in MUTANTS.items() if mutant.profile == profile]
-        self.flushLoggedErrors(Violation)
-        self.assertTrue(finds)
-        self.assertEqual([find for find in finds if find.invariant not in MUTANTS[find.name].trips], [])
-
     def test_faults_strike_at_each_kind_of_moment_and_violate_nothing(self) -> None:
         missing = {f"aimed_{moment}" for moment in MOMENTS if moment not in AFTERMATH}
         for seed in range(5):
@@ -36,8 +29,7 @@ class KvClientTests(unittest.SynchronousTestCase):
         self.assertGreater(world.nodes[1].kv_managers[0].store.history.end, 0)
 
     def test_bugs_in_transactions_watches_and_leases_are_found(self) -> None:
-        self.assert_mutants_are_found("key-value clients")
-
-    @extended
-    def test_bugs_that_need_a_fault_at_the_right_moment_are_found(self) -> None:
-        self.assert_mutants_are_found("aimed faults")
+        finds = [replay(name) for name, mutant in MUTANTS.items() if mutant.profile == "key-value clients"]
+        self.flushLoggedErrors(Violation)
+        self.assertTrue(finds)
+        self.assertEqual(problems(finds), "")

@@ -72,4 +72,5 @@ class LeaseTests(unittest.TestCase):
     def test_lease_is_suspended_during_announced_absence(self) -> None:
         self.assertEqual(self.away(), 0)
         self.patch(lessor, "TAKEOVER_KINDS", frozenset({"snapshot"}))
-        self.assertEqual(self.away(), 1)
+        self.assertIn("announced absences suspended it", str(self.assertRaises(Violation, self.away)))
+        self.flushLoggedErrors(Violation)

@@ -1,85 +1,45 @@
 """Tests that random runs find the protocol's mutants, and that each invariant check is triggered by one.
 
-Each search starts with the mutant's ``seed``, so most need only one run.
+CI only repeats the recorded seeds of the main mutants. The thorough tier searches for all, from their recorded seeds.
 """
 
 from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Iterable
+from contextlib import redirect_stdout
 from functools import cache
+from io import StringIO
+from pathlib import Path
 
-import attrs
-from twisted.logger import globalLogBeginner
 from twisted.trial import unittest
 
-from tests.sim.mutants import MUTANTS, PROFILES
-from tests.tiers import cpu_bound, thorough
-from txvbcast.sim.checks import Violation
-from txvbcast.sim.swarm import Swarm
+from tests.sim import mutant_seeds
+from tests.sim.mutant_score import Score
+from tests.sim.mutant_seeds import MAIN, Find, baseline_violation, hunt
+from tests.sim.mutants import MUTANTS
+from tests.tiers import cpu_bound, extended, thorough
+from txvbcast.sim.campaign import Result, prepare_process
 
-#: Each mutant must be found within this many seeds of its fault profile.
-SEEDS_TO_FIND = 150
 #: The numbers of the invariants in docs/design/replication.md, each of which has a check. ``test_compactions`` has
 #: the mutants of invariant 36.
-INVARIANTS = frozenset(range(1, 55)) - {36}
+INVARIANTS = frozenset(range(1, 57)) - {36}
 #: Number of mutants to search for in parallel.
 WORKERS = 2
-
-
-@attrs.frozen
-class Find:
-    """The result of searching for one mutant.
-
-    :ivar seed: the seed that found the mutant, or None if none did.
-    :ivar invariant: the violated invariant, or 0 if a node's core raised an exception.
-    """
-
-    name: str
-    seed: int | None = None
-    invariant: int = 0
-    text: str = ""
-
-
-def hunt(name: str) -> Find:
-    """Run seeds with the named mutant until one causes a violation."""
-    mutation = MUTANTS[name]
-    options = PROFILES[mutation.profile]
-    for seed in sorted(range(SEEDS_TO_FIND), key=lambda seed: seed != mutation.seed):
-        try:
-            with mutation.patch():
-                Swarm(seed, options).run()
-        except Violation as violation:
-            return Find(name, seed, violation.invariant, str(violation))
-    return Find(name)
-
-
-def baseline_violation(profile: str, seed: int) -> str:
-    """Run a seed without any mutant. Return its violation, or an empty string."""
-    try:
-        Swarm(seed, PROFILES[profile]).run()
-    except Violation as violation:
-        return str(violation)
-    return ""
-
-
-def _be_quiet() -> None:
-    """Discard a worker's log, which would report every node that a mutant stops."""
-    globalLogBeginner.beginLoggingTo([], discardBuffer=True, redirectStandardIO=False)
 
 
 @cache
 def hunt_all() -> dict[str, Find]:
     """Search for every mutant that has a fault profile. The results are cached for all tests."""
     names = [name for name, mutation in MUTANTS.items() if mutation.profile]
-    with multiprocessing.get_context("spawn").Pool(WORKERS, _be_quiet) as pool:
+    with multiprocessing.get_context("spawn").Pool(WORKERS, prepare_process) as pool:
         return {find.name: find for find in pool.imap(hunt, names)}
 
 
 def baseline_violations(finds: Iterable[Find]) -> dict[tuple[str, int], str]:
     """Repeat each detecting run without its mutant, and return the violations by (profile, seed)."""
     runs = sorted({(MUTANTS[find.name].profile, find.seed) for find in finds if find.seed is not None})
-    with multiprocessing.get_context("spawn").Pool(WORKERS, _be_quiet) as pool:
+    with multiprocessing.get_context("spawn").Pool(WORKERS, prepare_process) as pool:
         return {
             run: violation
             for run, violation in zip(runs, pool.starmap(baseline_violation, runs, 1), strict=True)
@@ -95,18 +55,62 @@ class MutantTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.finds = hunt_all()
 
-    def test_every_mutant_is_found(self) -> None:
-        self.assertEqual([find.name for find in self.finds.values() if find.seed is None], [])
-
-    def test_each_mutant_violates_its_expected_invariant(self) -> None:
-        for find in self.finds.values():
-            self.assertIn(find.invariant, MUTANTS[find.name].trips, f"{find.name}, seed {find.seed}: {find.text}")
+    def test_every_mutant_violates_its_expected_invariant(self) -> None:
+        self.assertEqual([find for find in self.finds.values() if find.seed is None], [])
 
     def test_detecting_seeds_pass_without_the_mutant(self) -> None:
         self.assertEqual(baseline_violations(self.finds.values()), {})
 
     def test_every_invariant_is_violated_by_some_mutant(self) -> None:
         self.assertEqual(INVARIANTS - {find.invariant for find in self.finds.values()}, set())
+
+
+@extended
+@cpu_bound
+class RecordedSeedTests(unittest.SynchronousTestCase):
+    timeout = 900
+
+    def test_recorded_seeds_find_the_main_mutants(self) -> None:
+        with multiprocessing.get_context("spawn").Pool(1, prepare_process) as pool:
+            if problems := mutant_seeds.problems(pool.imap(mutant_seeds.replay, MAIN)):
+                self.fail(problems)
+
+
+class RecordTests(unittest.SynchronousTestCase):
+    def test_every_mutant_with_a_profile_has_a_seed(self) -> None:
+        self.assertEqual(mutant_seeds.load().keys(), {name for name, each in MUTANTS.items() if each.profile})
+
+    def test_missed_mutant_is_reported_with_the_remedy(self) -> None:
+        self.assertEqual(mutant_seeds.problems([Find("found", 0)]), "")
+        text = mutant_seeds.problems([Find("found", 0), Find("missed")])
+        self.assertRegex(text, rf"mutants:\n  missed: no violation\nTo search .*{mutant_seeds.COMMAND}")
+
+    def test_invalid_line_is_reported_with_its_number(self) -> None:
+        path = Path(self.mktemp())
+        for line in ("name", "name x", "name 1 2", "<<<<<<< HEAD"):
+            path.write_text(f"# comment\n\n{line}\n")
+            self.assertIn("line 3: expected a mutant", str(self.assertRaises(ValueError, mutant_seeds.load, path)))
+
+
+class ScoreTests(unittest.SynchronousTestCase):
+    NAMES = ("refusals_ignored", "first_vote_is_enough")
+
+    def score(self, fails) -> Score:
+        score = Score(self.NAMES, lambda seed, names: Result(seed, violation="invariant 8: x" * fails(set(names))))
+        with redirect_stdout(StringIO()):
+            score.try_seed(7)
+        return score
+
+    def test_mutant_that_another_one_hides_is_found_too(self) -> None:
+        score = self.score(bool)
+        self.assertEqual((score.left, len(score.passed)), ([], 1))
+
+    def test_violation_that_needs_both_mutants_counts_for_neither(self) -> None:
+        self.assertEqual(self.score(lambda names: len(names) == 2).left, list(self.NAMES))
+
+    def test_seed_that_fails_without_a_mutant_finds_none(self) -> None:
+        score = self.score(lambda names: True)
+        self.assertEqual((score.left, score.failing), (list(self.NAMES), [7]))
 
 
 class CatalogTests(unittest.SynchronousTestCase):

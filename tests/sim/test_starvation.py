@@ -7,7 +7,7 @@ from itertools import pairwise
 import attrs
 from twisted.trial import unittest
 
-from tests.sim.mutants import MUTANTS, PROFILES, QUIET
+from tests.sim.mutants import QUIET
 from tests.tiers import extended
 from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core import disk_identity, member_entries
@@ -17,7 +17,6 @@ from txvbcast.sim.scarcity import Resources, Scarcity
 from txvbcast.sim.starved_masters import MOVING, STAYING
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.unhealthy_members import OCCASIONS
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SLOW_CPU, SLOW_DISK, SLOW_LINK, STARVATION_LEVEL, Handoff, HeartbeatReply
 
@@ -233,12 +232,3 @@ class RandomRunTests(unittest.SynchronousTestCase):
     def test_master_moves_only_in_the_situations_that_call_for_it(self):
         for seed, situation in enumerate((*MOVING, *STAYING, *OCCASIONS)):
             Swarm(seed, QUIET.with_starved_master(situation)).run()
-
-    def test_mutants_of_the_rule_are_found(self):
-        mutants = [each for each in MUTANTS.values() if 49 in each.trips]
-        self.assertIn(MUTANTS["starved_masters_flap"], mutants)
-        for each in mutants:
-            with each.patch():
-                violation = self.assertRaises(Violation, Swarm(each.seed, PROFILES[each.profile]).run)
-            self.assertEqual(violation.invariant, 49, each.name)
-            self.flushLoggedErrors(Violation)

@@ -6,8 +6,6 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
-from tests.sim.test_mutants import hunt
-from tests.tiers import extended
 from txvbcast.config import LeasesConfig
 from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.options import Options
@@ -113,20 +111,3 @@ class VerdictTests(unittest.SynchronousTestCase):
         self.machines.change(1, links="isolated")
         with MUTANTS["master_without_quorum_stays"].patch():
             self.assert_rejects("invariant 40")
-
-
-@extended
-class RandomRunTests(unittest.SynchronousTestCase):
-    def assert_found(self, name):
-        found = hunt(name)
-        self.flushLoggedErrors(Violation)
-        self.assertIn(found.invariant, MUTANTS[name].trips, found.text)
-
-    def test_member_that_is_normal_with_a_backlog_is_found(self):
-        self.assert_found("any_round_keeps_pace")
-
-    def test_restarted_snapshot_is_found(self):
-        self.assert_found("newer_snapshot_restarts_transfer")
-
-    def test_announcement_that_is_worse_than_silence_is_found(self):
-        self.assert_found("handover_is_delayed")
