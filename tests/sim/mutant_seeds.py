@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Iterable, Mapping
+from functools import cache
 from pathlib import Path
 
 import attrs
@@ -111,6 +112,7 @@ def replay(name: str) -> Find:
     return search(name, [load().get(name, 0)])
 
 
+@cache
 def baseline_violation(profile: str, seed: int) -> str:
     """Run a seed without any mutant. Return its violation, or an empty string."""
     return campaign.run_seed(seed, options=PROFILES[profile]).violation
@@ -144,8 +146,7 @@ def main() -> int:
         if find.seed is None:
             problem = f"not found in {SEEDS_TO_FIND} seeds. {find.text[:200]}"
         else:
-            is_new = find.seed != seeds.get(find.name)
-            violation = is_new and baseline_violation(MUTANTS[find.name].profile, find.seed)
+            violation = baseline_violation(MUTANTS[find.name].profile, find.seed)
             problem = violation and f"seed {find.seed} also fails without the mutant: {violation}"
         if not problem:
             seeds[find.name] = find.seed

@@ -7,8 +7,10 @@ from random import Random
 import attrs
 from twisted.trial import unittest
 
+from tests.sim.mutants import MUTANTS
 from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.sim.campaign import Result, skipped_checks
+from txvbcast.sim.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.machines import Machines
 from txvbcast.sim.options import ROTATION, SITUATIONS, Options
@@ -47,7 +49,9 @@ class TakenVoteTests(unittest.SynchronousTestCase):
 
 class RevertTests(unittest.SynchronousTestCase):
     def setUp(self):
-        self.reverts = Reverts(FaultInjector(start(lossy=True), Random(1)), lambda: None)
+        world = World(1, 3, lossy=True)
+        self.reverts = Reverts(FaultInjector(world, Random(1)), lambda: None)
+        world.run_until(world.settled, 20, "the start", 0.05)
         self.reverts._evidence.has_acted_unaware = True
 
     def excused(self):
@@ -60,6 +64,25 @@ class RevertTests(unittest.SynchronousTestCase):
     def test_excuse_ends_when_the_cluster_has_recovered(self):
         self.assertIsNone(self.reverts._judge())
         self.assertEqual(self.excused(), [])
+
+
+class OvertakenReadTests(unittest.SynchronousTestCase):
+    def overtake(self, resets_link):
+        """Let writes overtake a read whose request was lost."""
+        world = start(watchers=[ReadsProgress()])
+        with MUTANTS["lost_read_is_not_repeated"].patch():
+            world.network.break_link(1, 2, "the connection was reset")
+            world.read(2, b"k")
+            for number in range(OVERTAKEN_MAX + 1):
+                world.run(0.15)
+                world.submit(2, b"k=%d" % number)
+                world.run(0.15)
+                if resets_link:
+                    world.network.break_link(1, 2, "the connection was reset")
+
+    def test_read_may_be_overtaken_only_while_its_link_keeps_breaking(self):
+        self.overtake(resets_link=True)
+        self.assertEqual(self.assertRaises(Violation, self.overtake, resets_link=False).invariant, 45)
 
 
 class SummaryTests(unittest.SynchronousTestCase):

@@ -84,7 +84,7 @@ class RareSituationTests(BootstrapCase):
                 self.commit(2, b"k=%d" % number)
                 world.run(0.6)
             self.assertGreater(self.replica(3).follower.transit.timeout_s, 0)
-            del world.network.slow_s[3, 1]
+            world.network.slow_s = {(2, 3): 0.02, (1, 3): 0.15}  # the link is back when the ORDER arrives
             self.commit(2, b"k=last")
             world.network.break_link(2, 3, "the connection was reset")
             world.run(3)
