@@ -5,13 +5,13 @@ In a random run, the next fault or request soon repairs such a stall, so its cli
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 from txvbcast.core import epochs
 from txvbcast.core.catchup import RESEND_TIMEOUTS
 from txvbcast.core.context import TICK
-from txvbcast.core.effects import Effect, Send, SendDatagram
+from txvbcast.core.effects import Effect, Persist, Send, SendDatagram
 from txvbcast.core.inputs import Arriving, Input, Received, TimerFired
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.sim.checks.facts import Observations
@@ -22,6 +22,7 @@ from txvbcast.wire.messages import (
     Entries,
     Fetch,
     FetchSnapshot,
+    FlightId,
     Heartbeat,
     HeartbeatReply,
     Order,
@@ -45,6 +46,7 @@ class Duties(Check):
         self._failed_beats: dict[int, set[int]] = {}  # by node, the heartbeats since its last RESUMED
         self._idle_ticks: Counter[int] = Counter()  # by node, since it last requested or received its next entry
         self._tails: dict[int, int] = {}
+        self._written: dict[int, set[FlightId]] = defaultdict(set)  # by node, since its log was last truncated
 
     def input_handlers(self) -> Mapping[type, StepHandler]:
         return {
@@ -58,6 +60,7 @@ class Duties(Check):
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
+            Persist: self._on_persist,
             Resumed: self._on_resumed,
             Fetch: self._restart_wait,
             FetchSnapshot: self._restart_wait,
@@ -74,6 +77,12 @@ class Duties(Check):
         if type(event) is Received and type(event.message) is Heartbeat:
             self._check_return(node, event.message, effects)
 
+    def _on_persist(self, node: SimNode, persist: Persist) -> None:
+        written = self._written[node.node_id]
+        if persist.truncate_from is not None:
+            written.clear()
+        written.update(entry.flight.id for entry in persist.entries if entry.flight is not None)
+
     def _check_ordered(self, node: SimNode) -> None:
         replica = node.driver.replica
         term, journal = replica.term, replica.journal
@@ -81,7 +90,8 @@ class Duties(Check):
             return  # a flight may be waiting for an entry about its proposer to commit
         for fid, held in replica.participant.held.items():
             flight = held.core.flight
-            if journal.where(fid) is not None or (flight.mode.voted and fid not in term.decisions):
+            is_ordered = fid in self._written[node.node_id] or journal.where(fid) is not None
+            if is_ordered or (flight.mode.voted and fid not in term.decisions):
                 continue
             if not journal.finished(fid) and not journal.is_fenced(flight, journal.table):
                 raise Violation(f"invariant 55: node {node.node_id} is free to order, but holds the ready flight {fid}")
