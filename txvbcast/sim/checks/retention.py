@@ -65,7 +65,9 @@ class LogSizes(Watcher):
             if node.managers:
                 continue  # a further manager may be unable to take snapshots
             entries = node.disk.entries[max(node.disk.begin, self._first[node_id]) :]
-            sizes = [payload_bytes(entry) + ENTRY_BYTES for entry in entries]
+            sizes = [
+                payload_bytes(entry) + ENTRY_BYTES for entry in entries if entry.flight
+            ]  # others start no snapshot
             if sum(sizes) > RETAINED_INTERVALS * (node.driver.config.state_bytes + max(sizes, default=0)):
                 yield f"node {node_id} keeps {len(entries)} entries that no member needs"
 
