@@ -19,7 +19,7 @@ from tests.test_service import EmbeddedCase, RecordingObserver, Register, reacto
 from tests.tiers import extended
 from txvbcast import Service, assembly
 from txvbcast.config import Config
-from txvbcast.core.newer_logs import ALONE_S
+from txvbcast.core.disks.newer_logs import ALONE_S
 from txvbcast.errors import CorruptStore, NoQuorum, StoreError
 from txvbcast.net import quorum_probe
 from txvbcast.store import corrupt_files, database, quarantine, segments

@@ -20,7 +20,7 @@ from tests.blackbox.ports import eventually
 from tests.blackbox.processes import Freeze
 from tests.blackbox.workloads.progress import await_commits
 from txvbcast.admin_client.http_client import Api
-from txvbcast.core.liveness import LONG_STOP_S
+from txvbcast.core.node_states.liveness import LONG_STOP_S
 from txvbcast.deploy.init_files import CERTS
 
 #: The announced duration, and the time for which a request may be queued. A passing session reaches neither.

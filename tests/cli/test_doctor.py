@@ -22,7 +22,7 @@ from txvbcast.adapters.pause import Clocks
 from txvbcast.cli.diagnostics import doctor
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.cli.diagnostics.security_checks import RECENT_MS
-from txvbcast.core.estimator import PAST_MIN
+from txvbcast.core.node_states.estimator import PAST_MIN
 from txvbcast.kv.manager import KeyValueManager
 
 #: The first line of /proc/stat: user nice system idle iowait irq softirq steal guest guest_nice.

@@ -13,7 +13,7 @@ from twisted.trial import unittest
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, entries, make_format_1
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
-from txvbcast.core.inputs import StoredState
+from txvbcast.core.base.inputs import StoredState
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.sqlite import SqliteStore, dump, inspect
 from txvbcast.wire.messages import NEW_DISK

@@ -18,7 +18,7 @@ from txvbcast.cli.backups.restored_access import backup_warnings, restored_port
 from txvbcast.cli.hosts.host import Host, node_at
 from txvbcast.cli.main import root
 from txvbcast.config import EtcdConfig
-from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
 from txvbcast.deploy.etcd_flags import read_flags
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port

@@ -21,7 +21,7 @@ from tests.net.samples import free_port, identity
 from tests.tiers import extended, thorough
 from txvbcast.config import Address, Config
 from txvbcast.config.file import load
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.net.link import HELLO_TIMEOUT_S
 from txvbcast.net.link_manager import STRANGERS_MAX, configured, own_hello

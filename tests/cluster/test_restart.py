@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
-from txvbcast.core.restarts import BEGUN
+from txvbcast.core.absences.restarts import BEGUN
 from txvbcast.store import absence_history, database_open
 
 

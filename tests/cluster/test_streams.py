@@ -6,7 +6,7 @@ from random import Random
 
 from tests.cluster.test_snapshots import SnapshotCase
 from tests.tiers import extended, thorough
-from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX
+from txvbcast.core.queue.streams import IN_FLIGHT_BYTES_MAX
 from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.node.snapshots.snapshot_transfer import SYNC_BYTES
 

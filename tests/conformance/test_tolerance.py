@@ -41,7 +41,7 @@ class NonceTests(unittest.SynchronousTestCase):
         node = WrongNode(
             name="reuses_nonces",
             case="test_follower_serves_a_linearizable_read_once_it_has_applied_the_seq_from_the_master",
-            module="txvbcast.core.reads",
+            module="txvbcast.core.terms.reads",
             old="self.nonce += 1\n        self.batches[",
             new="self.nonce = max(self.batches, default=0) + 1\n        self.batches[",
         )

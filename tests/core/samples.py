@@ -8,13 +8,13 @@ import msgspec
 
 from tests.properties import settings
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
-from txvbcast.core import epochs
-from txvbcast.core.context import ReplicaContext
-from txvbcast.core.effects import Effect, Notify, Persist
-from txvbcast.core.inputs import StoredState
-from txvbcast.core.journal import Journal
-from txvbcast.core.membership_table import initial
-from txvbcast.core.signals import Signal
+from txvbcast.core.base import epochs
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.effects import Effect, Notify, Persist
+from txvbcast.core.base.inputs import StoredState
+from txvbcast.core.base.journal import Journal
+from txvbcast.core.base.membership_table import initial
+from txvbcast.core.base.signals import Signal
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Message, Mode, Standing, StandingEntry
 
 Kind = TypeVar("Kind")

@@ -11,9 +11,9 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from tests.store.samples import absence
-from txvbcast.core.absence_stats import OTHERS, PAIRS_MAX, Counters, Prediction, predictions
-from txvbcast.core.estimator import PAST_MAX
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.absences.absence_stats import OTHERS, PAIRS_MAX, Counters, Prediction, predictions
+from txvbcast.core.base.inputs import PastAbsence
+from txvbcast.core.node_states.estimator import PAST_MAX
 
 MARGIN = 1.5
 

@@ -9,8 +9,9 @@ import msgspec
 
 from tests.core.test_reconfiguration import MOVE, MembersCase, addition
 from txvbcast.config import Address, AdvertiseConfig, ProtocolConfig
-from txvbcast.core import disk_identity, heartbeats
-from txvbcast.core.membership_table import Member
+from txvbcast.core import heartbeats
+from txvbcast.core.base.membership_table import Member
+from txvbcast.core.disks import disk_identity
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import OPERATIONS_LEVEL, ChangeMember, Entry
 

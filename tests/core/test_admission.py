@@ -6,10 +6,10 @@ from twisted.trial import unittest
 
 from tests.core.samples import context, effects, journal
 from txvbcast.config import LimitsConfig
-from txvbcast.core.admission import OVERLOAD_PENDING_MIN, STALL_WAITS
-from txvbcast.core.coordinator import Coordinator
-from txvbcast.core.effects import ReplyOverloaded
-from txvbcast.core.inputs import Submitted
+from txvbcast.core.base.effects import ReplyOverloaded
+from txvbcast.core.base.inputs import Submitted
+from txvbcast.core.transactions.admission import OVERLOAD_PENDING_MIN, STALL_WAITS
+from txvbcast.core.transactions.coordinator import Coordinator
 from txvbcast.wire.messages import Mode
 
 WAIT_S = 0.012

@@ -9,10 +9,10 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import config, entry, flight, only, stored
-from txvbcast.core import epochs, membership_table
-from txvbcast.core.compacted_prefix import CompactedPrefix, OriginFlights, SnapshotInfo
-from txvbcast.core.context import TURN
-from txvbcast.core.effects import (
+from txvbcast.core.base import epochs, membership_table
+from txvbcast.core.base.compacted_prefix import CompactedPrefix, OriginFlights, SnapshotInfo
+from txvbcast.core.base.context import TURN
+from txvbcast.core.base.effects import (
     Apply,
     Effect,
     Install,
@@ -25,7 +25,7 @@ from txvbcast.core.effects import (
     ReplyUnknown,
     Send,
 )
-from txvbcast.core.inputs import (
+from txvbcast.core.base.inputs import (
     LogRead,
     Persisted,
     Prepared,
@@ -37,9 +37,9 @@ from txvbcast.core.inputs import (
     Submitted,
     TimerFired,
 )
-from txvbcast.core.participant import LAGGING_BYTES_MAX
+from txvbcast.core.base.states import OwnState
 from txvbcast.core.replica import Replica
-from txvbcast.core.states import OwnState
+from txvbcast.core.transactions.participant import LAGGING_BYTES_MAX
 from txvbcast.wire.messages import (
     Claim,
     ClaimWhy,

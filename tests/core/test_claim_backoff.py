@@ -6,8 +6,8 @@ from twisted.trial import unittest
 
 from tests.core.samples import context
 from txvbcast.config.settings import HeartbeatConfig
-from txvbcast.core import epochs
-from txvbcast.core.claim_backoff import ClaimBackoff
+from txvbcast.core.base import epochs
+from txvbcast.core.terms.claim_backoff import ClaimBackoff
 
 INTERVAL_S, TIMEOUT_S = 0.25, 2.0
 

@@ -5,13 +5,13 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, context, effects, entry, flight, journal, only, standing
 from txvbcast.config import FLIGHTS_MAX
-from txvbcast.core.attempts import FENCED_MAX, KnownAttempts
-from txvbcast.core.coordinator import Coordinator
-from txvbcast.core.disk_identity import DiskRegistry
-from txvbcast.core.effects import Prepare, Send
-from txvbcast.core.mastership import Mastership
-from txvbcast.core.membership_table import Member
-from txvbcast.core.participant import Participant
+from txvbcast.core.base.effects import Prepare, Send
+from txvbcast.core.base.membership_table import Member
+from txvbcast.core.disks.disk_identity import DiskRegistry
+from txvbcast.core.terms.mastership import Mastership
+from txvbcast.core.transactions.attempts import FENCED_MAX, KnownAttempts
+from txvbcast.core.transactions.coordinator import Coordinator
+from txvbcast.core.transactions.participant import Participant
 from txvbcast.wire.messages import FINALITY_LEVEL, Entry, Label, MembersEntry, Mode, Role, Standing, Withdraw
 
 

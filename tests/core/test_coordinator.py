@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from twisted.trial import unittest
 
 from tests.core.samples import context, only
-from txvbcast.core.coordinator import Coordinator
-from txvbcast.core.effects import ForgetResults, ReplyUnknown, Send
-from txvbcast.core.inputs import Submitted
-from txvbcast.core.journal import Journal
-from txvbcast.core.membership_table import initial
+from txvbcast.core.base.effects import ForgetResults, ReplyUnknown, Send
+from txvbcast.core.base.inputs import Submitted
+from txvbcast.core.base.journal import Journal
+from txvbcast.core.base.membership_table import initial
+from txvbcast.core.transactions.coordinator import Coordinator
 from txvbcast.wire.messages import FlightId, Label, Mode, Vote
 
 

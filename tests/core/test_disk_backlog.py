@@ -6,10 +6,12 @@ import msgspec
 
 from tests.core.samples import context, effects, entry, flight, journal, only, stored
 from tests.core.test_catchup import FIRST, SECOND, CatchupCase
-from txvbcast.core import catchup, epochs, participant
-from txvbcast.core import journal as journal_module
-from txvbcast.core.effects import Persist, ReadLog, ResetLinks, Send
-from txvbcast.core.inputs import Identity, LogRead, PeerUp
+from txvbcast.core.base import epochs
+from txvbcast.core.base import journal as journal_module
+from txvbcast.core.base.effects import Persist, ReadLog, ResetLinks, Send
+from txvbcast.core.base.inputs import Identity, LogRead, PeerUp
+from txvbcast.core.queue import catchup
+from txvbcast.core.transactions import participant
 from txvbcast.wire.messages import Entries, Fetch, Order, Run, Start, WantStart
 
 

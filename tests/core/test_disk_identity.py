@@ -10,19 +10,27 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, E3_3, acts, config, effects, entry, journal, only, standing, stored
-from txvbcast.core.bootstrap import bootstrap_entry
-from txvbcast.core.context import TICK, ReplicaContext
-from txvbcast.core.disk_identity import DiskRegistry
-from txvbcast.core.effects import Notify, Persist, ReceiveSnapshotChunk, ResetLinks, Send
-from txvbcast.core.inputs import Identity, Restored, TimerFired
-from txvbcast.core.journal import INCARNATION_BITS
-from txvbcast.core.mastership import Mastership
-from txvbcast.core.member_entries import admission_entry, raised_level
-from txvbcast.core.membership_table import NAMES_KEPT, NO_DISK, Member, initial, is_same_disk, renamed, with_members
+from txvbcast.core.base.context import TICK, ReplicaContext
+from txvbcast.core.base.effects import Notify, Persist, ReceiveSnapshotChunk, ResetLinks, Send
+from txvbcast.core.base.inputs import Identity, Restored, TimerFired
+from txvbcast.core.base.journal import INCARNATION_BITS
+from txvbcast.core.base.membership_table import (
+    NAMES_KEPT,
+    NO_DISK,
+    Member,
+    initial,
+    is_same_disk,
+    renamed,
+    with_members,
+)
+from txvbcast.core.base.signals import IncarnationKept
+from txvbcast.core.base.states import MastershipRole
+from txvbcast.core.disks.bootstrap import bootstrap_entry
+from txvbcast.core.disks.disk_identity import DiskRegistry
+from txvbcast.core.disks.member_entries import admission_entry, raised_level
 from txvbcast.core.replica import Replica
-from txvbcast.core.signals import IncarnationKept
-from txvbcast.core.states import MastershipRole
-from txvbcast.core.witness_snapshot import WitnessSnapshots
+from txvbcast.core.replication.witness_snapshot import WitnessSnapshots
+from txvbcast.core.terms.mastership import Mastership
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (

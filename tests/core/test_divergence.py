@@ -6,11 +6,11 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, E3_3, config, entry, flight, only, stored
-from txvbcast.core.effects import Notify, Persist, ResetLinks, SendDatagram
-from txvbcast.core.inputs import Identity, PeerDiverged, PeerUp, Persisted, Received, Restored
-from txvbcast.core.membership_table import RESTORED
+from txvbcast.core.base.effects import Notify, Persist, ResetLinks, SendDatagram
+from txvbcast.core.base.inputs import Identity, PeerDiverged, PeerUp, Persisted, Received, Restored
+from txvbcast.core.base.membership_table import RESTORED
+from txvbcast.core.base.states import MastershipRole
 from txvbcast.core.replica import Replica
-from txvbcast.core.states import MastershipRole
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import (
     LEVEL,

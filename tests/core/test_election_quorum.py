@@ -8,10 +8,10 @@ import attrs
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, context, entry, journal, standing
-from txvbcast.core.disk_identity import DiskRegistry
-from txvbcast.core.election_quorum import ElectionQuorum, Grantor
-from txvbcast.core.mastership import MastershipCore
-from txvbcast.core.membership_table import NO_DISK, RESTORED
+from txvbcast.core.base.membership_table import NO_DISK, RESTORED
+from txvbcast.core.disks.disk_identity import DiskRegistry
+from txvbcast.core.disks.election_quorum import ElectionQuorum, Grantor
+from txvbcast.core.terms.mastership import MastershipCore
 from txvbcast.wire.messages import Entry, MemberRow, MembersEntry, Standing
 
 ALL_MEMBERS = frozenset({1, 2, 3})

@@ -13,7 +13,7 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from txvbcast.config import CHANGE_KINDS
-from txvbcast.core.estimator import FIXED_S, LEAST_S, PASSES_MAX, PAST_MAX, PAST_MIN, Estimate, estimate
+from txvbcast.core.node_states.estimator import FIXED_S, LEAST_S, PASSES_MAX, PAST_MAX, PAST_MIN, Estimate, estimate
 from txvbcast.interfaces import FACTS
 
 #: Facts for a copy that takes 30 s per pass.

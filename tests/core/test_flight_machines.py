@@ -10,12 +10,9 @@ from twisted.trial import unittest
 from tests.core.samples import context, effects, entry, examples, flight, journal, only, standing, to_self
 from tests.properties import given
 from txvbcast.config import LimitsConfig
-from txvbcast.core.attempts import KnownAttempts
-from txvbcast.core.context import TURN
-from txvbcast.core.coordinator import Coordinator
-from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.disk_identity import DiskRegistry
-from txvbcast.core.effects import (
+from txvbcast.core.base.context import TURN
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.effects import (
     ForgetResults,
     Prepare,
     Release,
@@ -26,11 +23,14 @@ from txvbcast.core.effects import (
     SetTimer,
     SubmissionSlice,
 )
-from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore, HeldFlight
-from txvbcast.core.inputs import Submitted
-from txvbcast.core.mastership import Mastership
-from txvbcast.core.participant import Participant
-from txvbcast.core.queued_submission import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES
+from txvbcast.core.base.inputs import Submitted
+from txvbcast.core.disks.disk_identity import DiskRegistry
+from txvbcast.core.terms.mastership import Mastership
+from txvbcast.core.transactions.attempts import KnownAttempts
+from txvbcast.core.transactions.coordinator import Coordinator
+from txvbcast.core.transactions.flight_machines import CoordinatedFlight, CoordinatorCore, HeldFlight
+from txvbcast.core.transactions.participant import Participant
+from txvbcast.core.transactions.queued_submission import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.labels import Request, requests

@@ -6,7 +6,7 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, context, entry, flight, journal
-from txvbcast.core.hash_chain import NO_HASH, next_hash
+from txvbcast.core.base.hash_chain import NO_HASH, next_hash
 from txvbcast.wire.messages import Entry, MembersEntry
 
 

@@ -25,12 +25,12 @@ from tests.core.samples import (
     to_self,
 )
 from tests.properties import given
-from txvbcast.core import journal as journal_module
-from txvbcast.core.context import ReplicaContext
-from txvbcast.core.effects import ForgetResults, Persist, Send
-from txvbcast.core.journal import Journal, SeenFlights
-from txvbcast.core.membership_table import Member, MembershipTable, initial, with_standing
-from txvbcast.core.signals import Advanced
+from txvbcast.core.base import journal as journal_module
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.effects import ForgetResults, Persist, Send
+from txvbcast.core.base.journal import Journal, SeenFlights
+from txvbcast.core.base.membership_table import Member, MembershipTable, initial, with_standing
+from txvbcast.core.base.signals import Advanced
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import Entry, FlightId, MembersEntry, Read, Run, Standing
 

@@ -8,7 +8,7 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from txvbcast.config import HeartbeatConfig
-from txvbcast.core.liveness import LATENESS_DECAY, STOPPED_AFTER_TIMEOUTS, TICKS_PER_HEARTBEAT, Liveness
+from txvbcast.core.node_states.liveness import LATENESS_DECAY, STOPPED_AFTER_TIMEOUTS, TICKS_PER_HEARTBEAT, Liveness
 
 #: Binary fractions, so that sums of them are exact.
 HEARTBEAT = HeartbeatConfig(interval_s=0.5, timeout_s=4.0)

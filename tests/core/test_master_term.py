@@ -19,10 +19,17 @@ from tests.core.samples import (
     standing,
 )
 from tests.properties import given
-from txvbcast.core.context import COMMIT_NOTIFY, TURN
-from txvbcast.core.effects import Persist, Send, SetTimer
-from txvbcast.core.master_term import NEXT_ORDER_S, NOTIFY_BYTES_MAX, NOTIFY_INTERVAL_S, MasterTerm, accepted_part, fits
-from txvbcast.core.signals import Advanced
+from txvbcast.core.base.context import COMMIT_NOTIFY, TURN
+from txvbcast.core.base.effects import Persist, Send, SetTimer
+from txvbcast.core.base.signals import Advanced
+from txvbcast.core.terms.master_term import (
+    NEXT_ORDER_S,
+    NOTIFY_BYTES_MAX,
+    NOTIFY_INTERVAL_S,
+    MasterTerm,
+    accepted_part,
+    fits,
+)
 from txvbcast.wire.messages import Committed, FlightId, Mode, Order, Run, Standing, Start
 
 

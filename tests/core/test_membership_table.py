@@ -8,7 +8,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples, standing
 from tests.properties import given
-from txvbcast.core.membership_table import (
+from txvbcast.core.base.membership_table import (
     NO_DISK,
     LeaveStep,
     Member,

@@ -8,8 +8,8 @@ from typing import Any
 from twisted.trial import unittest
 
 from tests.core.samples import context, standing
-from txvbcast.core.membership_table import initial, with_standing
-from txvbcast.core.pace import Pace
+from txvbcast.core.base.membership_table import initial, with_standing
+from txvbcast.core.terms.pace import Pace
 from txvbcast.wire.messages import Standing
 
 TICK_S = 0.125

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from twisted.trial import unittest
 
 from tests.core.samples import config, only, stored
-from txvbcast.core.context import TICK, TURN
-from txvbcast.core.effects import Apply, Effect, Notify, Persist, ReplyCommitted
-from txvbcast.core.inputs import DiskUntrusted, Input, Persisted, Restored, Submitted, TimerFired
+from txvbcast.core.base.context import TICK, TURN
+from txvbcast.core.base.effects import Apply, Effect, Notify, Persist, ReplyCommitted
+from txvbcast.core.base.inputs import DiskUntrusted, Input, Persisted, Restored, Submitted, TimerFired
+from txvbcast.core.base.states import OwnState
 from txvbcast.core.replica import Replica
-from txvbcast.core.states import OwnState
 from txvbcast.wire.messages import Mode
 
 #: Limit on the ticks to wait for a lone node to elect itself.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.store.samples import absence
-from txvbcast.core.restarts import BEGUN, concluded, unfinished
+from txvbcast.core.absences.restarts import BEGUN, concluded, unfinished
 
 
 class RestartTests(unittest.TestCase):

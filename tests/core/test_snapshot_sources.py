@@ -5,10 +5,10 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, only, stored
-from txvbcast.core.effects import Effect, Send
-from txvbcast.core.follower import RETRY_S
-from txvbcast.core.inputs import Identity, Input, PeerUp, Received, Restored, SnapshotChunkStored
+from txvbcast.core.base.effects import Effect, Send
+from txvbcast.core.base.inputs import Identity, Input, PeerUp, Received, Restored, SnapshotChunkStored
 from txvbcast.core.replica import Replica
+from txvbcast.core.replication.follower import RETRY_S
 from txvbcast.wire.messages import (
     Entries,
     Fetch,

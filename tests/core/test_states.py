@@ -9,7 +9,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.core import states
+from txvbcast.core.base import states
 
 MISTAKES = """
 def mistakes(own: OwnState, role: MastershipRole, flight: CoordinatorPhase, vote: ParticipantPhase) -> None:

@@ -9,9 +9,9 @@ from twisted.trial import unittest
 
 from tests.core.samples import context, effects
 from txvbcast.config import HeartbeatConfig, InactivityConfig
-from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeOpened
-from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
-from txvbcast.core.vm_changes import VmChange, VmChanges, silence_timeout_s
+from txvbcast.core.base.effects import ChangeAnswered, ChangeClosed, ChangeOpened
+from txvbcast.core.base.inputs import ChangeBegan, ChangeUpdated
+from txvbcast.core.node_states.vm_changes import VmChange, VmChanges, silence_timeout_s
 
 
 class ChangesTests(unittest.TestCase):

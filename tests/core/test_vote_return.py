@@ -10,12 +10,12 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, context, journal, standing
 from txvbcast.config import QuorumConfig
-from txvbcast.core.disk_identity import DiskRegistry
-from txvbcast.core.inputs import Identity
-from txvbcast.core.master_term import MasterTerm
-from txvbcast.core.membership_table import Member
-from txvbcast.core.reads import QuorumChecks
-from txvbcast.core.vote_return import next_vote_entry
+from txvbcast.core.base.inputs import Identity
+from txvbcast.core.base.membership_table import Member
+from txvbcast.core.disks.disk_identity import DiskRegistry
+from txvbcast.core.master.vote_return import next_vote_entry
+from txvbcast.core.terms.master_term import MasterTerm
+from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.wire.messages import REVERTS_LEVEL, MembersEntry, QuorumCheckReply, Role, Standing
 
 

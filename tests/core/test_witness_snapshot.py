@@ -5,9 +5,9 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, entry, only, stored
-from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
-from txvbcast.core.effects import ReceiveSnapshotChunk, RetainSnapshot, Send
-from txvbcast.core.inputs import (
+from txvbcast.core.base.compacted_prefix import CompactedPrefix, SnapshotInfo
+from txvbcast.core.base.effects import ReceiveSnapshotChunk, RetainSnapshot, Send
+from txvbcast.core.base.inputs import (
     Identity,
     PeerUp,
     Received,

@@ -12,7 +12,7 @@ from tests.docs.pages import DOCS, code, rows
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN
 from txvbcast.config.units import parse_duration
-from txvbcast.core.estimator import FIXED_S
+from txvbcast.core.node_states.estimator import FIXED_S
 
 
 class AdapterTests(unittest.TestCase):

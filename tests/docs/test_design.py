@@ -9,10 +9,10 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.docs.pages import DOCS, rows
 from txvbcast.config import CHANGE_KINDS
-from txvbcast.core import streams
-from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES
-from txvbcast.core.follower import AHEAD_MAX
-from txvbcast.core.journal import RUNS_MAX
+from txvbcast.core.base.journal import RUNS_MAX
+from txvbcast.core.queue import streams
+from txvbcast.core.queue.catchup import WINDOW_BYTES, WINDOW_ENTRIES
+from txvbcast.core.replication.follower import AHEAD_MAX
 
 
 class PatentPageTests(unittest.SynchronousTestCase):

@@ -9,8 +9,8 @@ from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.cluster.master import USUAL_REASONS
 from txvbcast.config import LOG_PARTS, HookConfig
 from txvbcast.config.validation import HOOKS_MAX
-from txvbcast.core.health import Concern
-from txvbcast.core.reasons import Reason
+from txvbcast.core.elections.health import Concern
+from txvbcast.core.elections.reasons import Reason
 from txvbcast.node.processes import command_process, hooks
 
 

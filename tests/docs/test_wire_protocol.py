@@ -7,7 +7,7 @@ import re
 from twisted.trial import unittest
 
 from tests.docs.pages import DOCS, rows
-from txvbcast.core.membership_table import initial
+from txvbcast.core.base.membership_table import initial
 from txvbcast.net import dialler, link, link_manager
 from txvbcast.wire.kv import delete_payload, encode_result, put_payload
 

@@ -24,7 +24,7 @@ from twisted.python.failure import Failure
 from tests.fuzz import bodies
 from tests.fuzz.bodies import Blind
 from txvbcast.config import Address, Config, ListenConfig, MemberConfig, ProtocolConfig
-from txvbcast.core.inputs import Identity
+from txvbcast.core.base.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.link import PADDING_BYTES_MAX, Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello

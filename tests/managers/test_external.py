@@ -18,7 +18,7 @@ from tests.core.samples import entry
 from txvbcast.client.external_manager import ExternalManagerRunner, offer_snapshot, send_snapshot
 from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
 from txvbcast.errors import Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.managers import loader

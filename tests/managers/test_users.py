@@ -10,8 +10,8 @@ from twisted.trial import unittest
 
 from tests.core.samples import entry, examples, flight
 from tests.properties import given
-from txvbcast.core.compacted_prefix import CompactedPrefix
-from txvbcast.core.master_term import accepted_part
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
+from txvbcast.core.terms.master_term import accepted_part
 from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import users

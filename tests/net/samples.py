@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from txvbcast.config import Address, Config, ListenConfig, MemberConfig, ProtocolConfig
-from txvbcast.core.inputs import Identity
+from txvbcast.core.base.inputs import Identity
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.net.link import Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello

@@ -34,7 +34,7 @@ from tests.net.samples import (
 from tests.tiers import extended
 from txvbcast import __version__
 from txvbcast.config import HEARTBEAT_PRESETS, Address
-from txvbcast.core.inputs import Identity
+from txvbcast.core.base.inputs import Identity
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net import dialler, link, link_diagnostics, link_manager, link_sender, rejections
 from txvbcast.net.link import Link

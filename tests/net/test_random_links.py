@@ -24,7 +24,7 @@ from tests.net.test_datagrams import announcement
 from tests.net.test_tls import BOTH, PLAIN, TLS, own
 from tests.tiers import FIRST_SEED, thorough
 from txvbcast.config import Address, MemberConfig
-from txvbcast.core.inputs import Identity
+from txvbcast.core.base.inputs import Identity
 from txvbcast.net.link_manager import STRANGERS_MAX
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import encode_frame

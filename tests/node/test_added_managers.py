@@ -14,7 +14,7 @@ from zope.interface import implementer
 from tests.cluster.ledger import flight_with, item
 from tests.node.test_row_checksums import Ledger, finish
 from txvbcast.config import KvConfig
-from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
 from txvbcast.interfaces import ILevelManager, IRevisionedResourceManager
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager

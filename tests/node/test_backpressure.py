@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kv.test_many_watches import GAP, Sink
 from tests.tiers import cpu_bound, extended
 from txvbcast.config import KvConfig
-from txvbcast.core import participant
+from txvbcast.core.transactions import participant
 from txvbcast.errors import Committed
 from txvbcast.kv import watch_backlog, watches
 from txvbcast.kv.service import KeyValueService

@@ -10,7 +10,7 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.store.samples import entries
-from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
 from txvbcast.errors import StoreError
 from txvbcast.node.formats.backup_format import (
     FIRST_LINE,

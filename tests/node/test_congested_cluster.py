@@ -9,7 +9,7 @@ import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.tiers import THOROUGH, cpu_bound, extended
-from txvbcast.core import participant
+from txvbcast.core.transactions import participant
 from txvbcast.errors import Committed, Overloaded
 from txvbcast.node import apply_loop, backpressure
 from txvbcast.sim.cluster import Cluster

@@ -11,8 +11,8 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
-from txvbcast.core.effects import ReadSnapshot
-from txvbcast.core.inputs import (
+from txvbcast.core.base.effects import ReadSnapshot
+from txvbcast.core.base.inputs import (
     SnapshotChunkStored,
     SnapshotRead,
     SnapshotRetained,

@@ -13,8 +13,8 @@ from twisted.trial import unittest
 
 from tests.cluster.ledger import Ledger
 from tests.core.samples import entry, flight
-from txvbcast.core import effects
-from txvbcast.core.inputs import StoredState
+from txvbcast.core.base import effects
+from txvbcast.core.base.inputs import StoredState
 from txvbcast.errors import SubmissionError
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.database_check import READ_TIMEOUT_S, DatabaseCheck, ForeignDatabase

@@ -16,7 +16,7 @@ from twisted.trial import unittest
 from tests.node.database import Database, Table
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.core import journal
+from txvbcast.core.base import journal
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.users import UsersManager

@@ -13,8 +13,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.core.samples import context
 from txvbcast.config import EtcdConfig
-from txvbcast.core.standing import OwnStanding
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
+from txvbcast.core.node_states.standing import OwnStanding
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.drain import (
     MISSED_POLLS_MAX,

@@ -9,7 +9,7 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial import unittest
 
 from tests.node.test_driver import ScriptedCase
-from txvbcast.core.effects import Notify
+from txvbcast.core.base.effects import Notify
 from txvbcast.events import Event
 from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.sim.world import World

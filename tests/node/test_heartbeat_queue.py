@@ -7,9 +7,9 @@ from typing import Any
 from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
-from txvbcast.core.effects import Send, SendDatagram
-from txvbcast.core.inputs import Received
-from txvbcast.core.liveness import LONG_STOP_S
+from txvbcast.core.base.effects import Send, SendDatagram
+from txvbcast.core.base.inputs import Received
+from txvbcast.core.node_states.liveness import LONG_STOP_S
 from txvbcast.node.heartbeat_queue import merged
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from twisted.trial import unittest
 
 from txvbcast.config import ProtocolConfig
-from txvbcast.core.inputs import Arriving, LinkRecovered, LinkStalled
+from txvbcast.core.base.inputs import Arriving, LinkRecovered, LinkStalled
 from txvbcast.node.link_monitor import LinkMonitor, LinkSample
 from txvbcast.wire.messages import LEVEL, Entries, Standing
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import product
 
 from tests.node.test_absences import AbsencesCase
-from txvbcast.core import member_entries
+from txvbcast.core.disks import member_entries
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR, PLATFORM, Policy
 from txvbcast.sim.world import World

@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from tests.node.test_absences import AbsencesCase
 from tests.store.samples import absence
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.node.absence.pause_history import DAY_S, LATE_REPORT_S, STORED_PER_DAY_MAX, PauseHistory
 from txvbcast.node.metrics import NodeMetrics
 

@@ -17,7 +17,7 @@ from tests.cluster.ledger import BatchLedger, Item, Ledger, flight_with, item
 from tests.core.samples import entry, examples, flight, standing
 from tests.node.test_database_calls import snapshot
 from tests.properties import given
-from txvbcast.core.master_term import accepted_part
+from txvbcast.core.terms.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node.managers.dedup import DedupLimits, DedupTable

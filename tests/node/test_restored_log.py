@@ -8,10 +8,10 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, context, entry, flight, journal, standing
-from txvbcast.core import epochs
-from txvbcast.core.compacted_prefix import CompactedPrefix
-from txvbcast.core.journal import INCARNATION_BITS, Journal
-from txvbcast.core.membership_table import RESTORED
+from txvbcast.core.base import epochs
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
+from txvbcast.core.base.journal import INCARNATION_BITS, Journal
+from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.node.formats.backup_format import BackupHeader
 from txvbcast.node.formats.restored_log import RestoredLog
 from txvbcast.wire.messages import LEVEL, UNSET, Entry, MemberRow, MembersEntry, Standing

@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
-from txvbcast.core.inputs import Slowness
+from txvbcast.core.base.inputs import Slowness
 from txvbcast.node.link_monitor import LinkSample
 from txvbcast.node.slowness import LOG_INTERVAL_S, WINDOW_S, SlownessMonitor
 from txvbcast.runtime.histogram import Histogram

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
-from txvbcast.core.inputs import SnapshotRetained, SnapshotWanted
+from txvbcast.core.base.inputs import SnapshotRetained, SnapshotWanted
 from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.node.snapshots.free_space import InsufficientSpace
 from txvbcast.wire.kv import delete_payload, put_payload

@@ -10,8 +10,8 @@ from twisted.logger import LogLevel, capturedLogs
 from zope.interface import implementer
 
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
-from txvbcast.core.effects import ReadSnapshot
-from txvbcast.core.inputs import SnapshotRetained, SnapshotWanted
+from txvbcast.core.base.effects import ReadSnapshot
+from txvbcast.core.base.inputs import SnapshotRetained, SnapshotWanted
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.kv import history
 from txvbcast.node.formats import row_sample

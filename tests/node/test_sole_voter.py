@@ -6,7 +6,7 @@ import attrs
 from twisted.logger import LogLevel, capturedLogs
 
 from tests.node.test_absences import AbsencesCase
-from txvbcast.core.membership_table import initial
+from txvbcast.core.base.membership_table import initial
 from txvbcast.node.sole_voter import SoleVoterWarning
 from txvbcast.wire.messages import Role
 

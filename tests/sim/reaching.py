@@ -20,7 +20,7 @@ import attrs
 
 from tests.sim import mutants
 from tests.sim.test_regressions import LOSSES
-from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.sim import campaign
 from txvbcast.sim.campaign import Result
 from txvbcast.sim.options import Options

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from txvbcast.core.states import MastershipRole
+from txvbcast.core.base.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.world import World

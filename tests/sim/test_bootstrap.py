@@ -8,9 +8,9 @@ from twisted.trial import unittest
 
 from tests.tiers import extended
 from txvbcast.cli.diagnostics.cluster_checks import _no_master
-from txvbcast.core import epochs
-from txvbcast.core.membership_table import next_disk_id
-from txvbcast.core.newer_logs import ALONE_S
+from txvbcast.core.base import epochs
+from txvbcast.core.base.membership_table import next_disk_id
+from txvbcast.core.disks.newer_logs import ALONE_S
 from txvbcast.sim.reverts import Generations
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk

@@ -9,8 +9,10 @@ from twisted.trial import unittest
 from tests.core.samples import config
 from tests.tiers import extended
 from txvbcast.config import QueueConfig
-from txvbcast.core import fetch_sources, follower, participant
-from txvbcast.core.compaction import SERVED_TIMES
+from txvbcast.core.queue import fetch_sources
+from txvbcast.core.replication import follower
+from txvbcast.core.replication.compaction import SERVED_TIMES
+from txvbcast.core.transactions import participant
 from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World

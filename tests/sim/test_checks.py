@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.effects import Persist
 from txvbcast.errors import Aborted, Committed
 from txvbcast.sim.checks import Agreement, Violation, all_checks, check_outcomes
 from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView

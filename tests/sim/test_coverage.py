@@ -12,10 +12,10 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.tiers import extended
-from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.journal import RUNS_MAX
-from txvbcast.core.states import MastershipRole
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.journal import RUNS_MAX
+from txvbcast.core.base.states import MastershipRole
 from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World

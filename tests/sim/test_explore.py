@@ -19,8 +19,8 @@ from twisted.trial.unittest import TestCase
 from tests.core.samples import config, stored
 from tests.sim.mutants import MUTANTS, Mutant, candidate_keeps_own_log
 from tests.tiers import THOROUGH, cpu_bound, extended, thorough
-from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.replica import Replica
 from txvbcast.sim.explore.__main__ import main
 from txvbcast.sim.explore.replay import Replay, replay

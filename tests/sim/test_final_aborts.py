@@ -1,8 +1,8 @@
 """A resubmission is not aborted while an earlier attempt can commit."""
 
 from tests.sim.seat_sales import SeatsCase
-from txvbcast.core import pending_aborts
-from txvbcast.core.pending_aborts import WAITING_FOR_ATTEMPTS_MAX
+from txvbcast.core.transactions import pending_aborts
+from txvbcast.core.transactions.pending_aborts import WAITING_FOR_ATTEMPTS_MAX
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.wire.messages import AskAttempts, Forward
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.store.samples import absence
-from txvbcast.core.restarts import BEGUN
+from txvbcast.core.absences.restarts import BEGUN
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Handoff, Mode, Start

@@ -7,8 +7,8 @@ import msgspec
 
 from tests.sim.test_starvation import STARVED, MeasuredCase
 from txvbcast.config import MasterConfig, ProtocolConfig
-from txvbcast.core.inputs import Slowness
-from txvbcast.core.mandate import Mandate
+from txvbcast.core.base.inputs import Slowness
+from txvbcast.core.terms.mandate import Mandate
 from txvbcast.wire.messages import Handoff, HandoverWhy
 
 SHORT, SLOW_DISK = Slowness(cpu=True), Slowness(disk=True)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from twisted.trial import unittest
 
 from txvbcast.config import ProtocolConfig, QuorumConfig
-from txvbcast.core.inputs import PeerDown
+from txvbcast.core.base.inputs import PeerDown
 from txvbcast.core.status import status
 from txvbcast.sim.machines import MachineFaults, Machines
 from txvbcast.sim.network import PACKET_BYTES, Conditions

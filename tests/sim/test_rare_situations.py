@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.sim.mutants import MUTANTS
 from tests.sim.test_bootstrap import BootstrapCase
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.core.catchup import SERVED_S
+from txvbcast.core.queue.catchup import SERVED_S
 from txvbcast.sim.allowances import log_bytes
 from txvbcast.wire.messages import Role
 

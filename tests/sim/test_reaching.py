@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.sim import reaching
 from tests.sim.reaching import Run
-from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.sim.campaign import Result
 from txvbcast.sim.options import Options
 

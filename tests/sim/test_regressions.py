@@ -10,10 +10,10 @@ from twisted.trial import unittest
 from tests.sim.mutants import QUIET
 from tests.tiers import extended, thorough
 from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
-from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.journal import INCARNATION_BITS
-from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
-from txvbcast.core.states import MastershipRole, OwnState
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.journal import INCARNATION_BITS
+from txvbcast.core.base.states import MastershipRole, OwnState
+from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.coverage import CoverageWatcher

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from tests.sim.test_stand_in import HEARTBEAT, StandInCase
-from txvbcast.core import forward_session, inputs, member_entries
+from txvbcast.core.base import inputs
+from txvbcast.core.disks import member_entries
+from txvbcast.core.transactions import forward_session
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.wire.messages import SAFEGUARDS_LEVEL, Label, Mode
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from txvbcast.core.inputs import WasBusy
+from txvbcast.core.base.inputs import WasBusy
 from txvbcast.sim.clock import NodeClock, SimClock
 from txvbcast.sim.cpu import Cpu
 from txvbcast.sim.options import Options

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from txvbcast.core import journal
+from txvbcast.core.base import journal
 from txvbcast.sim.world import World
 from txvbcast.store import base
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.core.catchup import Transfer
-from txvbcast.core.fetch_sources import SOURCE_PAUSE_S
+from txvbcast.core.queue.catchup import Transfer
+from txvbcast.core.queue.fetch_sources import SOURCE_PAUSE_S
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.world import World
 

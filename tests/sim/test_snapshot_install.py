@@ -8,7 +8,7 @@ from twisted.logger import capturedLogs, formatEvent
 
 from tests.sim.test_snapshots import SnapshotCase, small
 from txvbcast.config import QueueConfig
-from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.kv import staging
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.formats.snapshot_format import Loaded

@@ -7,7 +7,7 @@ from collections import Counter
 from twisted.trial import unittest
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
-from txvbcast.core.compaction import ENTRY_BYTES
+from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Message, SnapshotChunk

@@ -7,8 +7,8 @@ from itertools import permutations
 from twisted.trial import unittest
 
 from txvbcast.config import HEARTBEAT_PRESETS, ProtocolConfig, QuorumConfig
-from txvbcast.core import member_entries
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
+from txvbcast.core.disks import member_entries
 from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.world import World

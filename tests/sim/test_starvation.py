@@ -10,8 +10,8 @@ from twisted.trial import unittest
 from tests.sim.mutants import QUIET
 from tests.tiers import extended
 from txvbcast.config import MasterConfig, ProtocolConfig
-from txvbcast.core import disk_identity, member_entries
-from txvbcast.core.inputs import Slowness
+from txvbcast.core.base.inputs import Slowness
+from txvbcast.core.disks import disk_identity, member_entries
 from txvbcast.sim.machines import Cycle, Machines
 from txvbcast.sim.scarcity import Resources, Scarcity
 from txvbcast.sim.starved_masters import MOVING, STAYING

@@ -8,10 +8,10 @@ from twisted.trial import unittest
 
 from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
-from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.epochs import master_of
-from txvbcast.core.fetch_sources import SPARED_ENTRIES
-from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.epochs import master_of
+from txvbcast.core.queue.fetch_sources import SPARED_ENTRIES
+from txvbcast.core.queue.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
 from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.watch import Watcher

@@ -2,8 +2,8 @@
 
 from twisted.trial import unittest
 
-from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.term_state import HandoverPlan
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.terms.term_state import HandoverPlan
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import HandoverWhy
 

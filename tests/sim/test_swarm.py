@@ -17,10 +17,10 @@ from twisted.trial import unittest
 
 from tests.sim import reaching
 from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended, thorough
-from txvbcast.core import epochs
-from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.effects import Send
-from txvbcast.core.inputs import PeerUp, Received
+from txvbcast.core.base import epochs
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.effects import Send
+from txvbcast.core.base.inputs import PeerUp, Received
 from txvbcast.errors import NoQuorum
 from txvbcast.sim.campaign import CampaignResult, Result, run
 from txvbcast.sim.coverage import CoverageReport

@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater, react
 
 from tests.store.samples import CLUSTER, NODE, entry
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store.sqlite import SqliteStore
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from txvbcast.core.epochs import pair
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.base.epochs import pair
+from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.store import database
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, Flight, FlightId, MemberRow, MembersEntry, Mode, Standing

@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
 from tests.store.samples import CLUSTER, NODE, entries
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store import corrupt_files, database_open, quarantine
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock

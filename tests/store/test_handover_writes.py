@@ -9,7 +9,7 @@ from typing import Any
 from tests.store import test_integrity
 from tests.store.samples import absence, entries
 from tests.store.workload import put_image, take_image
-from txvbcast.core.epochs import pair
+from txvbcast.core.base.epochs import pair
 from txvbcast.store import database, progress
 from txvbcast.store.progress import ProgressFile, read_progress
 from txvbcast.store.segments import OpenSegment

@@ -17,8 +17,8 @@ from twisted.internet.threads import deferToThread
 from tests.store import test_segments, test_store
 from tests.store.samples import CLUSTER, NODE, entries
 from tests.store.workload import Image, Workload, put_image, reopen, take_image
-from txvbcast.core.effects import Persist
-from txvbcast.core.epochs import pair
+from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.epochs import pair
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.store import checkpoints, database, direct_io, progress, quarantine, segments
 from txvbcast.store import verify as verifying

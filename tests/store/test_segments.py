@@ -17,7 +17,7 @@ from twisted.internet.threads import deferToThread
 
 from tests.store import test_store as stores
 from tests.store.samples import entries, entry, make_format_1
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store import database, deleter, direct_io, mutator, segments
 from txvbcast.store.base import BaseStore

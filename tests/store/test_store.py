@@ -30,9 +30,9 @@ from tests import ROOT
 from tests.patience import WAIT_S
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries, entry, make_format_1, members_entry
 from tests.tiers import extended, thorough
-from txvbcast.core.effects import Persist
-from txvbcast.core.epochs import pair
-from txvbcast.core.inputs import PastAbsence, StoredState
+from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.epochs import pair
+from txvbcast.core.base.inputs import PastAbsence, StoredState
 from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, PAUSES_KEPT, UNANNOUNCED
 from txvbcast.store import base, checkpoints, database, database_open, directory, sqlite

@@ -21,9 +21,9 @@ from tests.blackbox.machine import failure
 from tests.store.child import report
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries
 from tests.tiers import extended
-from txvbcast.core.effects import Persist
-from txvbcast.core.epochs import pair
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.epochs import pair
+from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.store import checkpoints
 from txvbcast.store.base import BaseStore
 from txvbcast.store.memory import Disk, MemoryStore

@@ -11,7 +11,7 @@ from unittest import mock
 
 from tests.store.samples import entries
 from tests.store.test_store import SqliteCase
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.effects import Persist
 from txvbcast.errors import DiskFull, StoreError
 from txvbcast.store import database_open, segments
 from txvbcast.store.snapshot_files import DIRECTORY_NAME

@@ -15,7 +15,7 @@ from twisted.trial import unittest
 from tests.node.test_backup_format import packed, pieces, run, title
 from tests.store.samples import CLUSTER, NODE, entry
 from txvbcast.config.file import load
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.effects import Persist
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.formats.backup_format import pack

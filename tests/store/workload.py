@@ -16,9 +16,9 @@ from twisted.internet.task import deferLater
 
 from tests.node.test_backup_format import packed, run
 from tests.store.samples import CLUSTER, NODE, entry
-from txvbcast.core.effects import Persist
-from txvbcast.core.epochs import pair
-from txvbcast.core.inputs import StoredState
+from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.epochs import pair
+from txvbcast.core.base.inputs import StoredState
 from txvbcast.errors import StoreError
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.snapshots.snapshotter import Snapshotter

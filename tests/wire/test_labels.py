@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples, flight
 from tests.properties import given
-from txvbcast.core.master_term import accepted_part
+from txvbcast.core.terms.master_term import accepted_part
 from txvbcast.wire.labels import NOBODY, Request, cut, label_of_one, labels_of, neighbours, requests
 from txvbcast.wire.messages import INT64_MAX, Label
 

@@ -9,8 +9,8 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.client.failures import CallFailure
-from txvbcast.core.inputs import PastAbsence
-from txvbcast.core.vm_changes import owner_of
+from txvbcast.core.base.inputs import PastAbsence
+from txvbcast.core.node_states.vm_changes import owner_of
 from txvbcast.errors import CHANGE_ENDED, Aborted, NoSpace
 from txvbcast.store import absence_history
 from txvbcast.wire import released_text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from txvbcast.core.membership_table import Member
+from txvbcast.core.base.membership_table import Member
 from txvbcast.node.driver import Driver
 from txvbcast.wire import released_text
 from txvbcast.wire.actions import HostAlarm

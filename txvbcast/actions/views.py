@@ -9,7 +9,7 @@ import msgspec
 
 from txvbcast.actions.state import ActionState
 from txvbcast.config.actions import ActionConfig
-from txvbcast.core.membership_table import Member
+from txvbcast.core.base.membership_table import Member
 from txvbcast.wire.actions import CommandResult, HostAlarm, HostRecord, HostState, RunRecord, RunState
 from txvbcast.wire.messages import Standing
 from txvbcast.wire.status import ActionHostStatus, ActionStatus, CommandStatus, RunHostStatus, RunOutcome, RunStatus

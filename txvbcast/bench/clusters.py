@@ -24,7 +24,7 @@ from txvbcast.bench.runner import OURS, Measurement, Point, measure
 from txvbcast.config import Address
 from txvbcast.config.file import load as load_config
 from txvbcast.config.units import format_size
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.deploy.init_files import QUOTA_BYTES
 from txvbcast.deploy.local_cluster import LocalCluster, signals_as_interrupt
 

@@ -25,7 +25,7 @@ from txvbcast.config import Address
 from txvbcast.config.file import load as load_config
 from txvbcast.config.settings import STATE_BYTES
 from txvbcast.config.units import format_size
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.deploy.init_files import DEFAULT_HOST, PORTS_PER_NODE, QUOTA_BYTES
 from txvbcast.deploy.init_join import JoinRequest, join
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from txvbcast.core.membership_table import majority_watermark
+from txvbcast.core.base.membership_table import majority_watermark
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import Standing
 

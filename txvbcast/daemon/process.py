@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 
 from txvbcast.config import Config
 from txvbcast.config.units import format_approximate_size
-from txvbcast.core.vm_changes import silence_timeout_s
+from txvbcast.core.node_states.vm_changes import silence_timeout_s
 from txvbcast.daemon import exit_status, heap_trimmer
 from txvbcast.daemon.log_queue import LogQueue
 from txvbcast.daemon.logs import Level, LogFile

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from txvbcast.core.epochs import master_of
+from txvbcast.core.base.epochs import master_of
 from txvbcast.kv.executor import COPIED_BYTES_MAX, copied_bytes, selected
 from txvbcast.kv.store import KvStore
 from txvbcast.wire.kv import decode_operation

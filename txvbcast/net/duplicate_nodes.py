@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.core.inputs import Identity
+from txvbcast.core.base.inputs import Identity
 from txvbcast.net.link import Link, identity_of
 from txvbcast.wire.messages import INT64_MAX, Hello, HelloRefused
 

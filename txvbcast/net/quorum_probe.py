@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 
 from txvbcast.config import Config
-from txvbcast.core.inputs import Identity, KnownDisk
+from txvbcast.core.base.inputs import Identity, KnownDisk
 from txvbcast.errors import NodeFenced, NodeRemoved
 from txvbcast.net.network import Network
 from txvbcast.security.credentials import Credentials

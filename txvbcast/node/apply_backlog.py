@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.core import effects
-from txvbcast.core.journal import payload_bytes
+from txvbcast.core.base import effects
+from txvbcast.core.base.journal import payload_bytes
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.labels import INTERNAL_PREFIX
 from txvbcast.wire.users import USERS_MANAGER

@@ -12,8 +12,8 @@ from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 
-from txvbcast.core import effects, inputs
-from txvbcast.core.inputs import Input
+from txvbcast.core.base import effects, inputs
+from txvbcast.core.base.inputs import Input
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.apply_backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog, Restoration
 from txvbcast.node.backpressure import Backpressure

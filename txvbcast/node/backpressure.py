@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from txvbcast.core.inputs import Input, Received
+from txvbcast.core.base.inputs import Input, Received
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.pacer import PAUSE_S
 from txvbcast.runtime.clock import Clock, Timer

@@ -1,6 +1,6 @@
 """Run corruption checks: put a marker in the log, and checksum this node's data when a marker is applied.
 
-The checksums are exchanged and compared in :mod:`txvbcast.core.checksums`.
+The checksums are exchanged and compared in :mod:`txvbcast.core.replication.checksums`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.core.inputs import Checksummed, Input
+from txvbcast.core.base.inputs import Checksummed, Input
 from txvbcast.data_node import DataNode
 from txvbcast.errors import Aborted, Committed, SubmissionError
 from txvbcast.runtime.clock import Clock, Timer

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from twisted.logger import LogLevel
 
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.core.view import ReplicaView
 from txvbcast.events import LOG_LINES, Event, LogLine, Mastership, RoleName, details_of
 

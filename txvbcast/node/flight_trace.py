@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from twisted.logger import Logger
 
-from txvbcast.core.effects import Apply, Effect, Prepare, Release, ReplyCommitted
-from txvbcast.core.inputs import Input
+from txvbcast.core.base.effects import Apply, Effect, Prepare, Release, ReplyCommitted
+from txvbcast.core.base.inputs import Input
 from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.wire.messages import Flight
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import attrs
 import msgspec
 
-from txvbcast.core.inputs import Input, Received
+from txvbcast.core.base.inputs import Input, Received
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.messages import Heartbeat
 

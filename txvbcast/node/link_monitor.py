@@ -15,8 +15,8 @@ from typing import Final, NamedTuple, Protocol
 
 import attrs
 
-from txvbcast.core.effects import ConfirmDelivery
-from txvbcast.core.inputs import Arriving, Delivered, Input, LinkRecovered, LinkStalled
+from txvbcast.core.base.effects import ConfirmDelivery
+from txvbcast.core.base.inputs import Arriving, Delivered, Input, LinkRecovered, LinkStalled
 from txvbcast.core.view import ReplicaView
 from txvbcast.wire.messages import Standing
 

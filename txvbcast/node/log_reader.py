@@ -7,9 +7,9 @@ from collections.abc import Callable
 import attrs
 from twisted.logger import Logger
 
-from txvbcast.core.effects import ReadLog, StopForRepair
-from txvbcast.core.inputs import EntriesCorrupt, Input, LogRead
-from txvbcast.core.journal import Journal
+from txvbcast.core.base.effects import ReadLog, StopForRepair
+from txvbcast.core.base.inputs import EntriesCorrupt, Input, LogRead
+from txvbcast.core.base.journal import Journal
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.events import Event
 from txvbcast.wire.messages import Entry
@@ -19,7 +19,7 @@ log = Logger()
 
 @attrs.define(eq=False)
 class LogReader:
-    """Executes the core's log reads. See :mod:`txvbcast.core.log_recovery` for what follows a failed one.
+    """Executes the core's log reads. See :mod:`txvbcast.core.replication.log_recovery` for what follows a failed one.
 
     :ivar read_store: see :meth:`txvbcast.node.driver.LogStore.read`.
     :ivar step: passes an input to the replica.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import attrs
 from twisted.logger import Logger
 
-from txvbcast.core.inputs import Slowness
+from txvbcast.core.base.inputs import Slowness
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.histogram import Histogram
 from txvbcast.runtime.sleeper import Sleeper, Wakeup

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 from twisted.logger import Logger
 
-from txvbcast.core.membership_table import MembershipTable
+from txvbcast.core.base.membership_table import MembershipTable
 from txvbcast.wire.messages import Role
 
 log = Logger()

@@ -8,8 +8,8 @@ from typing import Final
 
 import attrs
 
-from txvbcast.core.context import TICK
-from txvbcast.core.inputs import Input, Received, TimerFired
+from txvbcast.core.base.context import TICK
+from txvbcast.core.base.inputs import Input, Received, TimerFired
 from txvbcast.core.replica import Replica
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.link_monitor import LinkMonitor

@@ -1,4 +1,4 @@
-"""Keep the import paths of version 0.2.0 working for the modules that have moved since."""
+"""Keep the import paths of released versions working for the modules that have moved since."""
 
 from __future__ import annotations
 
@@ -22,6 +22,22 @@ _MOVES: Final = {
         "cli.diagnostics": "check_corruption doctor events status status_watch support",
         "cli.hosts": "check_config create generation host init join new_disk reload reset",
         "cli.output": "action_text status_text tables",
+    },
+    "core": {
+        "core.absences": "absence absence_stats proxy_announcements restarts",
+        "core.base": (
+            "compacted_prefix context coverage effects epochs hash_chain inputs journal membership_table signals states"
+        ),
+        "core.disks": (
+            "addresses bootstrap disk_identity divergence election_quorum known_disks member_entries newer_logs"
+        ),
+        "core.elections": "election failed_successors master_watch operator_requests pause_backoff pre_vote starvation",
+        "core.master": "member_monitor ordering reconfiguration vote_return",
+        "core.node_states": "estimator liveness standing vm_changes",
+        "core.queue": "catchup fetch_sources streams transit",
+        "core.replication": "check_report checksums compaction follower log_recovery witness_snapshot",
+        "core.terms": "claim_backoff master_term mastership pace reads responsiveness roll_call term_state",
+        "core.transactions": "admission coordinator flight_machines forward_session forwarding participant slices",
     },
     "node": {
         "node.absence": "absence_records absences deferrable_changes drain",

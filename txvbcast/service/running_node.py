@@ -15,7 +15,7 @@ from txvbcast.actions.service import ActionService
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.assembly import AssembledNode, NodeEnvironment, NodeStore, assemble_node
 from txvbcast.config import Config
-from txvbcast.core.inputs import StoredState
+from txvbcast.core.base.inputs import StoredState
 from txvbcast.events import Event
 from txvbcast.net.network import Network
 from txvbcast.node import flight_trace

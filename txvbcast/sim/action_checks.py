@@ -10,7 +10,7 @@ import attrs
 from msgspec import UNSET
 
 from txvbcast.actions.state import ActionState
-from txvbcast.core.membership_table import initial, with_members, with_standing
+from txvbcast.core.base.membership_table import initial, with_members, with_standing
 from txvbcast.node.managers.resource_managers import runs_of
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode

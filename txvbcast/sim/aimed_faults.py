@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
-from txvbcast.core.effects import Effect, Install, ReadLog, ReadSnapshot, Send
-from txvbcast.core.inputs import Input, Submitted
+from txvbcast.core.base.effects import Effect, Install, ReadLog, ReadSnapshot, Send
+from txvbcast.core.base.inputs import Input, Submitted
 from txvbcast.errors import Committed
 from txvbcast.sim.faults import FAULTS, FaultInjector
 from txvbcast.sim.kv_clients import KvClients

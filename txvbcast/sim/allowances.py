@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from txvbcast.core import epochs
-from txvbcast.core.compaction import ROW_BYTES
-from txvbcast.core.journal import payload_bytes
+from txvbcast.core.base import epochs
+from txvbcast.core.base.journal import payload_bytes
+from txvbcast.core.replication.compaction import ROW_BYTES
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.cpu import STEP_S
 from txvbcast.sim.machines import MachineFaults, Machines

@@ -21,7 +21,7 @@ import attrs
 from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, globalLogBeginner, globalLogPublisher
 from zope.interface import implementer
 
-from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.options import Options

@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 
 from txvbcast.config import Address, LeasesConfig, MemberConfig, ProtocolConfig
 from txvbcast.config.addresses import parse_address
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.events import Event
 from txvbcast.interfaces import IResourceManager, Tx

@@ -12,7 +12,7 @@ from enum import Enum
 
 import attrs
 
-from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 

@@ -15,7 +15,7 @@ from itertools import pairwise
 
 import attrs
 
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.sim.formatting import message_text, short_text
 from txvbcast.sim.svg import Drawing, shortened, width_of
 from txvbcast.sim.trace import STANDINGS, Phase, Trace, TracedMessage, TraceEvent

@@ -8,8 +8,8 @@ from random import Random
 
 from twisted.python.failure import Failure
 
-from txvbcast.core.journal import RUNS_MAX
-from txvbcast.core.membership_table import is_same_disk
+from txvbcast.core.base.journal import RUNS_MAX
+from txvbcast.core.base.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance

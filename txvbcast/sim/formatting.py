@@ -9,7 +9,7 @@ from functools import singledispatch
 import msgspec
 from msgspec import UNSET
 
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.wire.messages import (
     NEW_DISK,
     Committed,

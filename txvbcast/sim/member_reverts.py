@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from txvbcast.core.membership_table import next_disk_id
+from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.errors import Unsafe
 from txvbcast.sim.checks.bootstraps import Bootstraps
 from txvbcast.sim.faults import NODES_MAX, FaultInjector

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import attrs
 
-from txvbcast.core.inputs import Identity, KnownDisk
+from txvbcast.core.base.inputs import Identity, KnownDisk
 from txvbcast.node.link_monitor import LinkSample
 from txvbcast.sim.clock import SimClock
 from txvbcast.wire.codec import FrameDecoder, encode_frame

@@ -21,7 +21,7 @@ from txvbcast.config import (
     QuorumConfig,
     ResponseTimeoutConfig,
 )
-from txvbcast.core.catchup import WINDOW_ENTRIES
+from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.sim.bookings.options import BookingOptions
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions

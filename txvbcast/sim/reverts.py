@@ -10,8 +10,8 @@ from itertools import dropwhile
 
 import attrs
 
-from txvbcast.core.effects import ChangeOpened, Effect
-from txvbcast.core.inputs import ChangeBegan, Input
+from txvbcast.core.base.effects import ChangeOpened, Effect
+from txvbcast.core.base.inputs import ChangeBegan, Input
 from txvbcast.errors import Committed
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.histories import NoFalseAlarm

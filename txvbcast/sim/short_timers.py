@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from txvbcast.core.catchup import LogPin
+from txvbcast.core.queue.catchup import LogPin
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher

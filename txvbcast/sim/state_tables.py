@@ -17,10 +17,15 @@ from typing import Any
 import attrs
 from automat import TypeMachine
 
-from txvbcast.core.flight_machines import CoordinatorInputs, CoordinatorMachine, ParticipantInputs, ParticipantMachine
-from txvbcast.core.mastership import MastershipInputs, MastershipMachine
-from txvbcast.core.standing import OwnInputs, OwnMachine, PeerInputs, PeerMachine
-from txvbcast.core.states import CoordinatorPhase, MastershipRole, OwnState, ParticipantPhase
+from txvbcast.core.base.states import CoordinatorPhase, MastershipRole, OwnState, ParticipantPhase
+from txvbcast.core.node_states.standing import OwnInputs, OwnMachine, PeerInputs, PeerMachine
+from txvbcast.core.terms.mastership import MastershipInputs, MastershipMachine
+from txvbcast.core.transactions.flight_machines import (
+    CoordinatorInputs,
+    CoordinatorMachine,
+    ParticipantInputs,
+    ParticipantMachine,
+)
 from txvbcast.node.absence.deferrable_changes import AbsenceInputs, AbsenceMachine, AbsenceState
 
 #: Automat's name for the output of a transition declared with ``.returns(None)``, which does nothing.
@@ -251,10 +256,11 @@ STATE_TABLES: tuple[StateTable, ...] = (
     StateTable(
         "PeerMachine",
         "Member standing",
-        "Every node runs one of these machines for each member, including itself (`txvbcast/core/standing.py`). It has "
-        "two sources of input: the member's announcements, which take effect immediately, and the log, which is "
-        "authoritative. A log entry about an older absence does not override a newer announcement, and a late or "
-        "duplicate announcement has no effect. Both cases are filtered out before they reach the machine.",
+        "Every node runs one of these machines for each member, including itself "
+        "(`txvbcast/core/node_states/standing.py`). It has two sources of input: the member's announcements, which "
+        "take effect immediately, and the log, which is authoritative. A log entry about an older absence does not "
+        "override a newer announcement, and a late or duplicate announcement has no effect. Both cases are filtered "
+        "out before they reach the machine.",
         PeerMachine,
         PeerInputs,
         ("normal", "inactive", "catching_up", "failed"),
@@ -263,7 +269,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
     StateTable(
         "OwnMachine",
         "Own state",
-        "This machine tracks a node's own absences (`txvbcast/core/standing.py`). A "
+        "This machine tracks a node's own absences (`txvbcast/core/node_states/standing.py`). A "
         "newly started node considers itself absent until the log or the master says otherwise. In `leaving`, the node "
         "still votes and stores entries while it finishes its own flights and hands over mastership. In `inactive`, it "
         "ignores other nodes' reports about it until its last VM change ends. Other nodes know only four standings: "
@@ -277,9 +283,10 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "CoordinatorMachine",
         "Flight coordinator",
         "A node runs one of these machines for each flight that it proposes, from the proposal to the last response "
-        "(`txvbcast/core/flight_machines.py`). A flight that needs no votes starts in `decided`. Clients learn of the "
-        "commit on the transition to `done`. In 3pc mode that happens when every normal member has stored the flight, "
-        "and otherwise when this node has applied it. If a flight is fenced, its transactions are proposed again.",
+        "(`txvbcast/core/transactions/flight_machines.py`). A flight that needs no votes starts in `decided`. Clients "
+        "learn of the commit on the transition to `done`. In 3pc mode that happens when every normal member has stored "
+        "the flight, and otherwise when this node has applied it. If a flight is fenced, its transactions are proposed "
+        "again.",
         CoordinatorMachine,
         CoordinatorInputs,
         tuple(state.value for state in CoordinatorPhase),
@@ -289,8 +296,8 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "ParticipantMachine",
         "Flight participant",
         "A node runs one of these machines for each 2pc or 3pc proposal that it holds and has not yet applied, "
-        "including its own (`txvbcast/core/flight_machines.py`). It asks the resource managers to vote only while it "
-        "is normal or leaving, or if the flight is its own. The managers see these "
+        "including its own (`txvbcast/core/transactions/flight_machines.py`). It asks the resource managers to vote "
+        "only while it is normal or leaving, or if the flight is its own. The managers see these "
         "[sequences](../development/resource-managers.md#call-sequences).",
         ParticipantMachine,
         ParticipantInputs,
@@ -300,10 +307,10 @@ STATE_TABLES: tuple[StateTable, ...] = (
     StateTable(
         "MastershipMachine",
         "Mastership",
-        "This machine tracks a node's role in elections (`txvbcast/core/mastership.py`). `txvbcast/core/election.py` "
-        "decides when to suspect the master, claim an epoch or hand over; safety does not depend on that timing. A "
-        "node orders flights as soon as it is `starting`. It commits entries, orders standing changes and serves "
-        "linearizable reads only once it is `master`.",
+        "This machine tracks a node's role in elections (`txvbcast/core/terms/mastership.py`). "
+        "`txvbcast/core/elections/election.py` decides when to suspect the master, claim an epoch or hand over; safety "
+        "does not depend on that timing. A node orders flights as soon as it is `starting`. It commits entries, orders "
+        "standing changes and serves linearizable reads only once it is `master`.",
         MastershipMachine,
         MastershipInputs,
         tuple(state.value for state in MastershipRole),

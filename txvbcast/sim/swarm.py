@@ -9,7 +9,7 @@ from random import Random
 import attrs
 
 from txvbcast.config.settings import LeasesConfig, QueueConfig
-from txvbcast.core.catchup import WINDOW_ENTRIES
+from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Tx
 from txvbcast.sim.aimed_faults import AimedFaults

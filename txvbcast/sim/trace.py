@@ -10,9 +10,9 @@ from typing import Final
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Effect, Notify, Send, SendDatagram
-from txvbcast.core.inputs import Input
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Effect, Notify, Send, SendDatagram
+from txvbcast.core.base.inputs import Input
 from txvbcast.sim.formatting import entry_text, message_text
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import ClientRead, Outcome
@@ -81,7 +81,7 @@ class TraceEvent:
     """An event on a node or, if ``node_id`` is 0, in the cluster as a whole.
 
     :ivar kind: fault, cut, life, death, frozen, thawed, applied, submitted, answered, read, or the kind of a
-        :class:`~txvbcast.core.effects.Notify`.
+        :class:`~txvbcast.core.base.effects.Notify`.
     :ivar about: the ID of the node that a notification concerns, or 0.
     :ivar label: a short label, such as the applied seq or a client's outcome.
     """

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txvbcast.core.effects import Effect
-from txvbcast.core.inputs import Input
+from txvbcast.core.base.effects import Effect
+from txvbcast.core.base.inputs import Input
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import ClientRead, Outcome

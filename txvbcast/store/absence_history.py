@@ -12,7 +12,7 @@ from collections.abc import Iterable
 import apsw
 import msgspec
 
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, PAUSES_KEPT, UNANNOUNCED, past_absence_of
 
 #: This table does not affect the database's format number, because older versions ignore it.

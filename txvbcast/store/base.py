@@ -19,8 +19,8 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 
-from txvbcast.core.effects import Persist
-from txvbcast.core.inputs import PastAbsence, StoredState
+from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.inputs import PastAbsence, StoredState
 from txvbcast.errors import LocalProtocolError, StoreError
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.runtime.callbacks import call_all

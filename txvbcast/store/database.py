@@ -23,7 +23,7 @@ import attrs
 from msgspec import UNSET
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.effects import Persist
 from txvbcast.errors import CorruptStore, DiskFull, StoreError
 from txvbcast.runtime.files import sync_directory
 from txvbcast.store import absence_history, segments

@@ -9,7 +9,7 @@ from pathlib import Path
 import apsw
 import attrs
 
-from txvbcast.core.inputs import StoredState
+from txvbcast.core.base.inputs import StoredState
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.runtime.files import sync_directory
 from txvbcast.runtime.randomness import fresh_random

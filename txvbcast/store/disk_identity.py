@@ -8,7 +8,7 @@ from pathlib import Path
 
 import attrs
 
-from txvbcast.core.membership_table import next_disk_id, renamed
+from txvbcast.core.base.membership_table import next_disk_id, renamed
 from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.store.database import FORMAT_WITH_MEMBERS, Meta, read_meta, replace_meta, rewriting
 from txvbcast.store.directory import file_fingerprint, untrusted_reason

@@ -10,9 +10,9 @@ import attrs
 from msgspec import UNSET
 
 from txvbcast.config import Config
-from txvbcast.core import epochs
-from txvbcast.core.bootstrap import defaults_to_small_jump
-from txvbcast.core.effects import Persist
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Persist
+from txvbcast.core.disks.bootstrap import defaults_to_small_jump
 from txvbcast.errors import StoreError
 from txvbcast.store import database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME

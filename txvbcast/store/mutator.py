@@ -19,8 +19,8 @@ import apsw
 import attrs
 import msgspec
 
-from txvbcast.core.effects import Persist
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.store import absence_history, database, segments
 from txvbcast.store.base import KEPT
 from txvbcast.store.progress import Progress, ProgressFile

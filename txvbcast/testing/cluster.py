@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.core.compaction import ENTRY_BYTES
+from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.errors import Committed, Unsafe
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR

@@ -8,7 +8,7 @@ from tests.api.etcd.test_services import STATUS, ServicesCase
 from txvbcast.api.etcd.health_service import POLL_INTERVAL_S
 from txvbcast.api.etcd.proto.messages import HealthCheckRequest, HealthCheckResponse
 from txvbcast.api.etcd.rpcs import STREAMING, UNARY
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
 from txvbcast.errors import NoQuorum
 from txvbcast.wire.messages import Role
 

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.grpc.in_memory_port import Client, Side
 from tests.api.grpc.test_gateway import parse_responses, request
 from txvbcast.api.etcd.server import documents
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import NOBODY, AuthContext, Trust, Unauthenticated
 from txvbcast.wire.kv_limits import Alarm, AlarmKind

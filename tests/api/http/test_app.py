@@ -31,7 +31,7 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.http_channel import BESIDE_MAX, REQUEST_S
 from txvbcast.api.listeners.http_request import EXCESS_BYTES_MAX
 from txvbcast.api.listeners.receive_budget import STALL_S, ReceiveBudget
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.kv import sorted_keys
 from txvbcast.security.access import OPEN, Open

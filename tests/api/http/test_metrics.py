@@ -25,7 +25,7 @@ from tests.cluster.prometheus import need_prometheus
 from tests.tiers import extended
 from txvbcast.api.etcd.metrics import ETCD_METRICS
 from txvbcast.api.http.metrics import METRICS, Metrics
-from txvbcast.core.absence_stats import OTHERS
+from txvbcast.core.absences.absence_stats import OTHERS
 from txvbcast.node.metrics import FAILURES, NodeMetrics
 from txvbcast.wire.messages import Mode
 

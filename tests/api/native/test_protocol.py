@@ -34,7 +34,7 @@ from txvbcast.api.native.protocol import (
 )
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, PortInfo
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
 from txvbcast.kv import sorted_keys
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import READ_BYTES

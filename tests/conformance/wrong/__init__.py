@@ -26,7 +26,7 @@ class WrongNode:
 
     :ivar name: an identifier that says what the node does wrong.
     :ivar case: the method name of the case that must fail.
-    :ivar module: the module to patch, such as ``txvbcast.core.follower``.
+    :ivar module: the module to patch, such as ``txvbcast.core.replication.follower``.
     :ivar old: the text to replace, which must occur exactly once in the module.
     """
 

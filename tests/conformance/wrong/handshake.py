@@ -13,14 +13,14 @@ WRONG = (
     WrongNode(
         name="accepts_a_lower_feature_level",
         case="test_peer_below_the_feature_level_of_the_cluster_is_rejected",
-        module="txvbcast.core.disk_identity",
+        module="txvbcast.core.disks.disk_identity",
         old="if identity.level < table.level:",
         new="if False:",
     ),
     WrongNode(
         name="counts_a_disk_that_lost_data",
         case="test_disk_that_has_lost_data_is_doubted_and_not_counted",
-        module="txvbcast.core.disk_identity",
+        module="txvbcast.core.disks.disk_identity",
         old="self.untrusted[disk_id] = evidence",
         new="pass",
     ),

@@ -6,7 +6,7 @@ WRONG = (
     WrongNode(
         name="fails_a_member_after_half_the_timeout",
         case="test_silent_member_gets_urgent_heartbeats_and_is_then_marked_failed",
-        module="txvbcast.core.liveness",
+        module="txvbcast.core.node_states.liveness",
         old="return self.silence_s(peer, now_s) > self.timeout_of(peer)",
         new="return self.silence_s(peer, now_s) > self.timeout_of(peer) * 0.6",
     ),

@@ -13,14 +13,14 @@ WRONG = (
     WrongNode(
         name="counts_an_acknowledgement_beyond_the_log",
         case="test_master_counts_no_stale_or_impossible_response",
-        module="txvbcast.core.master_term",
+        module="txvbcast.core.terms.master_term",
         old="if seq > self.journal.tail or seq <= self.stored.get(node_id, -1):",
         new="seq = min(seq, self.journal.tail)\n        if seq <= self.stored.get(node_id, -1):",
     ),
     WrongNode(
         name="accepts_a_decision_from_any_member",
         case="test_flight_from_another_member_and_invalid_decisions_are_ignored",
-        module="txvbcast.core.ordering",
+        module="txvbcast.core.master.ordering",
         old="if term is not None and message.flight.origin == peer:",
         new="if term is not None:",
     ),

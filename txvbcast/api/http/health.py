@@ -11,7 +11,7 @@ from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, respond, respond_text
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access

@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.api.exposition import Exporter, MetricsSource
 from txvbcast.config import EVENT_KINDS
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 from txvbcast.wire.kv_limits import AlarmKind

@@ -14,8 +14,8 @@ from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
 from txvbcast.cli.backups.etcd_accounts import WARNINGS_MAX, ImportedAccounts
 from txvbcast.config import Config
 from txvbcast.config.units import format_approximate_size
-from txvbcast.core import epochs
-from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.base import epochs
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
 from txvbcast.errors import StoreError
 from txvbcast.kv.manager import KeyValueFactory
 from txvbcast.kv.store import KvStore

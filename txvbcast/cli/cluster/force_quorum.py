@@ -16,7 +16,7 @@ from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config
 from txvbcast.config.file import load
-from txvbcast.core import epochs
+from txvbcast.core.base import epochs
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.runtime.text import printable
 from txvbcast.store.force_quorum import Survivor, inspect_survivor

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from txvbcast.core.states import OwnState
+from txvbcast.core.base.states import OwnState
 from txvbcast.events import Event
 from txvbcast.managers.external.votes import ExternalVotes
 from txvbcast.node.event_log import EventLog

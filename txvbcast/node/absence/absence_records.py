@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.wire import released_text
 
 #: Number of absence records kept for operators and the estimator. An absence writes one at its start and one at its

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Any, Final
 
-from txvbcast.core.absence_stats import count_pauses
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.absences.absence_stats import count_pauses
+from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.events import Event, StateName
 from txvbcast.node.absence.absence_records import PAUSES_KEPT, UNANNOUNCED
 from txvbcast.node.metrics import NodeMetrics

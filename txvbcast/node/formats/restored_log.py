@@ -16,13 +16,13 @@ import msgspec
 from msgspec import UNSET
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
-from txvbcast.core import epochs
-from txvbcast.core.bootstrap import defaults_to_small_jump
-from txvbcast.core.compacted_prefix import CompactedPrefix
-from txvbcast.core.context import ReplicaContext
-from txvbcast.core.inputs import StoredState
-from txvbcast.core.journal import INCARNATION_BITS, Journal
-from txvbcast.core.membership_table import RESTORED, MembershipTable, initial
+from txvbcast.core.base import epochs
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.inputs import StoredState
+from txvbcast.core.base.journal import INCARNATION_BITS, Journal
+from txvbcast.core.base.membership_table import RESTORED, MembershipTable, initial
+from txvbcast.core.disks.bootstrap import defaults_to_small_jump
 from txvbcast.node.formats.backup_format import BackupHeader, Decode, unpack
 from txvbcast.node.formats.snapshot_format import DeltaHeader
 from txvbcast.wire.messages import LEVEL, Entry, Flight, FlightId, Label, MemberRow, MembersEntry, Mode, Standing

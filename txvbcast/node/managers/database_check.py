@@ -20,8 +20,8 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 
-from txvbcast.core import effects
-from txvbcast.core.inputs import StoredState
+from txvbcast.core.base import effects
+from txvbcast.core.base.inputs import StoredState
 from txvbcast.core.view import ReplicaView
 from txvbcast.errors import StoreError
 from txvbcast.wire.messages import FlightId

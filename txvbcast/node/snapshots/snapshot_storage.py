@@ -14,8 +14,8 @@ from typing import Final, Protocol
 import attrs
 from twisted.internet.defer import Deferred, DeferredLock
 
-from txvbcast.core.compacted_prefix import CompactedPrefix
-from txvbcast.core.effects import Persist
+from txvbcast.core.base.compacted_prefix import CompactedPrefix
+from txvbcast.core.base.effects import Persist
 from txvbcast.errors import CorruptStore
 from txvbcast.node.formats.row_sample import LiveSize, RowSample
 from txvbcast.node.formats.snapshot_format import (

@@ -6,10 +6,10 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from functools import reduce
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Effect, Persist, ResetLinks, Send
-from txvbcast.core.inputs import Input, PeerDown, PeerUp, Received
-from txvbcast.core.membership_table import NO_DISK
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Effect, Persist, ResetLinks, Send
+from txvbcast.core.base.inputs import Input, PeerDown, PeerUp, Received
+from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.checks.facts import MembersView
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation

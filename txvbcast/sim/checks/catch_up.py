@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txvbcast.core import epochs
-from txvbcast.core.compaction import SERVED_TIMES
-from txvbcast.core.effects import Effect, Persist, ReceiveSnapshotChunk
-from txvbcast.core.fetch_sources import SOURCE_PAUSE_S
-from txvbcast.core.inputs import Input
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Effect, Persist, ReceiveSnapshotChunk
+from txvbcast.core.base.inputs import Input
+from txvbcast.core.queue.fetch_sources import SOURCE_PAUSE_S
+from txvbcast.core.replication.compaction import SERVED_TIMES
 from txvbcast.sim.allowances import Allowances, log_bytes
 from txvbcast.sim.machines import Machines
 from txvbcast.sim.node import SimNode

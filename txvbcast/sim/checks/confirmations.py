@@ -10,9 +10,9 @@ from collections.abc import Mapping
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Persist, ReadFailed, ReadReady, Send, SendDatagram
-from txvbcast.core.inputs import ChangeBegan, ReadRequested, Received
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Persist, ReadFailed, ReadReady, Send, SendDatagram
+from txvbcast.core.base.inputs import ChangeBegan, ReadRequested, Received
 from txvbcast.sim.checks.facts import MembersView, Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
-from txvbcast.core import epochs
-from txvbcast.core.catchup import RESEND_TIMEOUTS
-from txvbcast.core.context import TICK
-from txvbcast.core.effects import Effect, Persist, Send, SendDatagram
-from txvbcast.core.inputs import Arriving, Input, Received, TimerFired
-from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
+from txvbcast.core.base import epochs
+from txvbcast.core.base.context import TICK
+from txvbcast.core.base.effects import Effect, Persist, Send, SendDatagram
+from txvbcast.core.base.inputs import Arriving, Input, Received, TimerFired
+from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
+from txvbcast.core.queue.catchup import RESEND_TIMEOUTS
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import attrs
 
-from txvbcast.core.effects import Apply, Persist
-from txvbcast.core.journal import members_of
-from txvbcast.core.membership_table import NO_DISK
+from txvbcast.core.base.effects import Apply, Persist
+from txvbcast.core.base.journal import members_of
+from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.store.memory import Disk

@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from itertools import combinations
 
-from txvbcast.core.effects import Effect, Notify
-from txvbcast.core.inputs import Input, PeerUp
+from txvbcast.core.base.effects import Effect, Notify
+from txvbcast.core.base.inputs import Input, PeerUp
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation

@@ -12,8 +12,8 @@ from functools import cached_property
 import attrs
 from msgspec import UNSET
 
-from txvbcast.core.effects import Effect, LevelReached
-from txvbcast.core.inputs import Input
+from txvbcast.core.base.effects import Effect, LevelReached
+from txvbcast.core.base.inputs import Input
 from txvbcast.kv.store import KvStore
 from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable, voted_since
 from txvbcast.node.managers.resource_managers import runs_of

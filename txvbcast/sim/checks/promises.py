@@ -8,9 +8,9 @@ from collections.abc import Mapping
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Persist, Send, SendDatagram
-from txvbcast.core.inputs import Persisted
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Persist, Send, SendDatagram
+from txvbcast.core.base.inputs import Persisted
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode

@@ -8,9 +8,9 @@ from typing import Final
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Effect, ReadFailed, ReadReady
-from txvbcast.core.inputs import Input, PeerUp, ReadRequested
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Effect, ReadFailed, ReadReady
+from txvbcast.core.base.inputs import Input, PeerUp, ReadRequested
 from txvbcast.errors import Committed
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import Outcome

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from txvbcast.core.compaction import ENTRY_BYTES, ROW_BYTES
-from txvbcast.core.effects import Effect, Persist
-from txvbcast.core.inputs import Input
-from txvbcast.core.journal import payload_bytes
-from txvbcast.core.membership_table import NO_DISK
+from txvbcast.core.base.effects import Effect, Persist
+from txvbcast.core.base.inputs import Input
+from txvbcast.core.base.journal import payload_bytes
+from txvbcast.core.base.membership_table import NO_DISK
+from txvbcast.core.replication.compaction import ENTRY_BYTES, ROW_BYTES
 from txvbcast.node.formats.snapshot_format import PACKED_FRAMES, DeltaHeader, PackedRows, Unpacker
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode

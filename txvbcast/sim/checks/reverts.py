@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txvbcast.core.effects import Effect, Persist, Send
-from txvbcast.core.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received
+from txvbcast.core.base.effects import Effect, Persist, Send
+from txvbcast.core.base.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received
 from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation

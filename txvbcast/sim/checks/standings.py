@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Apply, Notify, Persist
-from txvbcast.core.journal import members_of
-from txvbcast.core.membership_table import NO_DISK
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Apply, Notify, Persist
+from txvbcast.core.base.journal import members_of
+from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Notify
-from txvbcast.core.inputs import Received
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Notify
+from txvbcast.core.base.inputs import Received
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode

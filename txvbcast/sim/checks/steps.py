@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from txvbcast.core.effects import Apply, Effect, Persist, Send, SendDatagram
-from txvbcast.core.inputs import Input, Received
+from txvbcast.core.base.effects import Apply, Effect, Persist, Send, SendDatagram
+from txvbcast.core.base.inputs import Input, Received
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode

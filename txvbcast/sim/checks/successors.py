@@ -10,10 +10,10 @@ from math import inf
 
 import attrs
 
-from txvbcast.core.effects import Effect, Persist, Send
-from txvbcast.core.inputs import Input, Received
-from txvbcast.core.master_term import MasterTerm
-from txvbcast.core.term_state import HandoverPlan
+from txvbcast.core.base.effects import Effect, Persist, Send
+from txvbcast.core.base.inputs import Input, Received
+from txvbcast.core.terms.master_term import MasterTerm
+from txvbcast.core.terms.term_state import HandoverPlan
 from txvbcast.sim.checks.starvation import PROBATION_S_FIRST
 from txvbcast.sim.machines import MachineFaults, Machines
 from txvbcast.sim.node import SimNode

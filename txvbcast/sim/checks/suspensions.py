@@ -8,8 +8,8 @@ from typing import Final
 
 import attrs
 
-from txvbcast.core.effects import Effect, Send, SendDatagram
-from txvbcast.core.inputs import Input
+from txvbcast.core.base.effects import Effect, Send, SendDatagram
+from txvbcast.core.base.inputs import Input
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher

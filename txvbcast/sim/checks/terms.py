@@ -7,10 +7,10 @@ from collections.abc import Mapping
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Apply, Notify, Persist
-from txvbcast.core.inputs import Received
-from txvbcast.core.membership_table import NO_DISK
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Apply, Notify, Persist
+from txvbcast.core.base.inputs import Received
+from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.checks.facts import Observations, ObservedTerm
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode

@@ -11,11 +11,11 @@ from typing import Final
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.effects import Apply, Notify, Persist, Release, ReplyCommitted, Send
-from txvbcast.core.inputs import Prepared, Received
-from txvbcast.core.journal import members_of
-from txvbcast.core.states import CoordinatorPhase
+from txvbcast.core.base import epochs
+from txvbcast.core.base.effects import Apply, Notify, Persist, Release, ReplyCommitted, Send
+from txvbcast.core.base.inputs import Prepared, Received
+from txvbcast.core.base.journal import members_of
+from txvbcast.core.base.states import CoordinatorPhase
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode

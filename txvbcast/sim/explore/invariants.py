@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.membership_table import (
+from txvbcast.core.base import epochs
+from txvbcast.core.base.membership_table import (
     MembershipTable,
     initial,
     is_quorum,

@@ -14,15 +14,15 @@ import attrs
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.core import effects, inputs
-from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
-from txvbcast.core.context import COMMIT_NOTIFY, TICK, TURN
-from txvbcast.core.effects import Persist, ReadLog, SubmissionSlice
-from txvbcast.core.inputs import Identity, Input, StoredState
-from txvbcast.core.journal import members_of
-from txvbcast.core.membership_table import renamed
+from txvbcast.core.base import effects, inputs
+from txvbcast.core.base.compacted_prefix import CompactedPrefix, SnapshotInfo
+from txvbcast.core.base.context import COMMIT_NOTIFY, TICK, TURN
+from txvbcast.core.base.effects import Persist, ReadLog, SubmissionSlice
+from txvbcast.core.base.inputs import Identity, Input, StoredState
+from txvbcast.core.base.journal import members_of
+from txvbcast.core.base.membership_table import renamed
+from txvbcast.core.base.states import MastershipRole, OwnState
 from txvbcast.core.replica import Replica
-from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.errors import StateDiffers
 from txvbcast.sim.explore.scopes import Scope
 from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S, InternTable, RestorableReplica, renumber

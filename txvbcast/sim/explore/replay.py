@@ -13,8 +13,8 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.core.effects import Effect, Persist, ReadLog
-from txvbcast.core.inputs import Input, PastAbsence
+from txvbcast.core.base.effects import Effect, Persist, ReadLog
+from txvbcast.core.base.inputs import Input, PastAbsence
 from txvbcast.errors import Aborted, Committed, NoQuorum, Overloaded, Unsafe
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node.absence.policy import requested_policy

@@ -18,9 +18,9 @@ from txvbcast.config import (
     QuorumConfig,
     ResponseTimeoutConfig,
 )
-from txvbcast.core.catchup import WINDOW_ENTRIES
+from txvbcast.core.node_states.standing import Peer
+from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.core.replica import Replica
-from txvbcast.core.standing import Peer
 from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Mode

@@ -18,8 +18,8 @@ from functools import partial
 
 import attrs
 
-from txvbcast.core import epochs
-from txvbcast.core.states import MastershipRole, OwnState
+from txvbcast.core.base import epochs
+from txvbcast.core.base.states import MastershipRole, OwnState
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.explore.invariants import InvariantChecker, Past
 from txvbcast.sim.explore.nodes import Event, Local, Locals, Packet, StepOutcome, another_disk

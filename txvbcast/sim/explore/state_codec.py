@@ -25,7 +25,7 @@ from typing import Any
 import attrs
 import msgspec
 
-from txvbcast.core.effects import Persist, ReadLog
+from txvbcast.core.base.effects import Persist, ReadLog
 from txvbcast.core.replica import Replica
 from txvbcast.sim.state_tables import STATE_TABLES
 

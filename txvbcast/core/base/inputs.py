@@ -1,0 +1,548 @@
+"""The inputs that the driver passes to :meth:`Replica.step`, such as messages, timers and client requests."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Union
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from txvbcast.core.base.compacted_prefix import CompactedPrefix, SnapshotInfo
+from txvbcast.events import ChangeOutcome
+from txvbcast.wire.messages import (
+    LEVEL,
+    Addresses,
+    ChangeMember,
+    Entry,
+    FlightId,
+    Label,
+    LogSummary,
+    Message,
+    Mode,
+    Refusal,
+    SnapshotChecksum,
+)
+from txvbcast.wire.status import RecordedOutcome
+
+
+class Restored(msgspec.Struct, frozen=True):
+    """A chunk of the stored log, replayed at startup. ``last`` marks the final chunk.
+
+    :ivar unix_s: the wall-clock time; set in the final chunk.
+    """
+
+    entries: tuple[Entry, ...]
+    last: bool
+    unix_s: float = 0.0
+
+
+class SnapshotLoaded(msgspec.Struct, frozen=True):
+    """The resource managers have loaded the snapshot on disk. If there is one, this is the first input.
+
+    :ivar age_s: the age of the snapshot.
+    """
+
+    prefix: CompactedPrefix
+    age_s: float = 0.0
+
+
+class Received(msgspec.Struct, frozen=True):
+    """A message was received from a peer, over its TCP link or as a UDP datagram."""
+
+    peer: int
+    message: Message
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """The fields of a node's Hello that identify its process and describe its disk, log and addresses."""
+
+    incarnation: int
+    disk_id: str
+    start: int = 0
+    level: int = LEVEL
+    was: str = ""
+    promised: int = 0
+    log_epoch: int = 0
+    stored: int = 0
+    heartbeat_timeout_ms: int = 0
+    names_members: bool = False
+    witness: bool = False
+    log: LogSummary | UnsetType = UNSET
+    addresses: Addresses = Addresses()
+    software: str = ""
+
+
+class DiskProgress(msgspec.Struct, frozen=True):
+    """How far a peer's disk has got.
+
+    :ivar promised: the highest epoch for which it has voted.
+    :ivar log: (log_epoch, seq) of its most advanced log.
+    :ivar committed: the seq up to which that log is known to be committed.
+    """
+
+    promised: int = 0
+    log: tuple[int, int] = (0, 0)
+    committed: int = 0
+
+    def raised(self, promised: int, log: tuple[int, int], committed: int = 0) -> DiskProgress:
+        """Return the higher of this progress and the given one, field by field."""
+        return DiskProgress(max(self.promised, promised), max(self.log, log), max(self.committed, committed))
+
+
+class KnownDisk(msgspec.Struct, frozen=True):
+    """The reports of a peer's disk, kept to detect whether it later loses data.
+
+    :ivar latest: the identity in its last Hello.
+    :ivar durable: the progress that it has acknowledged.
+    :ivar pending: the progress of the process that sent ``latest``, which a crash may still undo.
+    """
+
+    latest: Identity
+    durable: DiskProgress
+    pending: DiskProgress
+
+
+class PeerUp(msgspec.Struct, frozen=True):
+    """A link to a peer was opened, and each side accepted the other's Hello.
+
+    :ivar vms: the virtual machines that the peer reports hosting.
+    :ivar known: the reports of the peers' disks that had arrived before the connection was opened, by disk ID. Later
+        ones may have overtaken the Hello. None stands for all reports so far.
+    """
+
+    peer: int
+    identity: Identity
+    vms: tuple[str, ...] = ()
+    known: Mapping[str, KnownDisk] | None = None
+
+
+class PeerDown(msgspec.Struct, frozen=True):
+    """The link to a peer was lost, possibly with messages that were still in transit."""
+
+    peer: int
+    reason: str
+
+
+class LinkStalled(msgspec.Struct, frozen=True):
+    """The link to a peer has made no progress. No link to that peer counts as working until :class:`LinkRecovered`."""
+
+    peer: int
+
+
+class LinkRecovered(msgspec.Struct, frozen=True):
+    """The link that replaced a stalled one has carried a full-size packet."""
+
+    peer: int
+
+
+class Arriving(msgspec.Struct, frozen=True):
+    """Since the previous tick, a link has delivered a further part of a message that is still incomplete.
+
+    :ivar kind: the class of the message, or None if its header cannot be read yet, as within a TLS record.
+    """
+
+    peer: int
+    kind: type | None
+
+
+class Delivered(msgspec.Struct, frozen=True):
+    """The peer has handled all that this node sent it before the ``ConfirmDelivery`` effect of time ``sent_s``."""
+
+    peer: int
+    sent_s: float
+
+
+class PeerDiverged(msgspec.Struct, frozen=True):
+    """This node or the peer has rejected their link, because their logs have diverged."""
+
+    peer: int
+    identity: Identity
+    reason: str
+
+
+class PeerRefused(msgspec.Struct, frozen=True):
+    """A peer's address refused a connection, which usually means that its process has exited."""
+
+    peer: int
+
+
+class TimerFired(msgspec.Struct, frozen=True):
+    """A timer set by a :class:`~txvbcast.core.base.effects.SetTimer` effect has expired."""
+
+    key: str
+
+
+class Persisted(msgspec.Struct, frozen=True):
+    """All ``Persist`` effects up to ``token`` are durable."""
+
+    token: int
+
+
+class LogRead(msgspec.Struct, frozen=True):
+    """The response to a ``ReadLog`` effect: consecutive entries, starting at its ``first``."""
+
+    token: int
+    entries: tuple[Entry, ...]
+
+
+class SnapshotRetained(msgspec.Struct, frozen=True):
+    """The snapshot at ``seq`` is durable on this node, and the next startup will load it.
+
+    :ivar state_sum: the snapshot's checksum, or None if it cannot be compared with those of other members.
+    """
+
+    seq: int
+    state_sum: SnapshotChecksum | None = None
+
+
+class Checksummed(msgspec.Struct, frozen=True):
+    """This node has computed the checksum of its data for a corruption check."""
+
+    state_sum: SnapshotChecksum
+
+
+class SnapshotRead(msgspec.Struct, frozen=True):
+    """The response to a ``ReadSnapshot`` effect: one chunk of a snapshot.
+
+    :ivar name: the snapshot's name.
+    :ivar seq: the seq of the last entry that the snapshot covers.
+    :ivar epoch: the epoch of that entry.
+    :ivar size: the size of the whole snapshot in bytes.
+    """
+
+    token: int
+    name: str
+    seq: int
+    epoch: int
+    size: int
+    offset: int
+    data: bytes
+
+
+class SnapshotChunkStored(msgspec.Struct, frozen=True):
+    """The response to a ``ReceiveSnapshotChunk`` effect: snapshot ``name`` is written up to ``offset``.
+
+    :ivar snapshot: the snapshot, once it is complete, durable and loaded.
+    :ivar is_corrupt: the snapshot failed its checks, and all of it was discarded.
+    :ivar queued_bytes: the size of the chunks after ``offset`` that are still being stored.
+    :ivar unusable: why this node cannot use the snapshot, if it failed its checks although it is intact.
+    """
+
+    name: str
+    offset: int
+    snapshot: SnapshotInfo | None = None
+    is_corrupt: bool = False
+    queued_bytes: int = 0
+    unusable: str = ""
+
+
+class SnapshotWanted(msgspec.Struct, frozen=True):
+    """The node needs a new snapshot, because the one on its disk is corrupt or is to be rewritten."""
+
+
+class SnapshotUnreadable(msgspec.Struct, frozen=True):
+    """The response to a ``ReadSnapshot`` effect if the snapshot is corrupt."""
+
+    token: int
+
+
+class SnapshotImpossible(msgspec.Struct, frozen=True):
+    """The response to a ``TakeSnapshot`` effect if a resource manager cannot provide its data."""
+
+
+class EntriesCorrupt(msgspec.Struct, frozen=True):
+    """A read of log entries up to ``last`` has failed. ``token`` is that of the ``ReadLog``, or 0 for a backup."""
+
+    token: int
+    last: int
+
+
+class Submitted(msgspec.Struct, frozen=True):
+    """A client has submitted transactions. Each one gets its own result.
+
+    :ivar ticket: the driver's id for the submission, unique within this process.
+    :ivar items: one payload per transaction.
+    :ivar timeout_s: how long the client waits for a result.
+    :ivar labels: the resource managers and request IDs of the transactions, in order.
+    :ivar has_chosen_ids: whether a caller may have chosen any of these IDs, and so may have submitted it before.
+    :ivar offset: the position of the first item in the submission, if only a part of it is submitted again.
+    """
+
+    ticket: int
+    mode: Mode
+    items: tuple[bytes, ...]
+    timeout_s: float
+    labels: tuple[Label, ...] = ()
+    has_chosen_ids: bool = False
+    offset: int = 0
+
+
+class Prepared(msgspec.Struct, frozen=True):
+    """The resource managers have voted on a flight, in response to a ``Prepare`` effect."""
+
+    flight: FlightId
+    refused: tuple[Refusal, ...]
+
+
+class ReadRequested(msgspec.Struct, frozen=True):
+    """A client has requested a linearizable read."""
+
+    ticket: int
+    timeout_s: float
+
+
+class ChangeBegan(msgspec.Struct, frozen=True):
+    """An adapter or operator reports that a VM change is about to pause this node.
+
+    :ivar change_id: the change's ID, or 0 to allocate one.
+    :ivar expected_s: the expected duration, or None to estimate it from ``kind`` and ``facts``.
+    :ivar holdable: whether the change can be deferred until the cluster has confirmed the absence.
+    :ivar keep_vote: whether the source asks that no member loses its vote while the change lasts.
+    :ivar copying: whether the guest keeps running for all but a moment of the change.
+    :ivar stalled_disk: whether the node itself reports that its disk has stalled.
+    :ivar owner: the user who has requested the change, or an empty string.
+    :ivar series: see :class:`PastAbsence`.
+    """
+
+    change_id: int
+    kind: str
+    expected_s: float | None
+    facts: Mapping[str, object]
+    holdable: bool
+    source: str
+    keep_vote: bool = False
+    copying: bool = False
+    stalled_disk: bool = False
+    owner: str = ""
+    series: str = ""
+
+
+class MemberAbsent(msgspec.Struct, frozen=True):
+    """A request to announce the absence of another member on its behalf (a proxy announcement)."""
+
+    change_id: int
+    member: int
+    kind: str
+    expected_s: float | None
+    facts: Mapping[str, object]
+    source: str
+    keep_vote: bool = False
+    copying: bool = False
+    owner: str = ""
+
+
+class ChangeUpdated(msgspec.Struct, frozen=True):
+    """An adapter or operator has reported new details or a new duration estimate for a VM change in progress.
+
+    :ivar expected_s: the expected remaining duration, or None to estimate it from all details reported so far.
+    :ivar is_extension: whether ``expected_s`` is only a step, which later details of this node's own change replace.
+    """
+
+    change_id: int
+    expected_s: float | None
+    facts: Mapping[str, object]
+    is_extension: bool = False
+
+
+class JobReported(msgspec.Struct, frozen=True):
+    """The job that holds a VM change still runs, so a pause of the member must not end the change.
+
+    :ivar step_s: the estimate with which this node's own change continues after such a pause.
+    :ivar allowed_s: the time until the job reaches ``inactivity.max``.
+    """
+
+    change_id: int
+    step_s: float
+    allowed_s: float
+
+
+class ChangeEnded(msgspec.Struct, frozen=True):
+    """A VM change has ended. ``outcome`` is ``done``, ``cancelled`` or ``failed``."""
+
+    change_id: int
+    outcome: ChangeOutcome
+
+
+class MemberChangesEnded(msgspec.Struct, frozen=True):
+    """The VM changes that ``source`` has reported for another member, through any other node, have ended.
+
+    :ivar owner: the only user whose absences are meant, or an empty string for anyone's.
+    """
+
+    member: int
+    source: str
+    outcome: ChangeOutcome
+    owner: str = ""
+
+
+class MemberChangesWithdrawn(msgspec.Struct, frozen=True):
+    """The other nodes are to drop what they have queued, or announced as proxies, for ``member`` from ``source``.
+
+    :ivar owner: the only user whose absences are meant, or an empty string for anyone's.
+    """
+
+    member: int
+    source: str
+    owner: str = ""
+
+
+class ProxyEnded(msgspec.Struct, frozen=True):
+    """A proxy announcement has ended that another node, or an earlier process of this one, has made.
+
+    :ivar owner: the only user whose absences are meant, or an empty string for anyone's.
+    """
+
+    member: int
+    key: tuple[int, int]
+    source: str
+    owner: str = ""
+
+
+class PauseSeen(msgspec.Struct, frozen=True):
+    """An external detector found that this node had an unannounced pause of about ``pause_s`` seconds.
+
+    :ivar loaded: the VM was restored from a possibly old saved state, so this node's disk is untrusted.
+    """
+
+    pause_s: float
+    evidence: str
+    loaded: bool = False
+
+
+class Listening(msgspec.Struct, frozen=True):
+    """Whether peers can dial this node yet. Without this input, they can from its start."""
+
+    is_open: bool
+
+
+class WasBusy(msgspec.Struct, frozen=True):
+    """The tick is overdue because of this node's own work, and not because the node was paused."""
+
+
+class DiskUntrusted(msgspec.Struct, frozen=True):
+    """This node's disk may have been copied or rolled back, as shown by ``evidence``."""
+
+    evidence: str
+
+
+class ReplaceRequested(msgspec.Struct, frozen=True):
+    """An operator has declared a member's disk permanently lost. Entries stored only on that disk are given up.
+
+    :ivar unix_s: the wall-clock time.
+    :ivar small_jump: whether to make the small revision jump; None lets the feature level decide.
+    """
+
+    ticket: int
+    member: int
+    unix_s: float = 0.0
+    small_jump: bool | None = None
+
+
+class MemberChangeRequested(msgspec.Struct, frozen=True):
+    """An operator requests a membership change."""
+
+    ticket: int
+    change: ChangeMember
+
+
+class MasterMoveRequested(msgspec.Struct, frozen=True):
+    """An operator has requested a transfer of mastership to node ``to``."""
+
+    ticket: int
+    to: int
+
+
+class StopRequested(msgspec.Struct, frozen=True):
+    """The node is about to shut down. A master hands over first."""
+
+
+Input = Union[
+    Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
+    SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
+    SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
+    ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
+    JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
+    Arriving, Delivered,
+    WasBusy, Listening, MemberChangeRequested, MasterMoveRequested, StopRequested,
+]  # fmt: skip
+
+
+class Slowness(msgspec.Struct, frozen=True):
+    """A node's recent measurements of itself.
+
+    :ivar cpu: whether its timers are late.
+    :ivar disk: whether its synced writes are slow.
+    :ivar slow_links: the peers with longer round trips than this node's own stops explain.
+    :ivar lossy_links: the peers whose links lose packets.
+    :ivar starved_ms: the typical delay of its timers if that has been severe for several seconds, or else 0.
+    """
+
+    cpu: bool = False
+    disk: bool = False
+    slow_links: frozenset[int] = frozenset()
+    lossy_links: frozenset[int] = frozenset()
+    starved_ms: int = 0
+
+
+class PastAbsence(msgspec.Struct, frozen=True):
+    """The record of a finished absence.
+
+    :ivar member: the absent member.
+    :ivar source: the adapter or operator that reported the absence.
+    :ivar announced_s: the first estimate of its duration.
+    :ivar expected_s: the last estimate.
+    :ivar actual_s: the actual duration.
+    :ivar basis: the basis of the last estimate; see :mod:`txvbcast.core.node_states.estimator`.
+    :ivar unsafe: the reason why the absence was unsafe, or an empty string.
+    :ivar outcome: ``done``, ``cancelled``, ``failed`` or ``overdue``.
+    :ivar stalled_disk: whether the node itself reported that its disk had stalled.
+    :ivar extendable: whether the node has extended the estimate, or would have done so for a job that took longer.
+    :ivar adopted: whether another node has announced the absence for this one.
+    :ivar series: a name that the adopted steps of one job share, or an empty string.
+    """
+
+    member: int
+    kind: str
+    source: str
+    began_unix_s: float
+    announced_s: float
+    expected_s: float
+    actual_s: float
+    basis: str
+    confirmed: bool
+    unsafe: str
+    outcome: RecordedOutcome
+    stalled_disk: bool = False
+    extendable: bool = False
+    adopted: bool = False
+    series: str = ""
+
+
+class StoredState(msgspec.Struct, frozen=True):
+    """The metadata that the log store returns when it is opened.
+
+    :ivar incarnation: this process's incarnation, already durable.
+    :ivar last_seq: the last seq of the stored log, or 0 if it is empty.
+    :ivar absences: the retained absence records, oldest first.
+    :ivar was: the ids that this disk has had since the log last registered it, separated by spaces.
+    :ivar start: a random number that identifies this process.
+    :ivar untrusted_reason: the reason why the disk was given a new id at this startup, or an empty string.
+    :ivar begin: entries up to this seq have been compacted.
+    :ivar state: the names of the snapshot's files, in order, separated by spaces.
+    :ivar may_bootstrap: whether this node may start a new cluster if its log is empty; otherwise it only joins one.
+    """
+
+    incarnation: int
+    disk_id: str
+    promised_epoch: int
+    log_epoch: int
+    committed: int
+    last_seq: int
+    absences: tuple[PastAbsence, ...] = ()
+    was: str = ""
+    start: int = 0
+    untrusted_reason: str = ""
+    begin: int = 0
+    state: str = ""
+    may_bootstrap: bool = True

@@ -1,0 +1,352 @@
+"""Track the VM changes in progress on this node, which together form one absence.
+
+A VM change (the patent's "configuration change") is a hypervisor operation that may pause the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import attrs
+from msgspec import UNSET
+
+from txvbcast.config import ProtocolConfig
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.effects import ChangeAnswered, ChangeClosed, ChangeEstimated, ChangeOpened
+from txvbcast.core.base.inputs import ChangeBegan, ChangeUpdated, JobReported
+from txvbcast.core.base.journal import INCARNATION_BITS
+from txvbcast.core.node_states.estimator import Estimate, estimate
+from txvbcast.events import AbsenceOutcome
+from txvbcast.wire import released_text
+from txvbcast.wire.messages import SELF, AbsenceOver, AbsenceTraits, Inactive, StandingEntry
+
+#: The estimation methods that take a change's progress into account. Other methods always return the same duration, so
+#: their results are not announced again.
+FROM_NOW_ON = ("platform", "formula", "learned")
+#: A new estimate is announced only if it moves the end by at least this fraction of the remaining time. Platforms
+#: report progress all the time, and each announcement goes to every member. The value is a rough choice.
+REFINE_RATIO = 0.2
+
+#: Change IDs derive from the incarnation, which is on disk already. They stay below 2**53, where JSON is exact.
+IDS_PER_START = 10**7
+STARTS_PER_DISK = 10**5
+ID_RANGES = 9 * 10**8
+
+#: A proxy announcement is adopted if its number is less than this far behind the member's latest. The member must
+#: remember each such number to recognize a repetition. The value is a rough limit on that set.
+OVERTAKEN_MAX = 64
+
+
+def is_ended_by(source: str, over: AbsenceOver) -> bool:
+    """Return whether ``over`` refers to the proxy announcement with its key and with ``source``.
+
+    Two proxies can choose the same key. An announcement that is known only from the log may have lost its source.
+    """
+    return source != SELF and (not over.source or source == over.source or not released_text.names_proxy(source))
+
+
+def owner_of(announcement: Inactive | StandingEntry) -> str:
+    """Return the user who has requested a proxy announcement, or an empty string. The log has only its source."""
+    if isinstance(announcement, Inactive) and announcement.owner is not UNSET:
+        return announcement.owner
+    return released_text.owner_in(announcement.source)
+
+
+@attrs.frozen
+class Selector:
+    """A caller's choice of VM changes.
+
+    :ivar owner: the only user whose changes are meant, or an empty string for anyone's.
+    """
+
+    source: str
+    owner: str = ""
+
+    def matches(self, source: str, owner: str, is_proxied: bool = False) -> bool:
+        """Return whether a change is meant. ``is_proxied`` says that ``source`` is that of a proxy announcement."""
+        is_from = released_text.is_from(source, self.source) if is_proxied else source == self.source
+        return is_from and self.owner in ("", owner)
+
+
+@attrs.define(eq=False)
+class VmChange:
+    """A hypervisor operation in progress, such as a live migration, that may pause this node.
+
+    :ivar change_id: the id by which the driver knows the change.
+    :ivar number: the id by which other members know it (``change_id`` in messages and in the log).
+    :ivar facts: all facts that its source has reported.
+    :ivar explicit: whether an operator or another node gave the duration, which overrides the facts.
+    :ivar proxy: whether the change came from another node's proxy announcement.
+    :ivar ends_s: when the change is expected to end.
+    :ivar overdue_s: when the change times out.
+    :ivar job_step_s: the step that the change may take after a pause. It is 0 until a job reports, and once it is used.
+    :ivar job_limit_s: when that job reaches ``inactivity.max``.
+    """
+
+    change_id: int
+    number: int
+    kind: str
+    source: str
+    holdable: bool
+    facts: dict[str, object]
+    explicit: bool
+    proxy: bool
+    began_s: float
+    keep_vote: bool = False
+    copying: bool = False
+    stalled_disk: bool = False
+    ends_s: float = 0.0
+    overdue_s: float = 0.0
+    answered: bool = False
+    job_step_s: float = 0.0
+    job_limit_s: float = 0.0
+    owner: str = ""
+
+
+@attrs.define(eq=False)
+class VmChanges:
+    """All VM changes in progress. The node stays inactive until the last one ends.
+
+    :ivar id_count: the number of change IDs that this process has allocated.
+    :ivar last_number: the latest change number that other members know or may learn.
+    :ivar revision: a counter that increases whenever the announcement changes.
+    :ivar stale_number: the latest number of an earlier absence.
+    :ivar proxied: the number and source of the recent proxy announcements that were adopted or have ended.
+    """
+
+    context: ReplicaContext
+    in_progress: dict[int, VmChange] = attrs.field(factory=dict)
+    id_count: int = 0
+    last_number: int = 0
+    revision: int = 0
+    stale_number: int = 0
+    proxied: frozenset[tuple[int, str]] = frozenset()
+
+    @property
+    def config(self) -> ProtocolConfig:
+        """The node's configuration."""
+        return self.context.config
+
+    def __bool__(self) -> bool:
+        return bool(self.in_progress)
+
+    def next_id(self) -> int:
+        """Allocate the ID of a new VM change, from a range that belongs to this incarnation of the node."""
+        self.id_count += 1
+        disks, starts = divmod(self.context.incarnation - 1, 1 << INCARNATION_BITS)
+        return (disks * STARTS_PER_DISK + starts) % ID_RANGES * IDS_PER_START + self.id_count
+
+    def begin(self, began: ChangeBegan, proxy_number: int | None = None) -> VmChange:
+        """Record a new VM change, and report its id and estimate to the requester.
+
+        :param proxy_number: the absence number that another node has already announced for this change, if any.
+        """
+        if not self.in_progress:
+            self.stale_number = self.last_number
+        number = proxy_number or self.last_number + 1
+        self.skip_to(number)
+        change = VmChange(
+            began.change_id or self.next_id(),
+            number,
+            began.kind,
+            began.source,
+            began.holdable,
+            dict(began.facts),
+            explicit=began.expected_s is not None,
+            proxy=proxy_number is not None,
+            began_s=self.context.now_s,
+            keep_vote=began.keep_vote,
+            copying=began.copying,
+            stalled_disk=began.stalled_disk,
+            owner=began.owner,
+        )
+        found = self._estimate(change, began.expected_s)
+        self._expect(change, found.expected_s)
+        self.in_progress[change.change_id] = change
+        self.revision += 1
+        self.context.out.append(
+            ChangeOpened(
+                change.change_id,
+                self.context.me,
+                change.kind,
+                change.source,
+                found.expected_s,
+                found.basis,
+                began.owner,
+                began.series,
+            )
+        )
+        return change
+
+    def skip_to(self, number: int) -> None:
+        """Make sure that the next VM change gets a number above ``number``, which other members have already seen."""
+        self.last_number = max(self.last_number, number)
+
+    def note_proxied(self, number: int, source: str) -> None:
+        """Remember a proxy announcement, so that a repetition of it is not adopted."""
+        recent = (each for each in self.proxied if each[0] > self.last_number - OVERTAKEN_MAX)
+        self.proxied = frozenset((*recent, (number, source)))
+
+    def has_missed(self, number: int, source: str) -> bool:
+        """Return whether a proxy announcement is new, although a change of this absence has taken its number."""
+        is_current = bool(self.in_progress) and number > max(self.stale_number, self.last_number - OVERTAKEN_MAX)
+        return is_current and (number, source) not in self.proxied
+
+    def ended_by(self, over: AbsenceOver) -> list[VmChange]:
+        """Return the adopted VM changes to which ``over`` refers."""
+        adopted = (each for each in self.in_progress.values() if each.proxy and each.number == over.change_id)
+        return [each for each in adopted if is_ended_by(each.source, over)]
+
+    def update(self, updated: ChangeUpdated) -> bool:
+        """Update a change's facts or estimate. Return whether the new estimate must be announced."""
+        change = self.in_progress.get(updated.change_id)
+        if change is None:
+            return False
+        change.facts.update(updated.facts)
+        is_given = updated.expected_s is not None
+        if change.explicit and not is_given:
+            return False
+        if is_given and not updated.is_extension:
+            change.explicit, change.job_step_s = True, 0.0
+        now_s, before_s = self.context.now_s, change.ends_s
+        found = self._estimate(change, updated.expected_s)
+        if not is_given and found.basis not in FROM_NOW_ON:
+            return False  # this estimate does not reflect the change's progress
+        moved_s = abs(now_s + found.expected_s - before_s)
+        if not is_given and moved_s < REFINE_RATIO * max(before_s - now_s, self.config.heartbeat.interval_s):
+            return False
+        self._expect(change, found.expected_s)
+        self.revision += 1
+        self.context.out.append(ChangeEstimated(change.change_id, found.expected_s, found.basis))
+        return True
+
+    def on_job_reported(self, report: JobReported) -> None:
+        """Allow a job's VM change one step after a pause of this node."""
+        if change := self.in_progress.get(report.change_id):
+            change.job_step_s, change.job_limit_s = report.step_s, self.context.now_s + report.allowed_s
+
+    def extend_jobs(self) -> bool:
+        """Extend the jobs' changes whose estimates have passed during a pause. Return whether there were any."""
+        now_s, is_extended = self.context.now_s, False
+        for change in self.in_progress.values():
+            step_s = min(change.job_step_s, change.job_limit_s - now_s)
+            if step_s > 0 and change.ends_s <= now_s:
+                change.job_step_s = 0.0
+                is_extended |= self.update(ChangeUpdated(change.change_id, step_s, {}, is_extension=True))
+        return is_extended
+
+    def _estimate(self, change: VmChange, explicit_s: float | None) -> Estimate:
+        elapsed_s = self.context.now_s - change.began_s
+        return estimate_of(self.context, change.kind, change.source, change.facts, explicit_s, elapsed_s)
+
+    def _expect(self, change: VmChange, length_s: float) -> None:
+        change.ends_s = self.context.now_s + length_s
+        change.overdue_s = self._overdue_s(length_s)
+
+    def end(self, change_id: int, outcome: AbsenceOutcome) -> bool:
+        """End a VM change and record its duration. Return False if there is no such change."""
+        change = self.in_progress.pop(change_id, None)
+        if change is None:
+            return False
+        self._answer(change, ChangeAnswered(change_id, confirmed=False))
+        self.revision += 1
+        self.context.out.append(ChangeClosed(change_id, outcome))
+        self.context.learn(change.kind, change.source, self.context.now_s - change.began_s, outcome)
+        return True
+
+    def overdue(self) -> tuple[int, ...]:
+        """Return the ids of the changes that have exceeded their estimate times ``inactivity.margin``."""
+        if not self.in_progress:
+            return ()
+        return tuple(change.change_id for change in self.in_progress.values() if change.overdue_s <= self.context.now_s)
+
+    def answer(self, upto_number: int, unsafe: str) -> None:
+        """Pass the master's verdict (confirmed or unsafe) to the callers that announced VM changes.
+
+        :param upto_number: the last change that the verdict covers.
+        """
+        for change in self.in_progress.values():
+            if change.number <= upto_number:
+                self._answer(change, ChangeAnswered(change.change_id, not unsafe, unsafe))
+
+    def _answer(self, change: VmChange, answer: ChangeAnswered) -> None:
+        if not change.answered:
+            change.answered = True
+            self.context.out.append(answer)
+
+    def _overdue_s(self, length_s: float) -> float:
+        # One heartbeat timeout before the other members' deadline, so that they learn of the end before it passes.
+        return self.context.now_s + length_s * self.config.inactivity.margin
+
+    @property
+    def unanswered(self) -> bool:
+        """Whether any VM change in progress is still waiting for the master's verdict."""
+        return any(not change.answered for change in self.in_progress.values())
+
+    @property
+    def holdable(self) -> bool:
+        """Whether every VM change in progress can be deferred until the cluster has confirmed the absence."""
+        return all(change.holdable for change in self.in_progress.values())
+
+    @property
+    def traits(self) -> AbsenceTraits:
+        """The traits of the absence that the changes form together."""
+        changes = self.in_progress.values()
+        copying = bool(changes) and all(change.copying for change in changes)
+        has_turn = copying and any(change.holdable for change in changes)
+        return AbsenceTraits(any(change.keep_vote for change in changes), copying, has_turn)
+
+    @property
+    def stalled_disk(self) -> bool:
+        """Whether a stalled disk is the only reason for the absence."""
+        return bool(self.in_progress) and all(change.stalled_disk for change in self.in_progress.values())
+
+    @property
+    def remaining_ms(self) -> int:
+        """The time until the last change is expected to end."""
+        ends_s = max((change.ends_s for change in self.in_progress.values()), default=self.context.now_s)
+        return max(0, round((ends_s - self.context.now_s) * 1000))
+
+    @property
+    def _latest(self) -> VmChange | None:
+        return max(self.in_progress.values(), key=lambda change: change.ends_s, default=None)
+
+    @property
+    def kind(self) -> str:
+        """The kind of the change that is expected to end last."""
+        latest = self._latest
+        return latest.kind if latest else ""
+
+    @property
+    def source(self) -> str:
+        """The source to report in the absence announcement.
+
+        It is taken from the VM change that is expected to end last, and is ``self`` unless another node announced that
+        change.
+        """
+        latest = self._latest
+        return latest.source if latest and latest.proxy else SELF
+
+
+def estimate_of(
+    context: ReplicaContext,
+    kind: str,
+    source: str,
+    facts: Mapping[str, object],
+    explicit_s: float | None,
+    elapsed_s: float = 0.0,
+) -> Estimate:
+    """Return the remaining duration of a change: ``explicit_s`` if given, otherwise the estimator's result.
+
+    :param elapsed_s: how long the change has lasted so far. Only earlier changes that lasted longer are considered.
+    """
+    config = context.config
+    if explicit_s is not None:
+        return Estimate(min(explicit_s, config.inactivity.max_s), "told")
+    past_s = [past_s - elapsed_s for past_s in context.past_s.get((kind, source), ()) if past_s > elapsed_s]
+    return estimate(kind, facts, past_s, config.estimates_s, config.inactivity.max_s)
+
+
+def silence_timeout_s(config: ProtocolConfig, expected_s: float) -> float:
+    """Return the timeout after which an absence with an expected duration of ``expected_s`` is overdue."""
+    return expected_s * config.inactivity.margin + config.heartbeat.timeout_s

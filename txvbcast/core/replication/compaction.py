@@ -1,0 +1,123 @@
+"""Log compaction: decide when to take a snapshot and which entries to drop afterwards.
+
+Snapshot positions depend only on the log, so all nodes take their snapshots at the same seqs.
+"""
+
+from __future__ import annotations
+
+import attrs
+
+from txvbcast.core.base.compacted_prefix import CompactionPoint
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.effects import TakeSnapshot
+from txvbcast.core.base.journal import Journal
+from txvbcast.core.queue.catchup import FetchServer
+from txvbcast.core.replication.follower import Follower
+from txvbcast.core.replication.witness_snapshot import WitnessSnapshots
+from txvbcast.core.terms.mastership import Mastership
+from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Standing
+
+#: Bytes that each entry counts towards the next snapshot, besides its payload. It approximates the replay cost.
+ENTRY_BYTES = 2048
+#: While a member is catching up from this node, the log may grow to this multiple of ``queue.max_bytes``. Otherwise the
+#: entries after its snapshot would be gone before it has installed that. The factor is a rough choice; a larger one
+#: would need more disk space.
+SERVED_TIMES = 4
+#: Approximate size of an entry on disk, excluding its payload.
+ROW_BYTES = 256
+
+
+@attrs.define(eq=False)
+class Compaction:
+    """The snapshot and compaction policy of one node.
+
+    :ivar passed: how many multiples of ``state_bytes`` had been applied when the last snapshot was taken.
+    """
+
+    context: ReplicaContext
+    journal: Journal
+    follower: Follower
+    mastership: Mastership
+    server: FetchServer
+    witness_snapshots: WitnessSnapshots
+    passed: int = 0
+
+    def on_loaded(self) -> None:
+        """Record that the log now continues from a snapshot on disk."""
+        self.journal.snapshot_seq = self.journal.applied
+        self.passed = self._times
+
+    def on_started(self) -> None:
+        """Take a snapshot if one became due while the stored log was replayed."""
+        if self.journal.is_bootstrapped:
+            self.on_applied()
+
+    def on_applied(self) -> None:
+        """Request a snapshot if enough of the log has been applied since the last snapshot."""
+        if self.context.started and self._times > self.passed:
+            self.passed = self._times
+            self.journal.mark()
+            self._take_snapshot()
+
+    def on_snapshot_wanted(self) -> None:
+        """Replace this node's snapshot by taking a new one or, on a witness, by copying another member's."""
+        if self.journal.is_bootstrapped:
+            self._take_snapshot()
+
+    def _take_snapshot(self) -> None:
+        if self.context.config.witness:
+            self.witness_snapshots.want()
+        else:
+            self.context.out.append(TakeSnapshot(self.journal.prefix()))
+
+    @property
+    def _times(self) -> int:
+        size = self.journal.payload_bytes + ENTRY_BYTES * self.journal.applied
+        return size // self.context.config.state_bytes
+
+    def on_retained(self, seq: int) -> None:
+        """Record that the snapshot at ``seq`` is durable."""
+        self.journal.snapshot_seq = max(self.journal.snapshot_seq, seq)
+        marks = self.journal.marks
+        # Another snapshot became due while this one was written.
+        if marks and marks[-1].seq > self.journal.snapshot_seq:
+            self.context.out.append(TakeSnapshot(self.journal.prefix()))
+
+    def on_tick(self) -> None:
+        """Compact the log entries that no member needs, if the cluster's feature level supports snapshots.
+
+        The entries just before the latest compaction point are retained, so that a member can recover from a brief
+        outage without a snapshot.
+        """
+        if self.server.pins or self.server.streams:
+            self.server.release(self.everywhere)
+        if len(self.journal.marks) < 2:
+            return
+        if self.journal.committed_table.level < SNAPSHOTS_LEVEL:
+            return
+        covered = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.journal.snapshot_seq]
+        upto = max([mark.seq for mark in covered if self._may_drop(mark)], default=0)
+        if upto > self.journal.begin:
+            self.journal.drop(upto)
+
+    def _may_drop(self, mark: CompactionPoint) -> bool:
+        """Return whether all members have the log up to ``mark``, or the retention limits are exceeded."""
+        table = self.journal.committed_table
+        owed = [member for member in table.members if member.standing is not Standing.NORMAL and member.has_joined]
+        if not owed and mark.seq <= self.everywhere:
+            return True
+        queue = self.context.config.queue
+        size = self.journal.bytes_above(mark.seq) + ROW_BYTES * (self.journal.tail - mark.seq)
+        if size <= queue.max_bytes and self.context.now_s - mark.at_s <= queue.max_age_s:
+            return False
+        if size <= SERVED_TIMES * queue.max_bytes and self.server.is_pinned(mark.seq):
+            return False  # otherwise the member would receive snapshot after snapshot and never catch up
+        self.context.reach(CoverageProbe.QUEUE_DROPPED)
+        return True
+
+    @property
+    def everywhere(self) -> int:
+        """The fully replicated watermark, as far as this node knows it."""
+        term = self.mastership.core.term
+        return term.everywhere if term is not None else self.follower.everywhere

@@ -1,0 +1,224 @@
+"""Forward transactions to another member while this node is absent but still running.
+
+That member proposes the transactions as its own, so they can commit even if this node is then paused. If the link is
+lost before the results arrive, or the member is paused, the transactions are resubmitted. The log deduplicates them by
+request ID or by :mod:`forward session <txvbcast.core.transactions.forward_session>`. Below ``PROGRESS_LEVEL`` there are
+no such sessions, so the outcome of a transaction without a request ID is then unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import inf
+
+import attrs
+import msgspec
+
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.effects import (
+    Effect,
+    ReplyAborted,
+    ReplyForwarded,
+    ReplyOverloaded,
+    ReplyUnknown,
+    SubmissionSlice,
+)
+from txvbcast.core.transactions import slices
+from txvbcast.core.transactions.forward_session import ForwardSession
+from txvbcast.core.transactions.slices import Unanswered
+from txvbcast.wire import released_text
+from txvbcast.wire.labels import cut, is_deduplicated, neighbours
+from txvbcast.wire.messages import (
+    SAFEGUARDS_LEVEL,
+    FlightId,
+    Forward,
+    ForwardCommitted,
+    ForwardFailed,
+    ForwardFailure,
+    Label,
+    Mode,
+)
+
+#: The lowest feature level at which a node accepts forwarded transactions.
+FORWARD_LEVEL = 2
+
+
+@attrs.define(eq=False)
+class PendingFlight:
+    """Transactions with the same mode and timeout that are proposed or forwarded together.
+
+    :ivar unanswered: the submission slices that are still waiting for a result.
+    :ivar timeout_s: the timeout that the clients requested.
+    :ivar deadline_s: the earliest deadline among the clients.
+    :ivar forwarded_s: when the transactions were forwarded.
+    """
+
+    mode: Mode
+    timeout_s: float
+    deadline_s: float
+    items: tuple[bytes, ...]
+    labels: tuple[Label, ...]
+    unanswered: Unanswered
+    forwarded_s: float = inf
+
+
+@attrs.define(eq=False)
+class Forwarding:
+    """The transactions that other members are submitting for this node's clients.
+
+    :ivar in_progress: the forwarded flights that still lack results, each with the member that received it.
+    :ivar refused_s: when each member last declined to submit because it was away itself.
+    :ivar fenced_seq: the applied seq when a 2PC or 3PC flight of this node was last fenced.
+    """
+
+    context: ReplicaContext
+    in_progress: dict[FlightId, tuple[int, PendingFlight]] = attrs.field(factory=dict)
+    refused_s: dict[int, float] = attrs.field(factory=dict)
+    fenced_seq: int = 0
+    session: ForwardSession = attrs.field(
+        default=attrs.Factory(lambda self: ForwardSession(self.context), takes_self=True)
+    )
+
+    @property
+    def waiting_clients(self) -> int:
+        """The number of forwarded transactions that have no result yet."""
+        return sum([slices.count(batch.unanswered) for _, batch in self.in_progress.values()])
+
+    def choose(self, absent: Collection[int], master: int, level: int) -> int:
+        """Choose a normal member to forward to, preferring the master. Return 0 if there is none.
+
+        An absent master is the last resort if the cluster's feature ``level`` lets it stand in.
+        """
+        taking = [peer for peer in self.context.links if self._takes(peer)]
+        able = [peer for peer in taking if peer not in absent]
+        if master in able or (not able and master in taking and level >= SAFEGUARDS_LEVEL):
+            return master
+        return min(able, default=0)
+
+    def _takes(self, peer: int) -> bool:
+        again_s = self.refused_s.get(peer, -inf) + self.context.config.heartbeat.interval_s
+        identity = self.context.links[peer]
+        return identity.level >= FORWARD_LEVEL and not identity.witness and self.context.now_s >= again_s
+
+    def forward(self, to: int, flight_id: FlightId, batch: PendingFlight, since: int | None = None) -> None:
+        """Forward a flight to member ``to``.
+
+        :param since: from ``FINALITY_LEVEL`` on, a committed seq. Labels with a request ID get it unless they have one,
+            so that a resubmission is safe even if the log forgets their session.
+        """
+        if since is not None:
+            batch.labels = tuple([_with_since(label, since) for label in batch.labels])
+        self.context.reach(CoverageProbe.FORWARDED_WHILE_AWAY)
+        batch.forwarded_s = self.context.now_s
+        self.in_progress[flight_id] = (to, batch)
+        timeout_ms = max(1, int(1000 * self.context.answer_within_s(batch.deadline_s - self.context.now_s)))
+        fenced = self.fenced_seq if batch.mode.voted and self.fenced_seq else msgspec.UNSET
+        self.context.send(to, Forward(flight_id, batch.mode, timeout_ms, batch.items, batch.labels, fenced))
+
+    # --- results ---------- ----------------------------------------------------------
+
+    def on_refused(self, peer: int, flight_id: FlightId) -> PendingFlight | None:
+        """Record that ``peer`` declined a forwarded flight, and return the flight so that it can be requeued."""
+        self.refused_s[peer] = self.context.now_s
+        _, batch = self.in_progress.pop(flight_id, (0, None))
+        return batch
+
+    def on_committed(self, message: ForwardCommitted) -> None:
+        """Report the forwarded transactions that were committed."""
+        place, results = message.place, message.results
+        for first, tx_slice in self._answered(message.id, range(place, place + len(results))):
+            begin = first - place
+            its_results = results[begin : begin + tx_slice.count]
+            self.context.out.append(ReplyForwarded(tx_slice, message.seq, message.index + begin, its_results))
+
+    def on_failed(self, message: ForwardFailed) -> None:
+        """Report the forwarded transactions that failed, or whose outcome is unknown."""
+        if message.kind is ForwardFailure.OUTCOME_UNKNOWN:
+            self.session.end()  # the log may have evicted it
+        for places in neighbours(message.places):
+            for _, tx_slice in self._answered(message.id, places):
+                self.context.out.append(_failure(tx_slice, message))
+
+    def _answered(self, flight_id: FlightId, places: range) -> Unanswered:
+        if flight_id not in self.in_progress:
+            return []  # it was resubmitted, or its outcome was reported as unknown
+        _, batch = self.in_progress[flight_id]
+        answered = slices.take(batch.unanswered, places.start, places.stop)
+        if not batch.unanswered:
+            del self.in_progress[flight_id]
+        return answered
+
+    # --- resubmission ----------------------------------------------------------------
+
+    def lose(self, peer: int) -> list[PendingFlight]:
+        """Handle the loss of the link to ``peer``, and return the forwarded transactions that are safe to retry."""
+        self.session.end()  # a process whose memory was rolled back loses its links, and would repeat numbers
+        lost = [flight_id for flight_id, (to, _) in self.in_progress.items() if to == peer]
+        retryable = [self._take_retryable(flight_id) for flight_id in lost]
+        for flight_id in lost:
+            self.context.reach(CoverageProbe.FORWARDED_AND_LINK_LOST)
+            self._give_up(flight_id, "lost the link to the member that the transaction was forwarded to")
+        return retryable
+
+    def recall(self, absent: Collection[int], master: int) -> list[PendingFlight]:
+        """Return the overdue transactions that are safe to retry, if their member would no longer be chosen.
+
+        Such a member may be paused with its link open. One that runs gets a heartbeat timeout to respond, because a
+        second attempt can conflict with the first in a vote.
+        """
+        overdue_s = self.context.now_s - self.context.config.heartbeat.timeout_s
+        return [
+            self._take_retryable(flight_id)
+            for flight_id, (to, batch) in tuple(self.in_progress.items())
+            if batch.forwarded_s <= overdue_s and to != master and (to in absent or master not in absent)
+        ]
+
+    def abandon(self, reason: str) -> None:
+        """Report an unknown outcome for all forwarded transactions, and end their session."""
+        self.session.end()
+        for flight_id in tuple(self.in_progress):
+            self._give_up(flight_id, reason)
+
+    def _take_retryable(self, flight_id: FlightId) -> PendingFlight:
+        """Remove and return the unanswered transactions of a flight that the log deduplicates."""
+        _, batch = self.in_progress[flight_id]
+        ranges = [range(first, first + tx_slice.count) for first, tx_slice in batch.unanswered]
+        retryable: Unanswered = []
+        others: Unanswered = []
+        for (first, tx_slice), labels in zip(batch.unanswered, cut(batch.labels, ranges), strict=True):
+            if all(map(is_deduplicated, labels)):
+                retryable.append((first, msgspec.structs.replace(tx_slice, in_doubt=True)))
+            else:
+                others.append((first, tx_slice))
+        batch.unanswered = others
+        if not others:
+            del self.in_progress[flight_id]
+        return attrs.evolve(batch, unanswered=retryable)
+
+    def on_tick(self) -> None:
+        """Report an unknown outcome for forwarded transactions whose deadline has passed."""
+        for flight_id, (_, batch) in tuple(self.in_progress.items()):
+            if self.context.now_s >= batch.deadline_s:
+                self._give_up(flight_id, "timed out waiting for the member that the transaction was forwarded to")
+
+    def _give_up(self, flight_id: FlightId, reason: str) -> None:
+        if flight_id in self.in_progress:
+            to, batch = self.in_progress.pop(flight_id)
+            self.context.out.append(ReplyUnknown(tuple(tx_slice for _, tx_slice in batch.unanswered), reason, (to,)))
+
+
+def _with_since(label: Label, since: int) -> Label:
+    needs_one = label.session is not None and label.since is msgspec.UNSET
+    return msgspec.structs.replace(label, since=since) if needs_one else label
+
+
+def _failure(tx_slice: SubmissionSlice, message: ForwardFailed) -> Effect:
+    """Return the effect that reports a forwarded failure to the client."""
+    code = message.code or released_text.failure_code(message.reason, message.who) or ""
+    if message.kind is ForwardFailure.OUTCOME_UNKNOWN:
+        return ReplyUnknown((tx_slice,), message.reason, message.who, code=code)
+    if message.kind is ForwardFailure.OVERLOADED:
+        return ReplyOverloaded((tx_slice,), message.reason)
+    no_quorum = message.kind is ForwardFailure.NO_QUORUM
+    return ReplyAborted((tx_slice,), message.reason, message.who, no_quorum=no_quorum, code=code)

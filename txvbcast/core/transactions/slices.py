@@ -1,0 +1,53 @@
+"""Map the transactions in a flight (a proposed batch) back to the client submissions that still await results.
+
+``Unanswered`` is a list of (offset in the flight, submission slice) pairs, in ascending order of offset.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from txvbcast.core.base.effects import SubmissionSlice
+
+Unanswered = list[tuple[int, SubmissionSlice]]
+
+
+def placed(tx_slices: Sequence[SubmissionSlice]) -> Unanswered:
+    """Concatenate ranges of submitted transactions, and return an (offset, range) pair for each."""
+    found, offset = [], 0
+    for tx_slice in tx_slices:
+        found.append((offset, tx_slice))
+        offset += tx_slice.count
+    return found
+
+
+def count(unanswered: Unanswered) -> int:
+    """Return the number of transactions in ``unanswered``."""
+    return sum([tx_slice.count for _, tx_slice in unanswered])
+
+
+def take(unanswered: Unanswered, begin: int, end: int) -> Unanswered:
+    """Remove and return the unanswered transactions at offsets from ``begin`` up to, but excluding, ``end``."""
+    start = 0
+    while start < len(unanswered) and _end(*unanswered[start]) <= begin:
+        start += 1
+    stop = start
+    taken: Unanswered = []
+    left: Unanswered = []
+    while stop < len(unanswered) and unanswered[stop][0] < end:
+        first, tx_slice = unanswered[stop]
+        cut = (first, max(first, begin), min(_end(first, tx_slice), end), _end(first, tx_slice))
+        before, found, after = (_part(first, tx_slice, *bounds) for bounds in zip(cut, cut[1:], strict=False))
+        taken += found
+        left += before + after
+        stop += 1
+    unanswered[start:stop] = left
+    return taken
+
+
+def _end(first: int, tx_slice: SubmissionSlice) -> int:
+    return first + tx_slice.count
+
+
+def _part(first: int, tx_slice: SubmissionSlice, begin: int, end: int) -> Unanswered:
+    return [(begin, tx_slice.part(begin - first, end - first))] if begin < end else []
