@@ -56,7 +56,8 @@ OPERATOR_CHECKS = 5
 CLIENT_CONDITIONS = ClientConditions(link_break=0.002, clog=0.002)
 #: The shortest mean time between aimed faults. Most moments occur only in a cluster that has recovered.
 AIMED_EVERY_S_MIN = 2.5
-#: The largest cluster whose run ends with aimed faults alone. Larger ones cost more, and have the same moments.
+#: The largest cluster whose run ends with aimed faults alone. Larger ones cost more time, and offer no further points
+#: for a fault.
 AIMED_IN_TURN_NODES_MAX = 5
 #: Interval between checks whether the cluster has settled, in virtual seconds.
 POLL_INTERVAL_S = 0.05
