@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.core.transactions import participant
-from txvbcast.errors import Committed, Overloaded
+from txvbcast.errors import Committed
 from txvbcast.node import apply_loop, backpressure
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
@@ -18,7 +18,6 @@ from txvbcast.sim.options import Options
 from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
-from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Standing
 
 #: The interval of a congested node's polls. The production value would make these tests slow.
@@ -81,34 +80,18 @@ class LaggingFollowerTests(SynchronousTestCase):
         tails = {node.driver.view.tail for node in self.world.nodes.values()}
         self.assertEqual(len(tails), 1)
 
-    def test_follower_that_has_lagged_for_long_rejects_transactions_until_it_has_caught_up(self) -> None:
-        """It would otherwise accept the writes of a user whose removal it has not fetched."""
+    def test_write_through_a_follower_that_has_lagged_for_long_commits_before_it_catches_up(self) -> None:
+        """A cancelled lock waiter deletes its key only once, so rejecting that write would leave the lock blocked."""
         self.form(3)
         follower = self.followers[0]
         self.lag(follower)
-        self.assertIsNone(self.world.submit(follower, b"k=early", timeout_s=60.0).answer)
-        self.world.run(backpressure.LAG_S_MAX * (1 + 1 / backpressure.LAG_SAMPLES))
-        for number in range(4):
-            self.assertIsInstance(self.world.submit(follower, b"late=%d" % number).answer, Overloaded)
-            self.world.run(backpressure.WAIT_S_MAX)
-        driver = self.world.nodes[follower].driver
-        forwarded = driver.submit("kv", put_payload("a", b""), timeout_s=60.0, origin=self.master)
-        driver.backpressure.signals = []
-        self.world.run_until(self.world.quiet, 5.0, "the cluster is idle", every_s=0.05)
-        self.successResultOf(forwarded)
-        self.check_write(follower)
-        self.world.check()
-
-    def test_follower_that_stays_a_little_behind_accepts_transactions(self) -> None:
-        self.form(3)
-        follower = self.followers[0]
-        self.world.nodes[follower].driver.backpressure.signals = [lambda: True]
-        self.world.nodes[follower].driver.slice_pause_s = POLL_S
-        self.world.submit(self.master, b"k=first")
-        for _ in range(6):
-            self.assertIsNone(self.world.submit(follower, b"k=next", timeout_s=60.0).answer)
-            self.world.run(backpressure.WAIT_S_MAX + 0.1)
-            self.assertTrue(self.world.nodes[follower].driver.backlog.is_active)
+        self.world.run(3 * backpressure.WAIT_S_MAX)
+        master = self.world.nodes[self.master].driver
+        applied = master.applied
+        request = self.world.submit(follower, b"k=late", timeout_s=60.0)
+        self.world.run_until(lambda: master.applied > applied, 0.5, "the write is applied", every_s=0.05)
+        self.assertIsNone(request.answer)
+        self.assertLess(self.world.nodes[follower].driver.applied, applied)
 
 
 class RandomCongestion(SlowApplies):

@@ -23,11 +23,6 @@ WAIT_S_MAX: Final = 2.0
 #: A master admits flights without waiting while the held ones exceed this size. Each also counts ``MESSAGE_BYTES``.
 HELD_BYTES_MAX: Final = 64 << 20
 MESSAGE_BYTES: Final = 512
-#: A follower that lags by this much rejects new transactions. They would outlast the default timeout, and it would
-#: check them against outdated permissions.
-LAG_S_MAX: Final = 5.0
-#: A follower measures its lag with this many samples of the master's watermark per ``LAG_S_MAX``.
-LAG_SAMPLES: Final = 10
 
 
 class Backpressure:
@@ -37,20 +32,16 @@ class Backpressure:
     they do while the master waits for its disk, and a node's flights keep their order.
 
     :param step: passes an input to the replica.
-    :param applied: returns the seq of the last entry that the resource managers have applied.
     :ivar signals: for each key-value store, a function that returns whether its watches are congested.
     :ivar held: the messages that a master holds, by their sender. The senders take turns.
     """
 
-    def __init__(
-        self, view: ReplicaView, clock: Clock, step: Callable[[Input], None], applied: Callable[[], int]
-    ) -> None:
+    def __init__(self, view: ReplicaView, clock: Clock, step: Callable[[Input], None]) -> None:
         self.signals: Sequence[Callable[[], bool]] = ()
         self.held: dict[int, deque[Propose | Decide]] = {}
         self._view = view
         self._clock = clock
         self._step = step
-        self._applied = applied
         self._held_bytes = 0
         self._timer: Timer | None = None
         self._admitted_s = 0.0  # or when the first message was held
@@ -59,7 +50,6 @@ class Backpressure:
         self._paused_s: float | None = None  # since when the next entry has waited
         self._committed, self._committed_s = 0, 0.0  # the master's watermark, and since when it has held up an entry
         self._change_seq = 0  # of the latest ORDER that changes a standing or the members
-        self._samples: deque[tuple[float, int]] = deque(maxlen=2 * LAG_SAMPLES)  # times, with the master's watermark
 
     def _is_congested(self) -> bool:
         for is_congested in self.signals:  # noqa: SIM110 - this runs for every entry, and a generator is slower
@@ -80,22 +70,10 @@ class Backpressure:
             now_s = self._clock.seconds()
             if self._paused_s is None:
                 self._paused_s = now_s
-            if not self._samples or now_s >= self._samples[-1][0] + LAG_S_MAX / LAG_SAMPLES:
-                self._samples.append((now_s, self._view.master_watermarks[1]))
             if not (self._is_commit_overdue(now_s) or now_s >= self._paused_s + WAIT_S_MAX or self._lacks_change()):
                 return True
         self._paused_s = None
         return False
-
-    @property
-    def overload(self) -> str:
-        """The reason to reject new transactions, or an empty string."""
-        samples = self._samples
-        while samples and samples[0][1] <= self._applied():
-            samples.popleft()
-        if not samples or self._clock.seconds() < samples[0][0] + LAG_S_MAX:
-            return ""
-        return f"this node lags by more than {LAG_S_MAX:g} s while it serves its watches; retry, or use another node"
 
     def on_change_ordered(self, order: Order) -> None:
         """Let no entry wait until the log has this change of a standing or of the members."""
