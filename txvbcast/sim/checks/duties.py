@@ -13,7 +13,7 @@ from txvbcast.core.base.context import TICK
 from txvbcast.core.base.effects import Effect, Persist, Send, SendDatagram
 from txvbcast.core.base.inputs import Arriving, Input, Received, TimerFired
 from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
-from txvbcast.core.queue.catchup import RESEND_TIMEOUTS
+from txvbcast.core.queue.transit import TRANSIT_TIMEOUTS_MAX
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
@@ -154,7 +154,7 @@ class Duties(Check):
             return
         self._idle_ticks[node.node_id] += 1
         waited_s = self._idle_ticks[node.node_id] * heartbeat.interval_s / TICKS_PER_HEARTBEAT
-        transit_s = min(follower.transit.timeout_s, RESEND_TIMEOUTS * heartbeat.timeout_s)
+        transit_s = min(follower.transit.timeout_s, TRANSIT_TIMEOUTS_MAX * heartbeat.timeout_s)
         if waited_s > transit_s + FETCH_TIMEOUTS * heartbeat.timeout_s:
             raise Violation(
                 f"invariant 55: node {node.node_id} has lacked entry {journal.tail + 1} for {waited_s:.1f} s, but does "
