@@ -9,15 +9,20 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
 from txvbcast.config import ProtocolConfig, QuorumConfig
+from txvbcast.core.elections import election
 from txvbcast.sim.campaign import Result, skipped_checks
 from txvbcast.sim.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
+from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.machines import Machines
+from txvbcast.sim.member_reverts import MemberReverts
 from txvbcast.sim.options import ROTATION, SITUATIONS, Options
-from txvbcast.sim.reverts import Reverts
+from txvbcast.sim.reverts import Reverts, VmSnapshot
+from txvbcast.sim.scarcity import Ballast
 from txvbcast.sim.verdict import Exemption, Verdict
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
+from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 
 
 def start(**options):
@@ -44,7 +49,117 @@ class TakenVoteTests(unittest.SynchronousTestCase):
     def test_announced_absences_excuse_the_round_and_the_skipped_checks_are_counted(self):
         self.verdict.absent |= {2, 3}
         self.assertIs(self.verdict.check(), Exemption.VOTES_TAKEN)
-        self.assertEqual(self.world.checks_skipped, {"service": 1, "calm": 1, "abandoned lease": 1})
+        self.assertEqual(+self.world.checks_skipped, {"service": 1, "calm": 1, "abandoned lease": 1})
+
+
+class LastManTests(unittest.SynchronousTestCase):
+    def setUp(self):
+        self.world = start(config=ProtocolConfig(1, (), quorum=QuorumConfig(last_man_standing=True)))
+        self.machines = Machines(self.world)
+        self.verdict = Verdict(self.world, self.machines)
+
+    def change(self, node_id, **faults):
+        self.machines.change(node_id, **faults)
+        self.verdict.note_slowness()
+
+    def lose_vote_and_master(self):
+        """Let node 3 lose its vote in a pause of which the verdict is not told, and then crash the master."""
+        self.world.freeze(3)
+        self.world.run(2.0)
+        self.assertEqual(self.world.nodes[2].driver.view.table.voters, (1, 2))
+        self.change(1, process="crashed")
+        self.world.thaw(3)
+        return self.verdict.limit()
+
+    def test_vote_that_was_cleared_on_healthy_machines_excuses_nothing(self):
+        self.assertIsNone(self.lose_vote_and_master())
+
+    def test_fault_of_the_member_explains_its_cleared_vote(self):
+        self.change(3, delay_s=0.001)
+        self.assertIs(self.lose_vote_and_master(), Exemption.VOTES_TAKEN)
+
+    def test_fault_of_the_master_explains_any_cleared_vote(self):
+        self.change(1, delay_s=0.001)
+        self.assertIs(self.lose_vote_and_master(), Exemption.VOTES_TAKEN)
+
+    def test_fault_of_another_follower_explains_nothing(self):
+        self.change(2, delay_s=0.001)
+        self.assertIsNone(self.lose_vote_and_master())
+
+    def test_fault_explains_nothing_after_the_cluster_has_recovered(self):
+        self.change(1, delay_s=0.001)
+        self.machines.repair(1)
+        self.assertIsNone(self.verdict.check())
+        self.assertIsNone(self.lose_vote_and_master())
+
+
+class LaterMemberTests(unittest.SynchronousTestCase):
+    def setUp(self):
+        """Save the disk of a sole voter, and add a learner."""
+        self.world = world = World(1, 1, lossy=True)
+        self.reverts = reverts = MemberReverts(FaultInjector(world, Random(1)), lambda: None)
+        world.run_until(world.settled, 20, "the start", 0.05)
+        reverts._snapshots[1] = VmSnapshot(world.clock.seconds(), world.disks[1].backup(), None)
+        reverts._draw_change = lambda: ChangeMember(MemberChange.ADD, 2, "node2", "127.0.0.1:8402", Role.LEARNER)
+        reverts._change_members()
+
+    def bootstrap(self):
+        """Revert the voter until it bootstraps. Return its members, and the excuse for a lack of progress."""
+        world, reverts = self.world, self.reverts
+        reverts._change(1, {"process": "suspended"})
+        reverts._restore(1, has_generation=True)
+        reverts._change(1, {"process": "running"})
+        bootstraps = world.checks_due["bootstrap"]
+        world.run_until(lambda: world.checks_due["bootstrap"] > bootstraps, 5, "the bootstrap")
+        return len(world.nodes[1].driver.view.table.members), reverts.exemption(Violation("invariant 25: x"))
+
+    def test_healthy_later_member_takes_part(self):
+        self.assertEqual(self.bootstrap(), (2, None))
+
+    def test_stopped_later_member_excuses_a_bootstrap_without_it(self):
+        self.reverts._change(2, {"process": "frozen"})
+        self.assertEqual(self.bootstrap(), (1, Exemption.LATER_MEMBERS_UNLINKED))
+
+    def test_bootstrap_that_does_not_wait_has_no_excuse(self):
+        self.patch(election, "ALONE_S", 0.0)
+        self.world.network.conditions = attrs.evolve(self.world.network.conditions, reconnect_s=1.0)
+        self.assertEqual(self.bootstrap(), (1, None))
+
+
+class PendingWrite(Reverts):
+    """A run whose only VM snapshot has a write that waits for a master."""
+
+    def __init__(self):
+        super().__init__(FaultInjector(World(1, 3, lossy=True), Random(1)), PendingWrite)
+
+    def _take_snapshots(self):
+        world = self._world
+        world.run_until(world.settled, 20, "the start", 0.05)
+        self._change(3, {"links": "isolated"})
+        world.run(0.6)
+        world.submit(3, b"k=earlier", timeout_s=0.1)
+        world.run(0.2)
+        world.submit(3, b"k=pending")
+        self._snapshots[3] = VmSnapshot(world.clock.seconds(), world.disks[3].backup(), world.network.digest())
+        yield 3
+
+
+class PendingFailureTests(unittest.SynchronousTestCase):
+    def test_only_the_failure_of_a_write_that_is_pending_in_the_image_is_void(self):
+        reverts = PendingWrite()
+        world = reverts._world
+        next(reverts._take_snapshots())
+        world.submit(3, b"k=later")
+        world.run(6.0)
+        self.assertEqual([each.kind for each in world.outcomes], ["NoQuorum"] * 3)
+        reverts._change(3, {"process": "suspended", "links": "working"})
+        reverts._restore(3, has_generation=False)
+        reverts._change(3, {"process": "running"})
+        world.run(4.0)
+        self.assertEqual([payload for _, payload in world.nodes[1].recorder.applied], [b"k=pending"])
+        self.assertEqual([each.kind for each in world.outcomes], ["NoQuorum", "OutcomeUnknown", "NoQuorum"])
+        self.assertEqual(world.checks_skipped["failure before a revert"], 1)
+        world.check()
 
 
 class RevertTests(unittest.SynchronousTestCase):
@@ -86,6 +201,33 @@ class OvertakenReadTests(unittest.SynchronousTestCase):
 
 
 class SummaryTests(unittest.SynchronousTestCase):
+    def counts(self, world, name):
+        return world.checks_skipped[name], world.checks_due[name]
+
+    def test_check_is_counted_as_skipped_after_a_disk_was_declared_lost(self):
+        world = start(strict=True)
+        for _ in range(2):
+            world.read(1, b"k")
+            world.run(0.1)
+            world.given_up.add(3)
+        self.assertEqual(self.counts(world, "current read"), (1, 2))
+
+    def test_log_size_is_counted_as_skipped_on_a_node_with_a_further_manager(self):
+        world = start(watchers=[LogSizes()])
+        world.further_managers = lambda: [Ballast(b"x")]
+        world.crash(3)
+        world.restart(3)
+        world.run(2.0)
+        world.check()
+        self.assertEqual(self.counts(world, "log size"), (1, 3))
+
+    def test_slow_lone_master_is_counted_as_skipped(self):
+        world = start()
+        machines = Machines(world)
+        machines.change(1, links="isolated", delay_s=world.config.heartbeat.timeout_s)
+        Verdict(world, machines)._check_lone_masters()
+        self.assertEqual(self.counts(world, "lone master"), (1, 1))
+
     def test_skipped_checks_are_added_up_with_their_share(self):
         result = Result(0, checks_due={"service": 4, "calm": 2}, checks_skipped={"service": 1})
         results = [result, attrs.evolve(result, checks_skipped={})]

@@ -191,6 +191,7 @@ class LastingFaults:
             elif kind == "connections_dropped":
                 self._world.note(f"{kind} at node {node_id}")
                 self._injector.drop_connections(node_id)
+                self._verdict.silent.note_faults([node_id])
                 for pair in permutations(self._world.present, 2):
                     if self._world.network.is_dropped(*pair):
                         self._machines.drop_flow(*pair)  # so that a replay has it too

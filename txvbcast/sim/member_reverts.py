@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.errors import Unsafe
@@ -26,7 +27,8 @@ class MemberReverts(Reverts):
 
     def __init__(self, injector: FaultInjector, make_twin: Callable[[], Reverts], kinds: Sequence[str] = ()) -> None:
         super().__init__(injector, make_twin, kinds)
-        self._bootstraps = Bootstraps()
+        self._bootstraps = Bootstraps(self._may_miss_members)
+        self._obstacles: set[tuple[int, str]] = set()  # each machine's kinds of fault since the cluster last recovered
         self._removed: dict[int, VmSnapshot] = {}
         self._has_later_changes = False
         self._later_members: list[int] = []
@@ -44,6 +46,22 @@ class MemberReverts(Reverts):
     def _end_excuses(self) -> None:
         super()._end_excuses()
         self._bootstraps.has_missed_members = False
+        self._obstacles = set(self._active_faults())
+
+    def _may_miss_members(self) -> bool:
+        """Return whether a fault can have delayed a later member's link, or a revert has left no wait for it."""
+        return bool(self._obstacles or self._active_faults())
+
+    def _change(self, node_id: int, changes: dict[str, Any]) -> None:
+        super()._change(node_id, changes)
+        self._obstacles.update((node_id, kind) for kind in self._machines.faults[node_id].active())
+
+    def _restore(self, node_id: int, has_generation: bool) -> None:
+        super()._restore(node_id, has_generation)
+        if has_generation and not self._world.nodes[node_id].running:
+            self._obstacles.discard((node_id, "process"))  # its wait begins when it starts
+        else:
+            self._obstacles.add((node_id, "reverted"))  # only a node that starts and knows of its revert must wait
 
     def _choose_victims(self) -> list[int]:
         for _ in range(self._random.choice([0, 1, 1, 2, 3])):
@@ -110,5 +128,6 @@ class MemberReverts(Reverts):
                 world.note(f"reverted_removed at node {node_id}")
                 disk_id = next_disk_id(snapshot.disk.disk_id, str(world.clock.calls))
                 world.revert(node_id, snapshot.disk.copy(disk_id))
+                self._obstacles.add((node_id, "removed"))  # the later members do not dial it
                 world.restart(node_id)
         super()._resume(has_generation)

@@ -12,7 +12,7 @@ import attrs
 
 from txvbcast.core.base.effects import ChangeOpened, Effect
 from txvbcast.core.base.inputs import ChangeBegan, Input
-from txvbcast.errors import Committed
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.histories import NoFalseAlarm
 from txvbcast.sim.checks.outcomes import check_outcomes
@@ -235,6 +235,7 @@ class Reverts(LastingFaults):
             world.revert(node_id, self._snapshots[node_id].disk.backup())
         else:
             world.revert(node_id, twin._world.nodes[node_id], self._random.choice([0.001, 0.001, 0.05, 1.0]))
+            self._void_failures(node_id, twin)
             self._verdict.allowances.note_image(node_id, twin._verdict.allowances)
             if node_id in twin._ends:
                 self._ends[node_id] = twin._ends[node_id]
@@ -243,6 +244,15 @@ class Reverts(LastingFaults):
         changed = self._generations.changed
         (changed.add if has_generation else changed.discard)(world.disks[node_id].disk_id)
         self._verdict.reverted.add(node_id)
+
+    def _void_failures(self, node_id: int, twin: Reverts) -> None:
+        """Treat the failures of the transactions that are pending in a node's image as unknown. It may commit them."""
+        pending = {each.payload for each in twin._world.outcomes if each.answer is None}
+        for outcome in self._world.outcomes:
+            if outcome.node_id == node_id and isinstance(outcome.answer, Aborted | NoQuorum | Overloaded):
+                self._world.count_check("failure before a revert", outcome.payload in pending)
+                if outcome.payload in pending:
+                    outcome.answer = OutcomeUnknown("it is pending again after a revert")
 
     def _note_losses(self, is_detected: bool) -> None:
         """Record if no disk has the committed log any more. After a revert of all, the cluster begins a new history."""

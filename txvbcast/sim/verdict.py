@@ -16,6 +16,7 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.machines import Machines
 from txvbcast.sim.network import PACKET_BYTES
 from txvbcast.sim.scarcity import LOAD_MAX, Scarcity
+from txvbcast.sim.silent_members import SilentMembers
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 from txvbcast.wire.messages import Mode
@@ -77,6 +78,7 @@ class Verdict:
     :ivar reverted: the members that were reverted, and have not been seen as voters of a working cluster since.
     :ivar learners: the members that are not meant to vote.
     :ivar may_take_votes: whether the configuration or a caller has allowed the cluster to shrink its quorum.
+    :ivar silent: the members from which ``last_man_standing`` may have taken the vote.
     """
 
     def __init__(self, world: Cluster, machines: Machines, scarcity: Scarcity | None = None) -> None:
@@ -88,6 +90,7 @@ class Verdict:
         self.learners: set[int] = set()
         self.may_take_votes = quorum.has_planned_floor or quorum.last_man_standing or len(world.present) == 2
         self.allowances = Allowances(world, machines, scarcity or Scarcity())
+        self.silent = SilentMembers(world)
         self._world = world
         self._machines = machines
         self._timeout_s = world.config.heartbeat.timeout_s
@@ -107,12 +110,16 @@ class Verdict:
         self.allowances.reset()
 
     def note_slowness(self) -> None:
-        """Allow for the machines' current slowness until the cluster has next recovered."""
+        """Allow for the machines' current faults until the cluster has next recovered. Call this when one begins."""
         self.allowances.note_faults()
         impaired = {k for k, faults in self._machines.faults.items() if faults.active() or self.allowances.load(k)}
         self._may_lack_vote |= impaired | self.absent | self.returning | self.reverted
-        if self._world.config.quorum.last_man_standing:  # any member can look silent to an impaired master
-            self._may_lack_vote |= self._world.present.keys()
+        if self._world.config.quorum.last_man_standing:
+            # Only the machines' faults can have begun at this very moment. A revert can bring back any earlier table.
+            self.silent.note_faults(self._world.present if self.reverted else self.absent | self.returning)
+            self.silent.note_faults(filter(self.allowances.load, self._machines.faults))
+            self.silent.note_votes(self._lacking_votes(), self.allowances.leaders)
+            self.silent.note_faults(impaired | self._machines.cut_nodes())
 
     def limit(self) -> Exemption | None:
         """Return the limit of the product that the current faults exceed, if there is one."""
@@ -159,6 +166,9 @@ class Verdict:
             self.reverted -= voting
             self._may_lack_vote -= voting
             self.allowances.reset()
+            is_healthy = not any(faults.active() for faults in self._machines.faults.values())
+            if is_healthy and not (self._may_lack_vote or self.absent or self._lacking_votes()):
+                self.silent.reset()
         return exemption
 
     def commits(self) -> bool:
@@ -195,11 +205,22 @@ class Verdict:
         Those are the configured voters, apart from any that have lost their vote after an injected absence or fault.
         """
         voters = self._world.present.keys() - self.learners
-        views = [self._world.nodes[k].driver.view for k in sorted(self._machines.connected())]
-        if not self.may_take_votes or not views:
+        if not self.may_take_votes:
             return voters
-        remaining = max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters
-        return (voters - self._may_lack_vote).union(remaining)
+        remaining, excused = self._logged_voters(), self._may_lack_vote
+        if self._world.config.quorum.last_man_standing and voters - remaining:
+            excused = excused | self.silent.explained(self.allowances.leaders)
+        return (voters - excused) | remaining
+
+    def _logged_voters(self) -> set[int]:
+        """Return the voters in the newest log of a connected machine, or the configured ones if none is connected."""
+        views = [self._world.nodes[k].driver.view for k in sorted(self._machines.connected())]
+        if not views:
+            return self._world.present.keys() - self.learners
+        return set(max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters)
+
+    def _lacking_votes(self) -> set[int]:
+        return self._world.present.keys() - self.learners - self._logged_voters()
 
     def _can_commit(self, machines: set[int], voters: set[int]) -> bool:
         """Return whether one of these machines can be the master, and reaches a majority among them."""
@@ -337,17 +358,21 @@ class Verdict:
         world, machines = self._world, self._machines
         running = {k for k, faults in machines.faults.items() if faults.process == "running"}
 
+        def is_timely(node_id: int) -> bool:
+            return self.allowances.latency_s(node_id) < self._timeout_s / 2
+
         def lone_masters() -> Iterator[int]:
             for node_id in running:
                 view = world.nodes[node_id].driver.view
                 heard = [k for k in view.table.voters if k in running and not machines.is_cut(k, node_id)]
-                is_timely = self.allowances.latency_s(node_id) < self._timeout_s / 2
-                if view.term is not None and is_timely and 2 * len(heard) <= len(view.table.voters):
+                if view.term is not None and 2 * len(heard) <= len(view.table.voters):
                     yield node_id
 
-        if any(lone_masters()):
-            self._wait(lambda: not any(lone_masters()), self.allowances.recovery_s(world.present))
         for node_id in lone_masters():
+            world.count_check("lone master", not is_timely(node_id))
+        if any(map(is_timely, lone_masters())):
+            self._wait(lambda: not any(map(is_timely, lone_masters())), self.allowances.recovery_s(world.present))
+        for node_id in filter(is_timely, lone_masters()):
             raise self.violation(f"invariant 40: node {node_id} stays master, although it hears no majority")
 
     def _check_between_stops(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 
 from txvbcast.core.base import epochs
@@ -25,11 +25,13 @@ class Bootstraps(Watcher):
 
     A member counts as known if its Hello has reached the candidate, or a node that then replied to the pre-vote.
 
-    :ivar has_missed_members: whether nodes have bootstrapped from a log that predates the join of an unknown member.
+    :param may_miss_members: returns whether the injected faults can keep a member unknown for the whole wait.
+    :ivar has_missed_members: whether nodes have bootstrapped without an unknown member, and such faults explain that.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, may_miss_members: Callable[[], bool]) -> None:
         self.has_missed_members = False
+        self._may_miss_members = may_miss_members
         self._hellos: dict[SimNode, Hellos] = defaultdict(dict)
         self._sent: dict[tuple[int, int], deque[tuple[ProbeReply, Hellos]]] = defaultdict(deque)
         self._reported: dict[SimNode, dict[int, Hellos]] = defaultdict(dict)
@@ -81,14 +83,17 @@ class Bootstraps(Watcher):
                     )
             if listed.get(peer, NO_DISK) != NO_DISK and not self.has_missed_members:
                 raise Violation(f"{bootstrap}, although their newest log lists node {peer}")
-        self.has_missed_members |= not members.issuperset(world.present)
+        self.has_missed_members |= not members.issuperset(world.present) and self._may_miss_members()
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         is_own = epochs.master_of(entry.epoch) == node.node_id
-        if not (is_own and entry.members and entry.members.founding) or self.world.given_up:
+        if not (is_own and entry.members and entry.members.founding):
             return
-        if len(node.disk.entries) < entry.seq:
-            return  # a reverted node has fetched its earlier bootstrap, and its disk still has older roles
+        # A reverted node may have fetched its earlier bootstrap while its disk still has older roles.
+        is_skipped = bool(self.world.given_up) or len(node.disk.entries) < entry.seq
+        self.world.count_check("learner promotion", is_skipped)
+        if is_skipped:
+            return
         before = _roles(node.disk.entries[: entry.seq - 1])
         voters = {row.node_id: before.get(row.node_id) for row in entry.members.rows if row.voter}
         if {Role.LEARNER, Role.MEMBER} <= set(voters.values()):

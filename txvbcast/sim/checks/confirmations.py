@@ -139,6 +139,7 @@ class Confirmations(Check):
         step, committed = exchanges.reads.pop(ready.ticket)
         if exchanges.answered < step:
             self._require_quorum(node, exchanges.confirmers(step), step)
+        self.world.count_check("current read", bool(self.world.given_up))
         if ready.seq < committed and not self.world.given_up:
             raise Violation(
                 f"invariant 16: node {node.node_id} serves a read at seq {ready.seq}, but seq {committed} was "

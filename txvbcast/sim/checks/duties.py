@@ -102,6 +102,7 @@ class Duties(Check):
         if term is None or not refuse.epoch == term.epoch < refuse.promised:
             return
         is_trusted = all(owner != event.peer for owner, _ in self.world.lost_disks)
+        self.world.count_check("later promise", not is_trusted)
         if is_trusted and event.peer in self.facts.views[node.node_id].members.standings:
             raise Violation(
                 f"invariant 55: node {node.node_id} stays master of epoch {epochs.text(term.epoch)}, although node "

@@ -64,7 +64,9 @@ class SingleHistory(Watcher):
         seq = min(event.identity.log.committed, self._committed_in_hello.get((node, peer), 0))
         # After a snapshot, a node no longer has the hashes of all earlier entries to compare.
         journals = (node.driver.replica.journal, peer.driver.replica.journal)
-        if not any(journal.marks or journal.snapshot_seq for journal in journals) and _differ(node, peer, seq):
+        is_skipped = any(journal.marks or journal.snapshot_seq for journal in journals)
+        self.world.count_check("diverged link", is_skipped)
+        if not is_skipped and _differ(node, peer, seq):
             raise Violation(
                 f"invariant 23: nodes {node.node_id} and {peer.node_id} connected although their logs have diverged"
             )
@@ -92,7 +94,10 @@ class NoFalseAlarm(Watcher):
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if type(effect) is Notify and effect.event["kind"] == "log_diverged" and not self.world.given_up:
+            if type(effect) is not Notify or effect.event["kind"] != "log_diverged":
+                continue
+            self.world.count_check("divergence report", bool(self.world.given_up))
+            if not self.world.given_up:
                 raise Violation(
                     f"invariant 23: node {node.node_id} reported diverged logs although no committed entry was lost: "
                     f"{effect.event['reason']}"

@@ -131,7 +131,10 @@ class Promises(Check):
 
     def _check_dropped(self, node: SimNode, persist: Persist) -> None:
         """Check that a write does not truncate an entry that any node has applied."""
-        if persist.truncate_from is None or self.facts.world.given_up:
+        if persist.truncate_from is None:
+            return
+        self.world.count_check("truncation", bool(self.world.given_up))
+        if self.world.given_up:
             return
         applied = self.facts.log[persist.truncate_from - 1 :]
         kept = {entry.seq: entry.epoch for entry in persist.entries}

@@ -66,6 +66,7 @@ class ReadCheck(Watcher):
         for problem in history_check.check(self._calls(applied), _logged(applied)):
             raise Violation(f"invariant 16: {problem}")
         finding = linearizability.check(self._history(applied), STEPS_MAX)
+        self.world.count_check("linearization search", finding.verdict is Linearizability.NOT_DECIDED)
         if finding.verdict is Linearizability.NOT_LINEARIZABLE:
             raise Violation(f"invariant 16: {finding}")
 

@@ -30,7 +30,10 @@ class RetainedForAbsent(Check):
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:
         begin, journal, queue = persist.begin, node.driver.replica.journal, node.driver.config.queue
-        if begin is None or persist.state is not None or persist.is_recovery or self.world.given_up:
+        if begin is None or persist.state is not None or persist.is_recovery:
+            return
+        self.world.count_check("retention", bool(self.world.given_up))
+        if self.world.given_up:
             return
         changes = self.facts.views[node.node_id].changes
         members = next(each.members for each in reversed(changes) if each.seq <= journal.committed)
@@ -58,6 +61,10 @@ class LogSizes(Watcher):
 
     def on_restore(self, node: SimNode, seq: int) -> None:
         self._first[node.node_id] = max(self._first[node.node_id], seq)
+
+    def on_end(self) -> None:
+        for node in self.world.serving.values():  # not in oversized(), which is polled
+            self.world.count_check("log size", bool(node.managers))
 
     def oversized(self) -> Iterator[str]:
         """Describe each log that is longer than a cluster without absent members needs."""
