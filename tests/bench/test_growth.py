@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import contextlib
 
 from twisted.trial import unittest
 
@@ -44,7 +44,7 @@ class TurnoverTests(unittest.SynchronousTestCase):
         with local_nodes() as nodes:
 
             def has_moved() -> bool:
-                with suppress(CommandError):  # a move times out after three heartbeat timeouts
+                with contextlib.suppress(CommandError):  # a move times out after three heartbeat timeouts
                     nodes.cluster[1].api.send("POST", "/v1/master", body={"to": 2}, wait_s=60)
                 return nodes.cluster.master() == 2
 
