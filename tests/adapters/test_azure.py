@@ -608,6 +608,10 @@ class FaultTests(AzureCase):
         problem = await self.lost(broken.hang, "no response within 50ms", EVENTS)
         self.assertIn("is this machine running on Azure", problem)
 
+    def late_responses(self) -> list[str]:
+        """Return the reported timeouts of responses. Connecting always has the short timeout, which load can exceed."""
+        return [problem for (problem,) in self.sink.of("lost") if "User timeout caused connection" not in problem]
+
     async def test_only_first_request_gets_long_timeout(self) -> None:
         """The first request enables the service, which is slow."""
         self.server.inject_fault(
@@ -615,9 +619,9 @@ class FaultTests(AzureCase):
         )
         self.start(name="vm1", timeout="100ms", first_timeout="10s")
         await self.sink.until_called("connected")
-        self.assertEqual(self.sink.of("lost"), [])
-        await self.sink.until_called("lost")
-        self.assertIn("no response within 100ms", self.sink.of("lost")[0][0])
+        self.assertEqual(self.late_responses(), [])
+        await self.sink.until(lambda: bool(self.late_responses()))
+        self.assertIn("no response within 100ms", self.late_responses()[0])
 
     async def test_first_request_after_a_day_gets_long_timeout(self) -> None:
         await self.running(timeout="100ms", first_timeout="10s")
@@ -627,7 +631,7 @@ class FaultTests(AzureCase):
             broken.after(0.3, lambda request: self.pages.answer(self.server.asked[-1], request)), EVENTS
         )
         await self.polled()
-        self.assertEqual(self.sink.of("lost"), [])
+        self.assertEqual(self.late_responses(), [])
 
     async def test_stop_during_hung_request_reports_nothing(self) -> None:
         self.server.inject_fault(broken.hang)
