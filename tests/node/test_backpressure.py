@@ -43,7 +43,7 @@ class ShortHistory(Watcher):
 @extended
 @cpu_bound
 class BackpressureCase(SynchronousTestCase):
-    """The key history has room for two overwrites, and the watch backlog for another 40."""
+    """The key history holds two overwrites, and the watch backlog another 40."""
 
     def setUp(self) -> None:
         self.patch(watch_backlog, "BYTES_MAX", 80 * len(VALUE))

@@ -33,7 +33,7 @@ def start(**options):
 
 class TakenVoteTests(unittest.SynchronousTestCase):
     def setUp(self):
-        """Leave node 1 as the only voter, and crash it. The verdict is not told of the absences."""
+        """Leave node 1 as the only voter, and crash it. The verdict is not notified of the absences."""
         self.world = start(config=ProtocolConfig(1, (), quorum=QuorumConfig(planned_floor=1)))
         for node_id in (2, 3):
             self.world.nodes[node_id].sink.begin("snapshot", {"expected_s": 900}, "job", False)
