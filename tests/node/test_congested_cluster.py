@@ -93,6 +93,21 @@ class LaggingFollowerTests(SynchronousTestCase):
         self.assertIsNone(request.answer)
         self.assertLess(self.world.nodes[follower].driver.applied, applied)
 
+    def test_writes_beyond_the_flight_limit_commit_through_lagging_followers(self) -> None:
+        """A flight is outstanding until its own node has caught up to it, so later ones cannot be sent before that."""
+        for count in (1, 2):
+            self.form(3)
+            self.lag(*self.followers[:count], writes=60)
+            self.world.run(3 * backpressure.WAIT_S_MAX)
+            outcomes = []
+            for number in range(self.world.config.limits.flights + 4):
+                outcomes += [self.world.submit(k, b"k=%d %d" % (k, number)) for k in self.followers[:count]]
+                self.world.run(0.1)
+            self.world.run(count * backpressure.WAIT_S_MAX + self.prompt_s)  # if both lag, the commit waits too
+            applied = {payload for _, payload in self.world.nodes[self.master].recorder.applied}
+            self.assertEqual([each.payload for each in outcomes if each.payload not in applied], [])
+            self.assertTrue(self.world.nodes[self.followers[0]].driver.backpressure.is_paused)
+
 
 class RandomCongestion(SlowApplies):
     """Congests each node for half of the time, until the faults end. The checks allow for it as for slices.

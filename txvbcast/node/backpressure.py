@@ -70,7 +70,10 @@ class Backpressure:
             now_s = self._clock.seconds()
             if self._paused_s is None:
                 self._paused_s = now_s
-            if not (self._is_commit_overdue(now_s) or now_s >= self._paused_s + WAIT_S_MAX or self._lacks_change()):
+            # This node's own flights count towards limits.flights until its log has them. The writes after them would
+            # expire unsent, including the one with which a client releases a lock.
+            waited_s = max(now_s - self._paused_s, self._commit_wait_s(now_s), self._view.unsent_wait_s)
+            if waited_s < WAIT_S_MAX and not self._lacks_change():
                 return True
         self._paused_s = None
         return False
@@ -91,12 +94,12 @@ class Backpressure:
             absent.append(view.node_id)
         return view.tail < self._change_seq or not all(map(view.is_absence_applied, absent))
 
-    def _is_commit_overdue(self, now_s: float) -> bool:
-        """Return whether the master's entries have stopped committing, perhaps because this node lags."""
+    def _commit_wait_s(self, now_s: float) -> float:
+        """Return how long the master's entries have not committed, perhaps because this node lags."""
         ordered, committed = self._view.master_watermarks
         if committed != self._committed or committed >= ordered:
             self._committed, self._committed_s = committed, now_s
-        return now_s >= self._committed_s + WAIT_S_MAX
+        return now_s - self._committed_s
 
     # --- on the master ---
 
