@@ -9,7 +9,9 @@ from tests.cluster.closed_loop import ClosedLoopCase
 from tests.tiers import extended
 from txvbcast.deploy.local_cluster import LocalNode
 
-MISSED = 160
+#: Half of the missed data must exceed the fixed buffers of a catch-up. A slow disk fills the stream's window of 8 MiB,
+#: and writing that window copies it twice, so the node then needs about 35 MiB.
+MISSED = 512
 VALUE_BYTES = 1 << 18
 
 
@@ -22,10 +24,12 @@ def peak_bytes(node: LocalNode) -> int:
 
 @extended
 class LongAbsenceTests(ClosedLoopCase):
-    """Three nodes, one of which misses 40 MiB."""
+    """Three nodes, one of which misses 128 MiB."""
 
     def test_catch_up_from_a_new_master_and_replay_use_little_memory(self) -> None:
-        self.start()
+        for each in self.make().nodes.values():  # a snapshot would shorten the transfer and the replay
+            each.config.write_text(each.config.read_text() + "snapshot_every: 1GiB\n")
+        self.run_cluster()
         node = self.cluster[3]
         before = peak_bytes(node)
         node.stop()
