@@ -192,7 +192,7 @@ class FillDisk(Disturbance):
         node = lab[self.nodes[0]]
         lab.wait_serving(node.node_id)
         times = _times_full(node)
-        with _filler(node).open("wb", buffering=0) as file:
+        with filler(node).open("wb", buffering=0) as file:
             left = SMALL_DISK_MIB << 20
             try:
                 while left:
@@ -204,9 +204,10 @@ class FillDisk(Disturbance):
     def heal(self, lab: Lab) -> None:
         """Free the space, and wait until the node has restarted automatically."""
         node = lab[self.nodes[0]]
-        _filler(node).unlink()
+        filler(node).unlink()
         lab.wait_serving(node.node_id)
 
 
-def _filler(node: LabNode) -> Path:
+def filler(node: LabNode) -> Path:
+    """Return the file that exists while :class:`FillDisk` fills the disk of ``node``."""
     return node.data_dir / "filler"

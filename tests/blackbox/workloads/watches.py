@@ -7,6 +7,9 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final
 
+import grpc
+
+from tests.blackbox.disks import filler
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.lab import Lab
 from tests.blackbox.ports import CALL_S, PORTS, eventually
@@ -56,9 +59,20 @@ class Watches(Workload):
         if revision > self._compacted:
             self._compacted = revision
             self.ports.etcd(self.any_node()).call("Compact", revision=revision)
-            self.ports.etcd(self.any_node()).call("Defragment")
-            self.done["compactions"] += 1
+            self.done["compactions" if self._defragment(self.any_node()) else "interrupted"] += 1
             self.stopping.wait(_STAY_S)
+
+    def _defragment(self, node_id: int) -> bool:
+        """Defragment a node. Return False if it refuses while a fault fills its disk."""
+        path = filler(self.lab[node_id])
+        was_filled = path.exists()
+        try:
+            self.ports.etcd(node_id).call("Defragment")
+        except grpc.RpcError as error:
+            if "cannot defragment" in error.details() and (was_filled or path.exists()):
+                return False
+            raise
+        return True
 
     def _follow(self, port: str) -> bool:
         """Watch on one node for a while, and return whether the last write has arrived."""
