@@ -18,7 +18,9 @@ from tests.tiers import THOROUGH, cpu_bound, extended, thorough
 from txvbcast.api.etcd.watch import EtcdWatch
 from txvbcast.api.grpc.dispatch import ServedStream
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.store import KvStore
 from txvbcast.kv.watch_cursor import Batch
+from txvbcast.kv.watch_delivery import Delivery
 from txvbcast.kv.watches import Watch, Watches
 
 ROUNDS = 3
@@ -93,20 +95,20 @@ class UndoneFixTests(ModelCase):
         self.assert_detected("stalled watch")
 
     def test_slow_watch_that_ignores_a_compaction_loses_deletions(self) -> None:
-        catch_up, on_batch = Watches._catch_up, EtcdWatch.on_batch
+        catch_up, on_batch = Delivery.catch_up, EtcdWatch.on_batch
 
-        def ignore_compaction(watches: Watches, watch: Watch) -> int:
+        def ignore_compaction(delivery: Delivery, watch: Watch) -> int:
             if not isinstance(watch.sink, EtcdWatch):
-                return catch_up(watches, watch)
-            with mock.patch.object(watches, "oldest", lambda unit: watches._kv.store.history.dropped + 1):
-                return catch_up(watches, watch)
+                return catch_up(delivery, watch)
+            with mock.patch.object(KvStore, "watched_from", property(lambda store: store.history.dropped + 1)):
+                return catch_up(delivery, watch)
 
         def omit_compacted_deletions(watch: EtcdWatch, batch: Batch) -> None:
             compacted_at = watch.stream.node.kv.compacted_at
             events = [event for event in batch.events if event.after.writes or event.after.modified >= compacted_at]
             on_batch(watch, attrs.evolve(batch, events=events))
 
-        self.patch(Watches, "_catch_up", ignore_compaction)
+        self.patch(Delivery, "catch_up", ignore_compaction)
         self.patch(EtcdWatch, "on_batch", omit_compacted_deletions)
         self.assert_detected("lost deletion")
 
