@@ -26,14 +26,13 @@ from twisted.trial import unittest
 
 from tests.blackbox import machine
 from tests.net.samples import free_port
+from tests.patience import WAIT_S
 
 try:
     import libvirt
 except ModuleNotFoundError:
     libvirt = None
 
-#: Timeout for any operation of a daemon.
-TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.02
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 VBCAST = str(Path(sys.executable).with_name("vbcast"))
@@ -158,7 +157,7 @@ class Daemon:
 
         :raises TimeoutError: the timeout expired, or the daemon exited.
         """
-        until_s = time.monotonic() + TIMEOUT_S
+        until_s = time.monotonic() + WAIT_S
         while not condition():
             if time.monotonic() > until_s or self.process is None or self.process.poll() is not None:
                 raise TimeoutError(f"timed out waiting until {what}; see {self.directory}")
@@ -197,7 +196,7 @@ class Daemon:
         if self.process is not None:
             if self.process.poll() is None:
                 os.kill(self._init, signal.SIGKILL)
-            self.process.wait(TIMEOUT_S)
+            self.process.wait(WAIT_S)
             self.process = None
 
 

@@ -28,14 +28,13 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from tests.adapters.qemu_guest import Guest, GuestMissing, guest
+from tests.patience import WAIT_S
 from txvbcast.adapters.qmp.protocol import QMP, QmpEvent
 
 reactor = cast(Any, _reactor)
 
 PROGRAM: Final = "qemu-system-x86_64"
 
-#: Timeout for any operation. A guest boots within three seconds even on one slow core.
-TIMEOUT_S: Final = 45.0
 
 #: The hardware of every test VM: spare memory and CPU slots, a balloon, a disk and a network card.
 _HARDWARE: Final = (
@@ -69,7 +68,7 @@ class _Waiting:
             waiting.callback(None)
             return waiting
         self._waiting.append((condition, waiting))
-        return waiting.addTimeout(TIMEOUT_S, reactor, lambda _, timeout_s: _fail(f"{what}: not within {timeout_s} s"))
+        return waiting.addTimeout(WAIT_S, reactor, lambda _, timeout_s: _fail(f"{what}: not within {timeout_s} s"))
 
     def check(self) -> None:
         """Fire the Deferreds whose conditions are now true."""
@@ -164,7 +163,7 @@ class Machine:
         self._listening.append(cast(IReactorUNIX, reactor).listenUNIX(str(path), Connections()))
 
     def _new_control(self) -> QMP:
-        self._control = QMP(reactor, TIMEOUT_S, self._on_event)
+        self._control = QMP(reactor, WAIT_S, self._on_event)
         reactor.callLater(0, self._waiting.check)
         return self._control
 
@@ -287,7 +286,7 @@ class Wanderer:
 class QemuCase(unittest.TestCase):
     """A base class for tests that start QEMU machines. The tests are skipped if QEMU is unavailable."""
 
-    timeout = 60
+    timeout = 2 * WAIT_S
 
     def setUp(self) -> None:
         self._skip_for(missing_programs())

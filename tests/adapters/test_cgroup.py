@@ -15,11 +15,9 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from tests.adapters.recording_sink import RecordingSink, adapter_context
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, cgroup
-
-#: A timeout that is long enough for a busy machine.
-TIMEOUT_S = 20.0
 
 
 def hierarchy() -> Path | None:
@@ -50,7 +48,7 @@ class Group:
         self.freeze(False)
         self.process.kill()
         self.process.wait()
-        until_s = reactor.seconds() + TIMEOUT_S
+        until_s = reactor.seconds() + WAIT_S
         while "populated 1" in (self.path / "cgroup.events").read_text() and reactor.seconds() < until_s:
             await deferLater(reactor, 0.01)
         for inner in self.path.iterdir():
