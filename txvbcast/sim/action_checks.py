@@ -171,13 +171,16 @@ class ActionChecks:
         what = f"node {node_id} started {execution.kind} for {run.id}"
         execution.retries = 0 if host is None else host.retries
         self._unstarted[node_id, run.id, execution.kind] -= 1
-        last = next((each for each in reversed(earlier) if each.run == run.id), None)
+        # If the log has no result, only the disk with which a command ran knows of that command.
+        is_cancelled = host is not None and host.state in (HostState.DROPPED, HostState.UNKNOWN)
+        known = [each for each in earlier if each.node.disk is execution.node.disk or not is_cancelled]
+        last = next((each for each in reversed(known) if each.run == run.id), None)
         if last is not None and execution.kind == "abort":
             execution.retries = last.retries  # the run may have been retried since the check
         is_both = last is not None and {last.kind, execution.kind} == {"apply", "abort"}
         may_have_checked = self._unstarted[node_id, run.id, "check"] > 0
         self._require(not is_both or may_have_checked, f"{what}, so that both apply and abort follow one check")
-        unsettled = self._unsettled(node_id, run.action)
+        unsettled = self._unsettled(node_id, earlier)
         if unsettled is not None and (unsettled.run, unsettled.retries) != (run.id, execution.retries):
             self._require(False, f"{what}, but neither apply nor abort after its check of {unsettled.run}")
         self._require(execution.stdin == run.id.encode(), f"{what} with the wrong input")
@@ -194,7 +197,9 @@ class ActionChecks:
                 self._require(before.seq >= run.seq or not is_unfinished, f"{what} before it had finished {before.id}")
         elif execution.kind == "abort" and not _has_yes_vote(host, execution.retries):
             is_repeat = last is not None and last.kind == "abort"
-            self._require(unsettled or is_repeat or may_have_checked, f"{what} without a check that needs it")
+            check = self._unsettled(node_id, known)
+            is_needed = check is not None and check.run == run.id
+            self._require(is_needed or is_repeat or may_have_checked, f"{what} without a check that needs it")
             self._require(run.state is not RunState.VOTING, f"{what}, whose state is {run.state}")
         else:
             self._require(self._has_passed(node_id, run), f"{what} without a successful check")
@@ -208,10 +213,10 @@ class ActionChecks:
                 self._require(self.runs[other_id].seq <= run.seq, f"{what} after the later {other_id}")
         earlier.append(execution)
 
-    def _unsettled(self, node_id: int, action: str) -> Execution | None:
+    def _unsettled(self, node_id: int, executions: Sequence[Execution]) -> Execution | None:
         """Return a check on the host's current disk that has not refused, and that no apply or abort has followed."""
         followed = set()  # on other disks, before the host got this one back
-        for each in reversed(self.executions[node_id, action]):
+        for each in reversed(executions):
             if each.node.disk is not self._world.nodes[node_id].disk:
                 if each.kind != "check":
                     followed.add(each.run)
@@ -241,8 +246,8 @@ class ActionChecks:
         for node_id, state in states.items():
             if (state.runs, state.alarms) != (self.state.runs, self.state.alarms):
                 raise Violation(f"actions: the state of node {node_id} differs from that of the log")
-        for node_id, action in self.executions:
-            if node_id in self.hosts and (check := self._unsettled(node_id, action)) is not None:
+        for (node_id, _), executions in self.executions.items():
+            if node_id in self.hosts and (check := self._unsettled(node_id, executions)) is not None:
                 raise Violation(f"actions: node {node_id} ran neither apply nor abort after its check of {check.run}")
         for run in self.runs.values():
             for host in run.hosts if run.state is RunState.COMMITTED else ():
