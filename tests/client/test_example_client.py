@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from tests.cluster.running import ROOT, ClusterCase
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.config.file import load
 
@@ -31,7 +32,7 @@ class ExampleTests(ClusterCase):
             env={"PYTHONPATH": str(self.library), "PATH": "/usr/bin:/bin"},
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=WAIT_S,
         )
         self.assertEqual(ran.returncode, 0, ran.stderr)
         return ran.stdout.splitlines()
@@ -39,7 +40,8 @@ class ExampleTests(ClusterCase):
     def test_blocking_and_twisted_examples_print_the_expected_output(self) -> None:
         cluster = self.start()
         output = self.run_example("client.py")
-        self.assertTrue(output[0].startswith("node 1 of cluster "), output)
+        # The first endpoint has only a short head start, so any node can be the first to respond.
+        self.assertRegex(output[0], f"^node [123] of cluster {load(cluster[1].config).cluster_id}$")
         stocked = "stocked: ['stock/apples', 'stock/pears', 'stock/plums']"
         self.assertEqual(output[1:3], ["apples: 5", stocked])
         self.assertIn("failed: unknown resource manager 'no such manager'", output[3])
