@@ -187,7 +187,10 @@ class AnnouncementTests(ConformanceCase):
 
         for standing in (Standing.FAILED, Standing.INACTIVE):
             master.clear()
-            master.send(*[master.heartbeat(standing=standing)] * 10)
+            heartbeat = master.heartbeat(standing=standing)
+            for _ in range(5):
+                master.send(heartbeat, heartbeat)
+                master.sync()  # a late node may merge the heartbeats that it reads together
             master.expect(Resumed, member=cluster.node_id, incarnation=cluster.hello.incarnation, change_id=0)
             master.sync()
             cluster.run_for(QUIET_S)

@@ -75,6 +75,7 @@ class FormatTests(ConformanceCase):
             raw_datagram(Inactive(1, 1, 1, 0, "freeze", 30_000, master.epoch, 2, "node9"), 9, cluster_id),
         ):
             master.send_datagram(data)
+            master.sync()  # a late node may merge the heartbeats that it reads together
         longest = master.heartbeat()
         master.send_datagram(_padded(longest, cluster_id, _DATAGRAM_BYTES_MAX))
 
@@ -128,6 +129,7 @@ class SealingTests(ConformanceCase):
 
         for index in (1, 0, 0, 0, 1, 2, 0, 1, 2):
             master.send_datagram(copies[index])
+            master.sync()  # a late node may merge the heartbeats that it reads together
         master.expect(HeartbeatReply, beat=heartbeat.beat)
         next_reply(master)
 
