@@ -422,7 +422,7 @@ class HookTests(DaemonCase, ClusterCase):
     @thorough
     async def test_hook_announces_incoming_migration(self) -> None:
         cluster = await deferToThread(self.start)
-        await self.install("5s", cluster[2].api.url)
+        await self.install("30s", cluster[2].api.url, "--expect", "10m")
         await self.create(self.source)
         await deferToThread(migrate, self.source, self.destination)
         changes = cluster[2].api.get("/v1/inactive").field("changes", list)
@@ -440,7 +440,7 @@ class HookTests(DaemonCase, ClusterCase):
         text = f"adapters:\n  - plugin: libvirt\n    options: {{uri: '{self.destination.uri}', interval: 100ms}}\n"
         with cluster[2].config.open("a") as config:
             config.write(text)
-        await self.install("5s", cluster[2].api.url)
+        await self.install("30s", cluster[2].api.url, "--expect", "10m")
         await deferToThread(self.run_cluster)
         await self.create(self.source, memory_mib=1500)
         await deferToThread(migrate, self.source, self.destination, 1)

@@ -15,6 +15,7 @@ from tests.cluster.running import ProgramNode, tolerate_stalls
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_round_trip import RoundTripCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
+from tests.patience import WAIT_S
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.store.verify import verify
@@ -130,7 +131,8 @@ class EarlierVersionTests(BackupsCase):
         old.wait("there is a snapshot", lambda: (old[1].status() or {})["state_on_disk"]["seq"] > 0)
         snapshot = (old[1].status() or {})["state_on_disk"]["seq"]
         self.upgrade(old)
-        old[1].api.send("POST", "/v1/users", body={"name": "eve", "roles": ["read"], "password": "a password"})
+        user = {"name": "eve", "roles": ["read"], "password": "a password"}
+        old[1].api.send("POST", "/v1/users", body=user, wait_s=WAIT_S)  # hashing a password is slow
         old[1].api.send("POST", "/v1/tokens", body={"user": "eve"})
         self.vbcast("--node", old[1].api.url, "backup", self.backup)
         new = self.cluster(1)

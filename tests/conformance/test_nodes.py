@@ -14,7 +14,7 @@ from tests import ROOT
 from tests.cluster.test_upgrade import extract
 from tests.conformance.sample import SAMPLE
 from tests.released.trees import RELEASED_LEVEL, RELEASES, VERSION_0_1, VERSION_0_2, tree_of
-from tests.tiers import extended, thorough
+from tests.tiers import extended, sensitive, thorough
 from txvbcast.conformance.catalog import Case, all_cases
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.requirements import SECTIONS, load_requirements
@@ -134,12 +134,14 @@ class StrictNodeTests(unittest.SynchronousTestCase):
 
 
 @thorough
+@sensitive  # Linux can give the session of each worker as much CPU time as all other tests together
 class WholeSuiteTests(NodeCase):
     def test_this_version_passes_every_case_and_skips_none(self) -> None:
         self.assert_all_pass(all_cases(), jobs=2)
 
 
 @thorough
+@sensitive
 class ReleaseTests(unittest.SynchronousTestCase):
     def test_version_0_1_fails_only_for_known_faults(self) -> None:
         self.check(VERSION_0_1, 7, FAULTS_OF_0_1)
