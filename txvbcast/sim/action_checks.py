@@ -173,7 +173,8 @@ class ActionChecks:
         self._unstarted[node_id, run.id, execution.kind] -= 1
         # If the log has no result, only the disk with which a command ran knows of that command.
         is_cancelled = host is not None and host.state in (HostState.DROPPED, HostState.UNKNOWN)
-        known = [each for each in earlier if each.node.disk is execution.node.disk or not is_cancelled]
+        is_local = is_cancelled and execution.kind == "abort"
+        known = [each for each in earlier if each.node.disk is execution.node.disk or not is_local]
         last = next((each for each in reversed(known) if each.run == run.id), None)
         if last is not None and execution.kind == "abort":
             execution.retries = last.retries  # the run may have been retried since the check
