@@ -61,7 +61,7 @@ class Group:
 class FreezerTests(unittest.TestCase):
     """Freezing and thawing a real cgroup."""
 
-    timeout = 60
+    timeout = 2 * WAIT_S
 
     def setUp(self) -> None:
         mount, why = hierarchy(), ""

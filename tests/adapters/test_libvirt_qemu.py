@@ -34,6 +34,7 @@ from tests.adapters.libvirt_daemons import (
 )
 from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.cluster.running import ClusterCase
+from tests.patience import WAIT_S
 from tests.tiers import extended, thorough
 
 if libvirt:
@@ -45,7 +46,7 @@ if libvirt:
 class DaemonCase(unittest.TestCase):
     """A base class that starts a source and a destination daemon."""
 
-    timeout = 180
+    timeout = 2 * WAIT_S
 
     def setUp(self) -> Deferred[Any]:
         require(libvirt_daemons.missing())
