@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.test_many_watches import GAP, Sink
 from tests.tiers import cpu_bound, extended
-from txvbcast.config import KvConfig
+from txvbcast.config import KvConfig, LimitsConfig, ProtocolConfig
 from txvbcast.core.transactions import participant
 from txvbcast.errors import Committed
 from txvbcast.kv import watch_backlog, watches
@@ -45,12 +45,14 @@ class ShortHistory(Watcher):
 class BackpressureCase(SynchronousTestCase):
     """The key history holds two overwrites, and the watch backlog another 40."""
 
+    config: ProtocolConfig | None = None
+
     def setUp(self) -> None:
         self.patch(watch_backlog, "BYTES_MAX", 80 * len(VALUE))
         self.patch(apply_loop, "FETCH_BYTES_MAX", 10 * len(VALUE))
         for module, name in (pacer, "WORK_PER_TURN"), (watches, "EVENTS_PER_TURN"), (watches, "HURRY_WORK_MAX"):
             self.patch(module, name, 400)
-        self.world = World(1, 3, watchers=[ShortHistory()])
+        self.world = World(1, 3, config=self.config, watchers=[ShortHistory()])
         self.until(self.world.quiet)
         self.master = self.world.master()
         self.follower, self.other = sorted(self.world.nodes.keys() - {self.master})
@@ -79,14 +81,14 @@ class BackpressureCase(SynchronousTestCase):
             sink.watch = engine.add(with_prefix(prefix), Cursor(REVISION, engine.upcoming(REVISION)), sink)
         return sinks
 
-    def start_job(self, node: int, writes: int = WRITES) -> None:
+    def start_job(self, node: int, writes: int = WRITES, writers: int = WRITERS) -> None:
         async def write() -> None:
-            for _ in range(writes // WRITERS):
+            for _ in range(writes // writers):
                 began_s = self.world.clock.seconds()
                 await self.services[node].write(put_payload("busy/a", VALUE), Mode.BROADCAST, 30.0, None)
                 self.latencies_s.append(self.world.clock.seconds() - began_s)
 
-        for _ in range(WRITERS):
+        for _ in range(writers):
             Deferred.fromCoroutine(write())
 
     def outcome(self, deferred: Deferred[Any]) -> tuple[Any, float]:
@@ -257,3 +259,14 @@ class FollowerTests(BackpressureCase):
         for count in range(3):
             self.assertEqual(node.driver.applied, applied + count)
             self.world.run(backpressure.WAIT_S_MAX)
+
+
+class FullFlightTests(BackpressureCase):
+    """One write fills a flight."""
+
+    config = ProtocolConfig(1, (), limits=LimitsConfig(payload=150_000, flight_bytes=150_000))
+
+    def test_job_that_queues_up_on_the_lagging_follower_waits_for_its_watches(self) -> None:
+        crowd = self.watch(self.follower)
+        self.start_job(self.follower, writers=WRITES)
+        self.check_delivery(crowd)

@@ -70,9 +70,7 @@ class Backpressure:
             now_s = self._clock.seconds()
             if self._paused_s is None:
                 self._paused_s = now_s
-            # This node's own flights count towards limits.flights until its log has them. The writes after them would
-            # expire unsent, including the one with which a client releases a lock.
-            waited_s = max(now_s - self._paused_s, self._commit_wait_s(now_s), self._view.unsent_wait_s)
+            waited_s = max(now_s - self._paused_s, self._commit_wait_s(now_s), self._unsent_wait_s())
             if waited_s < WAIT_S_MAX and not self._lacks_change():
                 return True
         self._paused_s = None
@@ -100,6 +98,15 @@ class Backpressure:
         if committed != self._committed or committed >= ordered:
             self._committed, self._committed_s = committed, now_s
         return now_s - self._committed_s
+
+    def _unsent_wait_s(self) -> float:
+        """Return how long this node has been unable to send small writes, such as the release of a lock.
+
+        Its flights count towards ``limits.flights`` until its own log has them. A queue that exceeds one flight is
+        taken for a batch job, which has to wait for the watches.
+        """
+        view = self._view
+        return view.unsent_wait_s if view.unsent_bytes <= view.config.limits.flight_bytes else 0.0
 
     # --- on the master ---
 
