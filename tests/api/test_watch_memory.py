@@ -126,11 +126,18 @@ class EtcdTests(SynchronousTestCase):
     def test_combined_revisions_are_small_responses_even_as_json(self) -> None:
         self.patch(watch_cursor, "BYTES_AT_ONCE", 100 * VALUE_BYTES)
         self.apply(*[PutOp(b"k", bytes(size)) for size in [0] * 1500 + [1000] * 200 + [20_000] * 10])
+        self.read(stream := self.watch(range_end=b"", start_revision=3))  # its batches are too large to share
+        self.assertLessEqual(max(each.ByteSize() for each in self.responses(stream)), response_budget.SMALL_BYTES)
         self.side.connect()
         body = b'{"create_request": {"key": "aw==", "start_revision": 3, "prev_kv": true}}'
         [(_, _, lines)] = parse_responses(self.side.feed(request("/v3/watch", body)))
         self.assertEqual(sum(len(json.loads(line)["result"].get("events", ())) for line in lines.splitlines()), 1710)
         self.assertLessEqual(max(map(len, lines.splitlines())), response_budget.SMALL_BYTES)
+
+    def test_thousand_small_events_share_a_grpc_response_with_the_latest_revision(self) -> None:
+        self.apply(*[PutOp(b"k", b"bar")] * 1001)
+        self.read(stream := self.watch(start_revision=3))
+        self.assertEqual([(len(each.events), each.header.revision) for each in self.responses(stream)], [(1001, 1003)])
 
     def test_slow_reader_keeps_its_turn_until_it_stalls(self) -> None:
         slow, other = self.watch(), self.watch()

@@ -95,10 +95,12 @@ class Expected:
 class Stream:
     """The transport and the client of a Watch stream. Implements :class:`txvbcast.api.grpc.dispatch.StreamSink`."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, is_json: bool) -> None:
+        self.is_json = is_json  # only changes the size of the batches
         self.run, self.capacity_bytes, self.unsent_bytes = run, run.random.choice((1, 400, 10**9, 10**9)), 0
         self.watches_max = run.random.choice((1, 3, 8))
         self.expected: dict[int, Expected] = {}
+        self.cancelling: set[int] = set()
         self.awaited_revision = self.last_id = 0
         self.reader = MessageReader(1 << 30, "")
         self.served = ServedStream(run.method, CallInfo({}, "client:1"), self)
@@ -129,10 +131,12 @@ class Stream:
             self.received(WatchResponse.FromString(message))
 
     def received(self, response: Any) -> None:
-        if response.canceled:
+        if response.canceled and response.compact_revision:
             expected = self.expected.pop(response.watch_id)
-            if response.compact_revision:
-                self.run.on_gap("gaps", response.compact_revision > expected.last_sent)
+            self.run.on_gap("gaps", response.compact_revision > expected.last_sent)
+        elif response.canceled:
+            self.cancelling.remove(response.watch_id)
+            self.expected.pop(response.watch_id, None)  # the request may have crossed a response about a compaction
         elif response.watch_id == -1:
             self.run.counts["progress"] += 1
             self.awaited_revision *= response.header.revision < self.awaited_revision
@@ -164,7 +168,8 @@ class Stream:
             request = {"key": low, "range_end": high, "start_revision": start, "watch_id": self.last_id, **options}
             self.served.received(WatchRequest(create_request=request))
         elif self.expected and random.random() < 0.1:
-            self.served.received(WatchRequest(cancel_request={"watch_id": random.choice(list(self.expected))}))
+            self.cancelling.add(watch_id := random.choice(list(self.expected)))
+            self.served.received(WatchRequest(cancel_request={"watch_id": watch_id}))
         elif self.expected and random.random() < 0.3:
             self.awaited_revision = revision
             self.served.received(WatchRequest(progress_request={}))
@@ -297,7 +302,7 @@ class Run:
 
     def play(self) -> None:
         random = self.random
-        clients = [*(Stream(self) for _ in range(4)), Poller(self), Poller(self)]
+        clients = [*(Stream(self, is_json) for is_json in (False, True) * 2), Poller(self), Poller(self)]
         actions = (
             self.apply,
             lambda: turn(self.clock),

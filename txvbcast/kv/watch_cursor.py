@@ -135,20 +135,26 @@ class Cursor:
     skip: int = 0
 
     def read(
-        self, store: EventSource, key_range: KeyRange | None = None, is_stream: bool = False, has_previous: bool = False
+        self,
+        store: EventSource,
+        key_range: KeyRange | None = None,
+        is_stream: bool = False,
+        has_previous: bool = False,
+        is_json: bool = False,
     ) -> Batch:
         """Return the next batch of events, and advance past it. The history must still contain this position.
 
         :param key_range: the keys to include, or None for all.
         :param is_stream: whether :data:`MERGED_BYTES` applies.
         :param has_previous: whether previous values count towards that limit.
+        :param is_json: whether :data:`MARKUP_BYTES` counts towards it.
         """
         unit, continued = self.unit, self.next if self.skip else 0
         events: list[KeyEvent] = []
         begin = unit.position_after(store, self.next - 1) + self.skip
         search = _Search(store.history)
         size_bytes = unit_begin_bytes = stream_bytes = earlier = 0
-        unit_begin = begin
+        unit_begin, overhead_bytes = begin, EVENT_BYTES + (MARKUP_BYTES if is_json else 0)
         for position, event in search.events(begin, key_range):
             number = unit.number_of(event)
             if number != self.next:
@@ -169,15 +175,15 @@ class Cursor:
                     if has_previous:
                         own_bytes += len(event.name) + len(event.before.value)
                 if is_stream:
-                    stream_bytes += EVENT_BYTES + MARKUP_BYTES + own_bytes
+                    stream_bytes += overhead_bytes + own_bytes
                     if stream_bytes > MERGED_BYTES and earlier:
                         return Batch(events[:earlier], continued, 0, search.examined, is_last=False)
         self.next, self.skip = max(self.next, unit.latest(store) + 1), 0
         return Batch(events, continued, 0, search.examined)
 
 
-#: The key range, unit and start of a read, and its ``is_stream`` and ``has_previous``.
-ReadKey = tuple[KeyRange, Unit, int, bool, bool]
+#: The key range, unit and start of a read, and its ``is_stream``, ``has_previous`` and ``is_json``.
+ReadKey = tuple[KeyRange, Unit, int, bool, bool, bool]
 
 
 class SharedRead(NamedTuple):

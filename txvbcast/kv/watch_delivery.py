@@ -108,10 +108,8 @@ class Delivery:
         first, last = events[0].after, events[-1].after
         send_work = SEND_WORK + plain_bytes // BYTES_PER_WORK, SEND_WORK + full_bytes // BYTES_PER_WORK
         wait_work = min(send_work[False] * len(watches) - TURN_WORK, send_work[False])
-        fits = is_whole, is_whole
-        if is_whole and first.modified < last.modified:
-            limit_bytes = watch_cursor.MERGED_BYTES - MARKUP_BYTES * len(events)
-            fits = plain_bytes <= limit_bytes, full_bytes <= limit_bytes
+        is_merged = first.modified < last.modified
+        limit_bytes = watch_cursor.MERGED_BYTES, watch_cursor.MERGED_BYTES - MARKUP_BYTES * len(events)
         latest, latest_first = own, 0  # the last batch for a watch that starts among the events
         for watch in watches:
             cursor, has_previous = watch.cursor, watch.gate.has_previous
@@ -119,8 +117,9 @@ class Delivery:
             if watch.is_behind or cursor.next > (last.seq if is_entry else last.modified) or watch not in self._watches:
                 yield 1
                 continue
-            if is_entry or not fits[has_previous] or watch.sink.is_full:
-                if is_whole and not fits[has_previous]:
+            is_too_large = is_merged and own.size_bytes[has_previous] > limit_bytes[watch.gate.is_json]
+            if is_entry or not is_whole or is_too_large or watch.sink.is_full:
+                if is_whole and is_too_large:
                     self._keep_events()  # the watch waits for the node, and not for its client
                 self.fall_behind(watch, first.seq if is_entry else first.modified, wait_work)
                 yield VISIT_WORK
@@ -156,7 +155,8 @@ class Delivery:
                 yield from self.leave_in_gap(watches, first, feed.cursor.next)
             else:
                 has_previous = any(map(attrgetter("gate.has_previous"), watches))
-                batch = feed.cursor.read(source, feed.key_range, is_stream=True, has_previous=has_previous)
+                is_json = any(map(attrgetter("gate.is_json"), watches))
+                batch = feed.cursor.read(source, feed.key_range, True, has_previous, is_json)
                 batch.revision = feed.cursor.next - 1
                 if batch.events:
                     batch.measure()
@@ -225,7 +225,7 @@ class Delivery:
             return VISIT_WORK
         cursor = Cursor(watch.cursor.unit, watch.cursor.next, watch.cursor.skip)
         has_previous, store = watch.gate.has_previous, self._kv.store
-        start = watch.key_range, cursor.unit, cursor.next, watch.is_stream, has_previous
+        start = watch.key_range, cursor.unit, cursor.next, watch.is_stream, has_previous, watch.gate.is_json
         shared = None if cursor.skip or watch.starts_in_gap else self.reads.get(start)
         if shared and (shared.store_revision == store.revision or not shared.batch.is_last):
             batch, cursor.next = shared.batch, shared.end
@@ -233,7 +233,7 @@ class Delivery:
             shared, source = None, store if watch.starts_in_gap else self._source(cursor)
             if source is store and cursor.next < cursor.unit.oldest(store):
                 return self._cross_gap(watch, cursor)
-            batch = cursor.read(source, watch.key_range, watch.is_stream, has_previous)
+            batch = cursor.read(source, watch.key_range, watch.is_stream, has_previous, watch.gate.is_json)
             batch.revision = cursor.next - 1
             batch.measure()
         send_work = work_to_send(batch, has_previous)

@@ -46,6 +46,10 @@ class WatchGate(Protocol):
         """Whether the watch's responses include previous values."""
 
     @property
+    def is_json(self) -> bool:
+        """Whether the watch's responses are JSON, in which each event takes more space."""
+
+    @property
     def is_waiting(self) -> bool:
         """Whether a batch was refused, and the watch has not been resumed yet."""
 
@@ -63,7 +67,7 @@ class WatchGate(Protocol):
 class OpenGate:
     """The gate of a watch that never waits for memory."""
 
-    has_previous = is_waiting = is_collecting = False
+    has_previous = is_json = is_waiting = is_collecting = False
 
     def admits(self, batch: Batch, resume: Callable[[], None]) -> bool:
         """Admit every batch."""

@@ -293,6 +293,7 @@ class PermissionTests(SynchronousTestCase):
         result: list[Any] = []
         stream = SimpleNamespace(caller=CallInfo({}, "", auth), is_full=False, end=result.append, encode=None)
         stream.send, stream.charge_to = lambda message, chunks=(): result.append(message), lambda budget: None
+        stream.is_json = False
         try:
             receiver = self.ours.methods[path].open(stream)
             self.addCleanup(receiver.lost)

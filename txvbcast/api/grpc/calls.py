@@ -112,6 +112,10 @@ class CallStream(Protocol):
         """Whether the send buffer is full. If so, stop sending until :meth:`StreamReceiver.ready` is called."""
 
     @property
+    def is_json(self) -> bool:
+        """Whether messages are encoded as JSON, and not as protobuf."""
+
+    @property
     def encoding(self) -> object:
         """A value that is equal for streams that can share the results of :meth:`encode`."""
 

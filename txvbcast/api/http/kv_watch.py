@@ -92,7 +92,8 @@ class KeyWatch(ServerSentEvents):
     def _watch_from(self, first: int) -> None:
         """Start at the entry ``first``. The position is sent, so that the client can resume before any change."""
         self._begun, self._position = False, 0
-        self._watch = self._watches.add(self._key_range, Cursor(ENTRY, first), self, MemoryGate(self._budget))
+        gate = MemoryGate(self._budget, is_json=True)
+        self._watch = self._watches.add(self._key_range, Cursor(ENTRY, first), self, gate)
         self._send_position()
         self._watches.start(self._watch)
 

@@ -21,12 +21,14 @@ class MemoryGate:
         asked the budget, so the number of watches affects neither the memory nor the work of the budget.
     :param has_previous: whether the watch's events include previous values.
     :param collects: whether the watch keeps the batches of a revision until it is complete.
+    :param is_json: whether the watch's responses are JSON.
     """
 
     _budget: ResponseBudget
     _queue: dict[MemoryGate, Callable[[], None]] = attrs.field(factory=dict)
     has_previous: bool = False
     _collects: bool = False
+    is_json: bool = False
     is_waiting: bool = attrs.field(default=False, init=False)
     _collected_bytes: int = attrs.field(default=0, init=False)
     _wanted_bytes: int = attrs.field(default=0, init=False)
