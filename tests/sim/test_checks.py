@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
-from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.effects import Persist, ReadReady, Send
+from txvbcast.core.base.inputs import ReadRequested, Received
 from txvbcast.errors import Aborted, Committed
 from txvbcast.sim.checks import Agreement, Violation, all_checks, check_outcomes
-from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView
+from txvbcast.sim.checks.confirmations import Confirmations
+from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView, Observations
 from txvbcast.sim.checks.reads import ReadCheck
 from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.swarm import Swarm
@@ -22,6 +26,8 @@ from txvbcast.wire.messages import (
     MemberRow,
     MembersEntry,
     Mode,
+    QuorumCheck,
+    QuorumCheckReply,
     Standing,
     StandingEntry,
 )
@@ -123,6 +129,28 @@ class LogViewTests(unittest.SynchronousTestCase):
         row = MemberRow(4, another.disk_id, True, Standing.NORMAL, 1, 0, 2)
         members = members.after(Entry(2, 65537, members=MembersEntry((row,))))
         self.assertTrue(members.has_quorum([(1, disks[1]), (2, disks[2]), (4, another)]))
+
+
+class ConfirmationTests(unittest.SynchronousTestCase):
+    """Invariant 16, for a master whose only peer responds to one check several times."""
+
+    def serve_read(self, *disk_ids: str) -> None:
+        world, facts = World(nodes=2), Observations()
+        check = Confirmations(facts)
+        check.on_world(world)
+        members = MembersView(dict.fromkeys((1, 2), Standing.NORMAL), {1, 2}, {1: "new-1", 2: "new-2"})
+        facts.step, facts.views[1] = 1, SimpleNamespace(members=members, members_in=lambda step: [members])
+        node, handlers = world.nodes[1], {**check.input_handlers(), **check.effect_handlers()}
+        handlers[ReadRequested](node, ReadRequested(7, 5.0))
+        handlers[QuorumCheck](node, Send(2, QuorumCheck(EPOCH, 1)))
+        for disk_id in disk_ids:
+            handlers[QuorumCheckReply](node, Received(2, QuorumCheckReply(EPOCH, 1, disk_id)))
+        handlers[ReadReady](node, ReadReady(7, 0))
+
+    def test_read_needs_one_response_from_the_registered_disk_in_any_order(self) -> None:
+        self.serve_read("new-2", "new-other")
+        self.serve_read("", "new-2")
+        self.assertEqual(self.assertRaises(Violation, self.serve_read, "", "new-other").invariant, 16)
 
 
 class ReadTests(unittest.SynchronousTestCase):

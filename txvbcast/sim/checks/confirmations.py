@@ -35,7 +35,8 @@ class Exchanges:
     """The requests and responses of one process. Times are simulation steps.
 
     :ivar checks: when each QUORUM_CHECK was first sent, by nonce.
-    :ivar confirmed: by peer, when the latest check that it has confirmed was sent, and the disk that responded.
+    :ivar confirmed: by peer and disk ID, when the latest check that it has confirmed was sent. A peer can respond
+        twice to one check, and name its disk only once it has learned the feature level.
     :ivar asked: when each peer's READ first arrived, by peer and nonce.
     :ivar promises: the promised epoch and the disk in the latest copy of each such READ.
     :ivar requests: when each of its own READs was first sent, by nonce.
@@ -45,7 +46,7 @@ class Exchanges:
     """
 
     checks: dict[int, int] = attrs.field(factory=dict)
-    confirmed: dict[int, tuple[int, str]] = attrs.field(factory=dict)
+    confirmed: dict[tuple[int, str], int] = attrs.field(factory=dict)
     asked: dict[tuple[int, int], int] = attrs.field(factory=dict)
     promises: dict[tuple[int, int], tuple[int, str]] = attrs.field(factory=dict)
     requests: dict[int, int] = attrs.field(factory=dict)
@@ -53,9 +54,9 @@ class Exchanges:
     reads: dict[int, tuple[int, int]] = attrs.field(factory=dict)
     change_began: int = 0
 
-    def confirmers(self, step: int) -> dict[int, str]:
+    def confirmers(self, step: int) -> set[tuple[int, str]]:
         """Return the peers that have confirmed a check from ``step`` or later, each with its disk ID."""
-        return {peer: disk_id for peer, (sent, disk_id) in self.confirmed.items() if sent >= step}
+        return {sender for sender, sent in self.confirmed.items() if sent >= step}
 
 
 class Confirmations(Check):
@@ -98,8 +99,9 @@ class Confirmations(Check):
         assert isinstance(event.message, QuorumCheckReply)
         exchanges = self._exchanges[node.node_id]
         sent = exchanges.checks.get(event.message.nonce, 0)
-        if sent > exchanges.confirmed.get(event.peer, (0, ""))[0]:
-            exchanges.confirmed[event.peer] = sent, event.message.disk_id or ""
+        sender = event.peer, event.message.disk_id or ""
+        if sent > exchanges.confirmed.get(sender, 0):
+            exchanges.confirmed[sender] = sent
 
     # --- reads -------------------------------------------------------------------------------
 
@@ -131,7 +133,7 @@ class Confirmations(Check):
         confirmers = exchanges.confirmers(exchanges.asked[key])
         promised, disk_id = exchanges.promises[key]
         if promised == self.facts.views[node.node_id].log_epoch:
-            confirmers.setdefault(effect.to, disk_id)
+            confirmers.add((effect.to, disk_id))
         self._require_quorum(node, confirmers, exchanges.asked[key])
 
     def _check_read(self, node: SimNode, ready: ReadReady) -> None:
@@ -146,14 +148,14 @@ class Confirmations(Check):
                 "committed before the read began"
             )
 
-    def _require_quorum(self, node: SimNode, confirmers: Mapping[int, str], step: int) -> None:
+    def _require_quorum(self, node: SimNode, confirmers: set[tuple[int, str]], step: int) -> None:
         view = self.facts.views[node.node_id]
         for members in view.members_in(step):
-            counted = {peer for peer, disk_id in confirmers.items() if members.is_registered(peer, disk_id)}
+            counted = {peer for peer, disk_id in confirmers if members.is_registered(peer, disk_id)}
             if 2 * len(members.voters & {node.node_id, *counted}) > len(members.voters):
                 return
         raise Violation(
-            f"invariant 16: node {node.node_id} serves a read that only nodes {sorted(confirmers)} have confirmed "
+            f"invariant 16: node {node.node_id} serves a read that only disks {sorted(confirmers)} have confirmed "
             f"since it arrived (voters: {sorted(view.members.voters)})"
         )
 
@@ -199,7 +201,7 @@ class Confirmations(Check):
         problem = "no member is about to leave"
         for leaving, step in self._leaving(node).items():
             staying = set(filter(before.normal, before.voters)) - {leaving}
-            silent = staying - {node.node_id, *self._exchanges[node.node_id].confirmers(step)}
+            silent = staying - {node.node_id, *(peer for peer, _ in self._exchanges[node.node_id].confirmers(step))}
             if 2 * len(staying) > len(before.voters):
                 problem = f"nodes {sorted(staying)} remain a majority"
             elif silent and not is_pair:
