@@ -15,6 +15,7 @@ from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
+from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 
 #: Seeds in which masters change and leases expire. The second one detects leases that expire early.
@@ -54,6 +55,30 @@ class LeaseTests(unittest.TestCase):
             self.assertEqual((world.master(), holders.ended), (to, 0))
         world.run(1)
         self.assertEqual(holders.ended, 1)
+
+    def test_recovery_keeps_a_renewal_that_only_the_lost_members_knew(self) -> None:
+        world = World(1, 3, lossy=True)
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        survivor = world.nodes[1]
+        survivor.driver.submit("kv", encode_command(GrantLease(7, 20)))
+        world.run(15)
+        world.network.part({1}, {2, 3})
+        promised_s, renewal = world.clock.seconds() + 20, world.nodes[2].assembled.leases.keep(7)
+        world.run_until(lambda: renewal.called, 10.0, "another master has renewed the lease")
+        self.assertEqual(self.successResultOf(renewal).full_s, 20)
+        world.run_until(lambda: survivor.driver.view.term is None, 10.0, "node 1 has stepped down")
+        for node_id in (2, 3):
+            world.crash(node_id)
+            world.change_disk(node_id, Disk(f"new-other-{node_id}"))
+        world.network.heal()
+        for node_id in (2, 3):
+            world.restart(node_id)
+        world.run_until(lambda: bool(survivor.driver.replica.election.blocked_reason), 10.0, "the election is blocked")
+        for node_id in (2, 3):
+            world.given_up.add(node_id)
+            survivor.driver.replace_member(node_id)
+        world.run_until(lambda: not survivor.kv_managers[0].lease_count(), 60.0, "the lease expires", every_s=0.1)
+        self.assertGreaterEqual(world.clock.seconds(), promised_s)
 
     def away(self) -> int:
         """Return the number of leases that expire during an announced pause of node 2 and its lease holder."""
