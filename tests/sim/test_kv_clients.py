@@ -7,10 +7,16 @@ from twisted.trial import unittest
 
 from tests.sim.mutant_seeds import problems, replay
 from tests.sim.mutants import MUTANTS, PROFILES
+from txvbcast.kv.store import REVISION_JUMP
 from txvbcast.sim.aimed_faults import AFTERMATH, MOMENTS
+from txvbcast.sim.checks.kv_store import KvCheck
+from txvbcast.sim.short_timers import ShortTimers
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.trace import TraceCounters
 from txvbcast.sim.violations import Violation
+from txvbcast.sim.world import World
+from txvbcast.store.memory import Disk
+from txvbcast.wire.kv_operations import GrantLease, encode_command
 
 
 class KvClientTests(unittest.SynchronousTestCase):
@@ -27,6 +33,26 @@ class KvClientTests(unittest.SynchronousTestCase):
     def test_upgraded_cluster_with_a_witness_matches_the_model(self) -> None:
         world = Swarm(0, attrs.evolve(PROFILES["key-value clients"], upgraded=True, witness=True)).run()
         self.assertGreater(world.nodes[1].kv_managers[0].store.history.end, 0)
+
+    def test_revision_jump_discards_lease_checkpoints_in_the_model_too(self) -> None:
+        check = KvCheck()
+        world = World(1, 3, watchers=[check, ShortTimers(5000, None)])
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        world.nodes[1].driver.submit("kv", encode_command(GrantLease(7, 600)))
+        world.run_until(lambda: any(each.checkpoint for each in check.model.leases.values()), 30.0, "a checkpoint")
+        for node_id in (2, 3):
+            world.crash(node_id)
+        driver = world.nodes[1].driver
+        world.run_until(lambda: driver.view.term is None, 30.0, "the master has stepped down")
+        for node_id in (2, 3):
+            world.change_disk(node_id, Disk(f"new-other-{node_id}"))
+            world.restart(node_id)
+        world.run_until(lambda: bool(driver.replica.election.blocked_reason), 30.0, "the election is blocked")
+        for node_id in (2, 3):
+            world.given_up.add(node_id)
+            driver.replace_member(node_id)
+        world.run_until(lambda: check.model.revision > REVISION_JUMP, 30.0, "the revision has jumped")
+        self.assertIsNone(check.model.leases[7].checkpoint)
 
     def test_bugs_in_transactions_watches_and_leases_are_found(self) -> None:
         finds = [replay(name) for name, mutant in MUTANTS.items() if mutant.profile == "key-value clients"]

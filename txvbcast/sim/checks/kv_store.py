@@ -82,6 +82,8 @@ class KvCheck(Watcher):
                 self._apply(payload, entry)
             if self.first_revision and entry.members and entry.members.min_revision is not UNSET:
                 self.has_jumped, self._changed_seq = True, entry.seq
+                for lease in self.model.leases.values():
+                    lease.checkpoint = None  # a lost write may have cleared it
 
     def on_end(self) -> None:
         for node in self.world.serving.values() if self.first_revision else ():
@@ -96,7 +98,10 @@ class KvCheck(Watcher):
         elif not self.first_revision and store.discards and not store.awaits_beginning:
             self.first_revision, self.first_seq = store.revision, self.seq
             model.values, model.revision, model.compacted = dict(store.values), store.revision, store.compacted_at
-            model.leases = {int(lease): ModelLease(ttl_s) for lease, ttl_s in store.leases.now.items()}
+            model.leases = {
+                int(lease): ModelLease(ttl_s, checkpoint=store.checkpoints.now.get(lease))
+                for lease, ttl_s in store.leases.now.items()
+            }
             model.grants, model.lease_updates = store.grants, store.lease_updates
 
     def _payloads(self, entry: Entry, rm: str) -> Iterator[bytes]:
@@ -134,6 +139,9 @@ class KvCheck(Watcher):
             if keys != attached or lease not in model.leases:
                 truth = f"not {attached}" if lease in model.leases else "which has ended"
                 raise Violation(f"invariant 43: {where} the keys {keys} for lease {lease}, {truth}")
+            checkpoint, logged = store.checkpoints.now.get(str(lease)), model.leases[lease].checkpoint
+            if checkpoint != logged:
+                raise Violation(f"invariant 31: {where} the checkpoint {checkpoint} for lease {lease}, not {logged}")
 
     def check_count(self, payload: bytes) -> None:
         """Check that no request with this payload has taken effect twice, or in spite of a definite failure."""
