@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.sim.test_snapshots import SnapshotCase, small
 from txvbcast.config import QueueConfig
+from txvbcast.core.queue.catchup import RESEND_TIMEOUTS
 from txvbcast.errors import StoreError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.sim.violations import Violation
@@ -66,6 +67,32 @@ class InterruptionTests(SnapshotCase):
         self.cluster.freeze(3)
         self.finish()
         self.assertNotEqual(self.progress(), sorted(self.progress()))
+
+
+class LateRequestTests(SnapshotCase):
+    def test_fetch_that_has_waited_for_the_disk_does_not_restart_a_transfer(self) -> None:
+        world = self.world(queue=QueueConfig(max_bytes=50_000))
+        world.stalled_disks.add(3)
+        self.write(world, 2)  # node 3's first fetch will wait for these writes
+        world.network.part({3}, {1, 2})
+        self.write(world, 300)
+        world.run(1)
+        moved = world.nodes[2].driver.move_master(2)
+        world.run_until(lambda: moved.called, 5, "the handover")
+        node = world.nodes[3]
+        world.network.heal()
+        follower = node.driver.replica.follower
+        world.run_until(lambda: follower.transfer is not None, 5, "node 3 knows what it has missed")
+        world.network.break_link(3, follower.transfer.source, "for the test")
+        world.run_until(lambda: bool(follower.transfer.name), 5, "the fetch over the new link is answered")
+        self.write(world, 60)  # the source takes a newer snapshot
+        world.run(RESEND_TIMEOUTS * world.config.heartbeat.timeout_s)  # and forgets which one it has offered
+        transfer, names = follower.transfer, set()
+        world.network.bytes_per_s[transfer.source] = 100_000
+        world.stalled_disks.clear()
+        node.disk_clock.resume()
+        world.run_until(lambda: names.add(transfer.name) or len(node.recorder.applied) > 300, 30, "node 3 catches up")
+        self.assertEqual(len(names - {""}), 1)
 
 
 class MissingManagerTests(SnapshotCase):

@@ -168,6 +168,7 @@ class Transfer:
             self.silent_s, self.is_tied = 0.0, True
             if self.snapshot is not None:  # this chunk displaces it, and the received entries depend on it
                 self.snapshot, self.match, self.received = None, journal.committed, []
+            journal.cancel_fetches(self.epoch)  # a newer snapshot in their response would displace this one
             context.out.append(ReceiveSnapshotChunk(chunk))
             return False
         context.reach(CoverageProbe.SNAPSHOT_NOT_NEEDED)  # this node's log already matches up to the snapshot
