@@ -24,7 +24,7 @@ from txvbcast.core.base.hash_chain import Chain
 from txvbcast.core.base.membership_table import Member, MembershipTable, is_same_disk, with_members, with_standing
 from txvbcast.core.base.signals import IncarnationKept, Signal, SnapshotInstalled, TermContinues
 from txvbcast.errors import LocalProtocolError
-from txvbcast.wire.messages import DiskRow, Entry, Fetch, Flight, FlightId, MemberLine, MembersEntry, Run
+from txvbcast.wire.messages import DiskRow, Entry, Fetch, FetchSnapshot, Flight, FlightId, MemberLine, MembersEntry, Run
 
 #: Maximum number of epoch runs (ranges of entries from one epoch) that describe a log in a START or GRANT message. It
 #: limits the size of those messages. A node whose commit watermark is older than all runs only fetches its uncommitted
@@ -671,10 +671,10 @@ class Journal:
         self._waiting.append((token, effects, signals))
 
     def cancel_fetches(self, epoch: int) -> None:
-        """Discard the requests for entries of ``epoch`` that are waiting in :meth:`when_durable`."""
+        """Discard the fetch requests of ``epoch`` that are waiting in :meth:`when_durable`."""
         for waiting in tuple(self._waiting):
             match waiting:
-                case _, (Send(message=Fetch() as fetch),), () if fetch.epoch == epoch:
+                case _, (Send(message=Fetch() | FetchSnapshot() as fetch),), () if fetch.epoch == epoch:
                     self._waiting.remove(waiting)
 
     def _drop_oldest_message(self) -> None:
