@@ -57,11 +57,19 @@ class LeaseTests(unittest.TestCase):
         self.assertEqual(holders.ended, 1)
 
     def test_recovery_keeps_a_renewal_that_only_the_lost_members_knew(self) -> None:
+        self.lose_renewal(has_copies=False)
+
+    def test_recovery_keeps_a_renewal_that_only_the_reverted_members_knew(self) -> None:
+        self.lose_renewal(has_copies=True)
+
+    def lose_renewal(self, has_copies: bool) -> None:
+        """Renew a lease without the first master, and then give the other nodes earlier or empty disks."""
         world = World(1, 3, lossy=True)
         world.run_until(world.quiet, 30.0, "everything is settled")
         survivor = world.nodes[1]
         survivor.driver.submit("kv", encode_command(GrantLease(7, 20)))
         world.run(15)
+        disks = {k: world.disks[k].copy(f"copy-{k}") if has_copies else Disk(f"new-other-{k}") for k in (2, 3)}
         world.network.part({1}, {2, 3})
         promised_s, renewal = world.clock.seconds() + 20, world.nodes[2].assembled.leases.keep(7)
         world.run_until(lambda: renewal.called, 10.0, "another master has renewed the lease")
@@ -69,14 +77,15 @@ class LeaseTests(unittest.TestCase):
         world.run_until(lambda: survivor.driver.view.term is None, 10.0, "node 1 has stepped down")
         for node_id in (2, 3):
             world.crash(node_id)
-            world.change_disk(node_id, Disk(f"new-other-{node_id}"))
+            world.change_disk(node_id, disks[node_id])
         world.network.heal()
         for node_id in (2, 3):
             world.restart(node_id)
-        world.run_until(lambda: bool(survivor.driver.replica.election.blocked_reason), 10.0, "the election is blocked")
-        for node_id in (2, 3):
-            world.given_up.add(node_id)
-            survivor.driver.replace_member(node_id)
+        if not has_copies:
+            world.run_until(lambda: bool(survivor.driver.replica.election.blocked_reason), 10.0, "a blocked election")
+            for node_id in (2, 3):
+                world.given_up.add(node_id)
+                survivor.driver.replace_member(node_id)
         world.run_until(lambda: not survivor.kv_managers[0].lease_count(), 60.0, "the lease expires", every_s=0.1)
         self.assertGreaterEqual(world.clock.seconds(), promised_s)
 

@@ -214,6 +214,11 @@ class Journal:
         return self.tail > 0 and self._bootstrap_seqs[-1:] != [self.tail]
 
     @property
+    def bootstrap_epoch(self) -> int:
+        """The epoch of the latest bootstrap entry, or 0 if there is none since the snapshot that began this log."""
+        return self.epoch_at(self._bootstrap_seqs[-1]) if self._bootstrap_seqs else 0
+
+    @property
     def has_applied_admission(self) -> bool:
         """Whether the applied log registers this node's disk, under its current ID or a former one."""
         context = self._context
