@@ -32,7 +32,7 @@ from txvbcast.core.base.journal import Journal, SeenFlights
 from txvbcast.core.base.membership_table import Member, MembershipTable, initial, with_standing
 from txvbcast.core.base.signals import Advanced
 from txvbcast.errors import LocalProtocolError
-from txvbcast.wire.messages import Entry, FlightId, MembersEntry, Read, Run, Standing
+from txvbcast.wire.messages import Entry, Fetch, FetchSnapshot, FlightId, MembersEntry, Read, Run, Standing
 
 AWAY = standing(3, Standing.INACTIVE, change_id=1)
 BACK = standing(3, Standing.CATCHING_UP, change_id=1)
@@ -271,6 +271,16 @@ class DurabilityTests(unittest.TestCase):
         self.assertEqual(effects(self.context), [ForgetResults(FlightId(1, 1, 1)), Send(3, Read(3))])
         self.assertEqual(to_self(self.context), [Read(2)], "to itself, not over a link")
         self.assertEqual(signals(self.context), [Advanced()])
+
+    def test_cancelling_fetches_discards_only_the_waiting_fetches_of_that_epoch(self) -> None:
+        self.journal.promise(E2_2)
+        kept = [Read(1), Fetch(E2_2, E2_2, 1, 5), FetchSnapshot(E2_2, E2_2, "name", 0)]
+        for message in (Fetch(E1_1, E1_1, 1, 5), *kept, FetchSnapshot(E1_1, E1_1, "name", 0)):
+            self.journal.when_durable((Send(2, message),))
+        effects(self.context)
+        self.journal.cancel_fetches(E1_1)
+        self.journal.on_persisted(1)
+        self.assertEqual(effects(self.context), [Send(2, message) for message in kept])
 
     def test_effects_are_released_at_once_if_no_write_is_outstanding(self) -> None:
         self.journal.when_durable((Send(2, Read(1)),), (Advanced(),))
