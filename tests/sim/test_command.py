@@ -281,6 +281,12 @@ class CampaignTests(CommandCase):
         self.assertTrue(failing.lost)
         self.assertEqual(multiprocessing.active_children(), [])
 
+    def test_soak_runs_have_their_own_time_limit(self) -> None:
+        self.patch(campaign, "TIMEOUT_S", 0.1)
+        self.patch(campaign, "SOAK_TIMEOUT_S", 0.2)
+        for soak, limit in ((False, "within 0.1 s"), (True, "within 0.2 s")):
+            self.assertIn(limit, campaign.run([1], 1, soak, task=hang).failing[0].violation)
+
     def test_failure_limit_stops_new_seeds_but_finishes_running_ones(self) -> None:
         done = campaign.run(range(50), 2, failures_max=3, task=violate)
         self.assertIn(len(done.results), (3, 4))

@@ -33,6 +33,8 @@ from txvbcast.sim.watch import Watcher
 GARBAGE_OBJECTS = 100_000
 #: Seconds after which a worker without a result is killed and its seed is reported as failed.
 TIMEOUT_S = 1800.0
+#: The same limit for a soak run. One with many nodes and frequent snapshots needs almost half an hour of CPU time.
+SOAK_TIMEOUT_S = 4 * 3600.0
 
 
 @attrs.frozen
@@ -247,7 +249,7 @@ def run(
     on_result: Callable[[Result], None] = lambda result: None,
     *,
     failures_max: int | None = None,
-    timeout_s: float = TIMEOUT_S,
+    timeout_s: float | None = None,
     task: Task = run_seed,
 ) -> CampaignResult:
     """Simulate many seeds in worker processes and return their results.
@@ -258,9 +260,12 @@ def run(
     :param soak: simulate about half an hour per seed, with rarer faults and a lower load.
     :param on_result: called with each result as it arrives, in no particular order.
     :param failures_max: stop starting seeds after this many violations. None runs all seeds.
-    :param timeout_s: seconds after which a worker is killed and its seed is reported as failed.
+    :param timeout_s: seconds after which a worker is killed and its seed is reported as failed. The default is
+        :data:`TIMEOUT_S`, or :data:`SOAK_TIMEOUT_S` for soak runs.
     :param task: the function that a worker calls for each seed. It must be picklable.
     """
+    if timeout_s is None:
+        timeout_s = SOAK_TIMEOUT_S if soak else TIMEOUT_S
     wanted = list(seeds)
     jobs = jobs_for(wanted, jobs)
     began_s = time.monotonic()
