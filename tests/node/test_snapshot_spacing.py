@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from twisted.internet.defer import Deferred
+
+from tests.node.test_database_cluster import DatabaseCase
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
-from txvbcast.core.base.inputs import SnapshotWanted
-from txvbcast.node.snapshots.early_snapshots import LASTING_POLLS
+from txvbcast.config import ProtocolConfig
+from txvbcast.core.base.inputs import SnapshotRetained
+from txvbcast.node.snapshots.snapshot_monitor import POLL_INTERVAL_S
+from txvbcast.wire.kv import put_payload
 
 
 class SpacingTests(SnapshotCase):
@@ -24,38 +29,6 @@ class SpacingTests(SnapshotCase):
         self.node.settle()
         return self.node.snapshotter.to_json()["seq"] == seq
 
-    def wants_snapshot(self, seqs):
-        """Poll once at each applied seq, and return whether the node has asked for a snapshot."""
-        self.node.inputs.clear()
-        for seq in seqs:
-            self.node.snapshotter.poll(seq)
-        return SnapshotWanted() in self.node.inputs
-
-    def test_idle_node_takes_a_skipped_snapshot_once_the_spacing_allows_it(self):
-        self.take(1, capture_s=0.1)
-        self.assertFalse(self.take(2))
-        self.assertFalse(self.wants_snapshot([3] * 3))
-        self.clock.advance(10)
-        self.assertTrue(self.wants_snapshot([3]))
-        self.assertTrue(self.take(3))
-        self.assertFalse(self.wants_snapshot([4] * LASTING_POLLS))
-
-    def test_busy_node_first_waits_for_a_seq_at_which_checksums_are_comparable(self):
-        self.take(1, capture_s=0.1)
-        self.take(2)
-        self.clock.advance(10)
-        self.assertFalse(self.wants_snapshot(range(2, LASTING_POLLS + 1)))
-        self.assertTrue(self.wants_snapshot([LASTING_POLLS + 1]))
-
-    def test_snapshot_skipped_while_a_manager_was_ahead_is_taken_later(self):
-        manager = Sum()
-        manager.applied_seq = 3
-        self.node = Node(self.clock, {}, rm=manager)
-        self.assertFalse(self.take(2))
-        self.assertFalse(self.wants_snapshot([3, 3]))
-        self.assertTrue(self.wants_snapshot([4, 4]))
-        self.assertTrue(self.take(4))
-
     def test_pause_during_a_capture_delays_the_next_snapshot_only_briefly(self):
         for seq in (1, 3):
             self.take(seq, capture_s=600)
@@ -70,3 +43,58 @@ class SpacingTests(SnapshotCase):
         self.assertFalse(self.take(3))
         self.clock.advance(2)
         self.assertTrue(self.take(4))
+
+    def test_idle_node_reminds_the_core_once_of_a_snapshot_skipped_while_a_manager_was_ahead(self):
+        manager = Sum()
+        manager.applied_seq = 3
+        self.node = Node(self.clock, {}, rm=manager)
+        self.assertFalse(self.take(2))
+        for _ in range(5):
+            self.node.snapshotter.poll(4)
+        self.assertEqual(self.node.inputs, [SnapshotRetained(0)])
+
+
+class RetryTests(DatabaseCase):
+    config = ProtocolConfig(1, (), state_bytes=200_000)
+    snapshot_s = 0.0
+
+    def delay(self, node):
+        over, is_snapshot = Deferred(), self.databases[node].calls[-1] == "snapshot"
+        self.world.nodes[node].clock.callLater(self.snapshot_s if is_snapshot else 0.0, over.callback, None)
+        return over
+
+    def write_and_wait(self, size, wait_s):
+        self.driver(1).submit("kv", put_payload("key", bytes(size)), timeout_s=60.0)
+        self.world.run(wait_s)
+
+    def captures(self):
+        return [database.calls.count("snapshot") for database in self.databases.values()]
+
+    def skip_snapshot(self, capture_s):
+        for node in self.databases:
+            self.driver(node).snapshotter._throttle_if_slow(capture_s)  # no virtual time passes in a real capture
+        self.write_and_wait(self.config.state_bytes, 1)
+
+    def assert_taken_once_when_idle(self):
+        self.assertEqual(self.captures(), [0] * 3)
+        self.world.run(4 * POLL_INTERVAL_S)
+        seqs = {self.driver(node).snapshotter.to_json()["seq"] for node in self.databases}
+        self.assertEqual((self.captures(), seqs), ([1] * 3, {self.driver(1).applied}))
+
+    def test_idle_nodes_take_a_skipped_snapshot_once_the_spacing_allows_it(self):
+        self.skip_snapshot(0.2)
+        self.world.run(18)
+        self.assert_taken_once_when_idle()
+
+    def test_busy_nodes_wait_for_a_seq_at_which_their_checksums_are_comparable(self):
+        self.skip_snapshot(0.06)
+        for _ in range(8):
+            self.write_and_wait(1, 2)
+        self.assert_taken_once_when_idle()
+
+    def test_pending_snapshot_of_a_database_is_not_repeated(self):
+        self.snapshot_s = 12.0
+        self.write_and_wait(self.config.state_bytes, 1)
+        for _ in range(6):
+            self.write_and_wait(1, 15)
+        self.assertEqual(self.captures(), [1] * 3)

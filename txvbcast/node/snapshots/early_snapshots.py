@@ -1,9 +1,7 @@
 """Decide when to take a snapshot before it is due, so that deleted data leaves the disk even if few writes follow.
 
-A snapshot that was skipped when it fell due is taken in the same way, so that the log can be compacted.
-
 Nodes compare checksums only if they take their snapshots at the same seqs, and busy nodes poll at different seqs. So an
-early snapshot waits for a pause in the log, unless the need for it lasts or the disk is short of space.
+early snapshot waits for a pause in the log, unless the deletion lasts or the disk is short of space.
 """
 
 from __future__ import annotations
@@ -39,24 +37,20 @@ class EarlySnapshots:
         self._sizes = sizes
         self._applied = 0
         self._idle_polls = 0
-        self._worthwhile_polls = 0
+        self._shrunk_polls = 0
         self._retry_polls = 0
 
     def on_saved(self, sizes: Sizes) -> None:
         """Record the sizes that the managers had at the seq of a new snapshot."""
-        self._saved, self._worthwhile_polls, self._retry_polls = sizes, 0, 0
+        self._saved, self._shrunk_polls, self._retry_polls = sizes, 0, 0
 
-    def poll(self, snapshot: StoredSnapshot, applied: int, is_overdue: bool, is_short_of_space: bool) -> bool:
-        """Return whether to take a snapshot now, given the latest one and the seq of the last applied entry.
-
-        :param is_overdue: whether a snapshot was skipped, and could be taken now.
-        """
+    def poll(self, snapshot: StoredSnapshot, applied: int, is_short_of_space: bool) -> bool:
+        """Return whether to take a snapshot now, given the latest one and the seq of the last applied entry."""
         self._idle_polls = self._idle_polls + 1 if applied == self._applied else 0
         self._applied, self._retry_polls = applied, max(0, self._retry_polls - 1)
-        is_worthwhile = applied > snapshot.seq and (is_overdue or self._has_shrunk(snapshot))
-        self._worthwhile_polls = self._worthwhile_polls + 1 if is_worthwhile else 0
+        self._shrunk_polls = self._shrunk_polls + 1 if applied > snapshot.seq and self._has_shrunk(snapshot) else 0
         wait_polls = 1 if self._idle_polls or is_short_of_space else LASTING_POLLS
-        if self._retry_polls or self._worthwhile_polls < wait_polls:
+        if self._retry_polls or self._shrunk_polls < wait_polls:
             return False
         self._retry_polls = RETRY_POLLS
         return True
