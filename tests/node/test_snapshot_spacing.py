@@ -44,23 +44,24 @@ class SpacingTests(SnapshotCase):
         self.clock.advance(2)
         self.assertTrue(self.take(4))
 
-    def test_idle_node_reminds_the_core_once_of_a_snapshot_skipped_while_a_manager_was_ahead(self):
+    def test_retry_reminds_the_core_once_of_a_snapshot_skipped_while_a_manager_was_ahead(self):
         manager = Sum()
         manager.applied_seq = 3
         self.node = Node(self.clock, {}, rm=manager)
         self.assertFalse(self.take(2))
         for _ in range(5):
-            self.node.snapshotter.poll(4)
+            self.node.snapshotter.retry_skipped()
         self.assertEqual(self.node.inputs, [SnapshotRetained(0)])
 
 
 class RetryTests(DatabaseCase):
     config = ProtocolConfig(1, (), state_bytes=200_000)
-    snapshot_s = 0.0
+    snapshot_s = other_calls_s = 0.0
 
     def delay(self, node):
         over, is_snapshot = Deferred(), self.databases[node].calls[-1] == "snapshot"
-        self.world.nodes[node].clock.callLater(self.snapshot_s if is_snapshot else 0.0, over.callback, None)
+        delay_s = self.snapshot_s if is_snapshot else self.other_calls_s
+        self.world.nodes[node].clock.callLater(delay_s, over.callback, None)
         return over
 
     def write_and_wait(self, size, wait_s):
@@ -90,6 +91,15 @@ class RetryTests(DatabaseCase):
         self.skip_snapshot(0.06)
         for _ in range(8):
             self.write_and_wait(1, 2)
+        self.assert_taken_once_when_idle()
+
+    def test_node_that_waits_for_its_database_does_not_count_as_idle(self):
+        self.skip_snapshot(0.06)
+        self.other_calls_s = 14.0
+        self.driver(1).submit("table", b"1", timeout_s=60.0)
+        for _ in range(10):
+            self.write_and_wait(1, 2)
+            self.other_calls_s = 0.0
         self.assert_taken_once_when_idle()
 
     def test_pending_snapshot_of_a_database_is_not_repeated(self):

@@ -189,6 +189,8 @@ class LogRead(msgspec.Struct, frozen=True):
 class SnapshotRetained(msgspec.Struct, frozen=True):
     """The snapshot at ``seq`` is durable on this node, and the next startup will load it.
 
+    The driver repeats this input to be asked again for a snapshot that is due. A ``seq`` of 0 means that it has none.
+
     :ivar state_sum: the snapshot's checksum, or None if it cannot be compared with those of other members.
     """
 

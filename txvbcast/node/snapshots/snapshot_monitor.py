@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from txvbcast.node.apply_backlog import ApplyBacklog
 from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.runtime.clock import Clock, Timer
 
@@ -13,6 +14,7 @@ POLL_INTERVAL_S: Final = 5.0
 class SnapshotHost(Protocol):
     """The part of the driver that the snapshot monitor uses."""
 
+    backlog: ApplyBacklog
     halted: bool
     snapshotter: Snapshotter
 
@@ -28,6 +30,7 @@ class SnapshotMonitor:
         self._host = host
         self._clock = clock
         self._timer: Timer | None = None
+        self._polled_seq = 0
 
     def start(self) -> None:
         """Start polling."""
@@ -41,4 +44,8 @@ class SnapshotMonitor:
     def _poll(self) -> None:
         if not self._host.halted:
             self.start()
-            self._host.snapshotter.poll(self._host.applied)
+            previous, self._polled_seq = self._polled_seq, self._host.applied
+            self._host.snapshotter.poll(self._polled_seq)
+            # Busy nodes would retry at different seqs, and could not compare their checksums.
+            if previous == self._polled_seq and not self._host.backlog.is_active:
+                self._host.snapshotter.retry_skipped()
