@@ -14,6 +14,7 @@ from txvbcast.sim.checks import Agreement, Violation, all_checks, check_outcomes
 from txvbcast.sim.checks.confirmations import Confirmations
 from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView, Observations
 from txvbcast.sim.checks.reads import ReadCheck
+from txvbcast.sim.checks.terms import ObservedClaim, Promise, Terms
 from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
@@ -129,6 +130,32 @@ class LogViewTests(unittest.SynchronousTestCase):
         row = MemberRow(4, another.disk_id, True, Standing.NORMAL, 1, 0, 2)
         members = members.after(Entry(2, 65537, members=MembersEntry((row,))))
         self.assertTrue(members.has_quorum([(1, disks[1]), (2, disks[2]), (4, another)]))
+
+
+class ElectionTests(unittest.SynchronousTestCase):
+    """Invariants 3 and 9, for node 1 of three, which has one entry and counts the votes once its own is durable."""
+
+    def vote(self, stored: int, disk_id: str = "disk") -> Promise:
+        return Promise(EPOCH, stored, EPOCH, frozenset({1, 2, 3}), dict.fromkeys((1, 2, 3), "disk"), disk_id)
+
+    def elect(self, adopted: int, *votes: tuple[int, Promise]) -> None:
+        check = Terms(Observations())
+        check.facts.world = SimpleNamespace(given_up=set())
+        check._candidacies[1] = ObservedClaim(EPOCH, self.vote(1), list(votes))
+        disk = SimpleNamespace(entries=[flight(seq + 1) for seq in range(adopted)])
+        check._check_elected(SimpleNamespace(node_id=1, disk=disk), EPOCH, "node 1")
+
+    def test_master_needs_a_quorum_and_its_best_log(self) -> None:
+        votes = (2, self.vote(3)), (3, self.vote(2))
+        self.elect(3, *votes)
+        self.assertEqual(self.assertRaises(Violation, self.elect, 2, *votes).invariant, 3)
+        self.assertEqual(self.assertRaises(Violation, self.elect, 1).invariant, 9)
+
+    def test_vote_of_a_lost_disk_may_be_passed_over_only_with_another_quorum(self) -> None:
+        votes = (2, self.vote(3)), (2, self.vote(0, "other")), (3, self.vote(2))
+        self.elect(2, *votes)
+        self.assertRaises(Violation, self.elect, 1, *votes)
+        self.assertRaises(Violation, self.elect, 2, *votes[:2])
 
 
 class ConfirmationTests(unittest.SynchronousTestCase):

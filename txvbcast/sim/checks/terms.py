@@ -152,23 +152,24 @@ class Terms(Check):
         candidacy = self._candidacies.get(node.node_id)
         if candidacy is None or candidacy.epoch != epoch or candidacy.own is None:
             raise Violation(f"invariant 6: {who} took over without recording its own vote for that epoch")
-        promises = {node.node_id: candidacy.own}
-        best = self._elected(promises)
-        for peer, promise in candidacy.others:
-            if best is not None:
-                break
+        # A candidate waits for its own vote to be durable. Meanwhile more votes can arrive, or replace earlier ones.
+        promises: dict[int, Promise] = {}
+        entries, had_quorum = node.disk.entries, False
+        for peer, promise in ((node.node_id, candidacy.own), *candidacy.others):
             promises[peer] = promise
-            best = self._elected(promises)
-        if best is None:
+            if (best := self._elected(promises)) is None:
+                continue
+            had_quorum = True
+            adopts = best is not candidacy.own and best.stored > 0
+            if not adopts or (len(entries) >= best.stored and entries[best.stored - 1].epoch == best.last_epoch):
+                return
+        if not had_quorum:
             raise Violation(
                 f"invariant 9: {who} was not elected by a majority of the voters in the most up-to-date log: {promises}"
             )
-        entries = node.disk.entries
-        adopts = best is not candidacy.own and best.stored > 0
-        if adopts and (len(entries) < best.stored or entries[best.stored - 1].epoch != best.last_epoch):
-            raise Violation(
-                f"invariant 3: {who} did not adopt the most up-to-date log among the nodes that elected it: {promises}"
-            )
+        raise Violation(
+            f"invariant 3: {who} did not adopt the most up-to-date log among the nodes that elected it: {promises}"
+        )
 
     def _elected(self, promises: Mapping[int, Promise]) -> Promise | None:
         """Return the vote that reports the most up-to-date log, or None if there are too few votes to win.
