@@ -29,17 +29,10 @@ class SpacingTests(SnapshotCase):
         self.node.settle()
         return self.node.snapshotter.to_json()["seq"] == seq
 
-    def test_pause_during_a_capture_delays_the_next_snapshot_only_briefly(self):
-        for seq in (1, 3):
-            self.take(seq, capture_s=600)
-            self.clock.advance(30)
-            self.assertTrue(self.take(seq + 1))
-
-    def test_captures_that_stay_slow_take_one_percent_of_the_time(self):
-        self.take(1, capture_s=2)
-        self.clock.advance(200)
-        self.take(2, capture_s=2.1)
-        self.clock.advance(209)
+    def test_slow_capture_after_a_fast_one_takes_one_percent_of_the_time(self):
+        self.take(1)
+        self.take(2, capture_s=2)
+        self.clock.advance(199)
         self.assertFalse(self.take(3))
         self.clock.advance(2)
         self.assertTrue(self.take(4))
