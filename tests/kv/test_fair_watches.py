@@ -20,11 +20,11 @@ from txvbcast.kv.watches import Cohort
 from txvbcast.wire.client_messages import Committed
 from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.kv_operations import PutOp, encode_command
+from txvbcast.wire.kv_operations import PutOp, Txn, TxnCommand, encode_command
 from txvbcast.wire.messages import Mode
 
 CROWD = 100
-#: The node sends ten such values per reactor turn, and 30 more when writers pay, or 120 if it is congested.
+#: The node sends ten such values per reactor turn.
 VALUE = bytes(watches.EVENTS_PER_TURN // 10 * watches.BYTES_PER_WORK)
 BUSY = with_prefix(b"busy/")
 
@@ -119,22 +119,48 @@ class WriterTests(FairCase):
 
     def check_delivery(self, crowd: list[Sink], write: Callable[[], object]) -> None:
         most = most_per_turn(self.clock, self.calls.__len__, write)
-        self.assertLessEqual(most, 10 + 120 + 2)
+        self.assertLessEqual(most, 10 + 2 + 2)
         self.assertEqual({tuple(sink.revisions) for sink in crowd}, {tuple(range(2, 2 + self.WRITES))})
 
-    def check_remote_writes(self, unit: Unit) -> None:
+    def write_remotely(self, events: int, value: bytes) -> int:
+        """Apply one write of another node per reactor turn, and return the most batches that a turn sends."""
+        puts = [PutOp(b"busy/%d" % number, value) for number in range(events)]
+        payload = encode_command(TxnCommand((Txn((), events), *puts)))
+
         def write(count: int) -> None:
-            self.put(b"busy/a", VALUE)
+            self.node.submit("kv", payload)
             if count > 1:
                 self.clock.callLater(0, write, count - 1)
 
-        self.check_delivery([self.watch(BUSY, unit) for _ in range(CROWD)], lambda: write(self.WRITES))
+        return most_per_turn(self.clock, self.calls.__len__, lambda: write(self.WRITES))
 
-    def test_writes_of_other_nodes_pay_at_once(self) -> None:
-        self.check_remote_writes(REVISION)
+    def check_small_remote_events(self, unit: Unit) -> None:
+        """Write four times as much as the node sends per reactor turn without those payments."""
+        events, crowd = 125, [self.watch(BUSY, unit) for _ in range(20)]
+        self.patch(watches, "EVENTS_PER_TURN", watches.EVENTS_PER_TURN // 2)
+        self.write_remotely(events, bytes(len(VALUE) // events))
+        expected = tuple(revision for revision in range(2, 2 + self.WRITES) for _ in range(events))
+        self.assertEqual({tuple(sink.revisions) for sink in crowd}, {expected})
 
-    def test_writes_of_other_nodes_pay_for_watches_by_log_entry(self) -> None:
-        self.check_remote_writes(ENTRY)
+    def test_small_events_of_other_nodes_pay_at_once(self) -> None:
+        self.check_small_remote_events(REVISION)
+
+    def test_small_events_of_other_nodes_pay_for_watches_by_log_entry(self) -> None:
+        self.check_small_remote_events(ENTRY)
+
+    def test_large_values_of_other_nodes_cancel_watches_instead_of_lengthening_reactor_turns(self) -> None:
+        crowd = [self.watch(BUSY) for _ in range(CROWD)]
+        for sink in crowd:
+            sink.on_compacted = lambda oldest, sink=sink: sink.revisions.append(GAP)
+        self.assertLessEqual(self.write_remotely(1, VALUE), 10 + 2)
+        for sink in crowd:
+            self.assertEqual(sink.revisions, [*range(2, 1 + len(sink.revisions)), GAP])
+
+    def test_payments_at_once_have_a_limit_per_reactor_turn(self) -> None:
+        self.patch(watches, "HURRY_WORK_MAX", watches.EVENTS_PER_TURN)
+        for _ in range(CROWD):
+            self.watch(BUSY).on_compacted = lambda oldest: None
+        self.assertLessEqual(self.write_remotely(125, bytes(len(VALUE) // 125)), 10 + 10 + 2)
 
     def check_own_writes(self, send: Callable[[], Deferred[object]]) -> None:
         """Send each write in the turn after the previous response, to more watches than it can pay for at once."""
@@ -211,57 +237,6 @@ class WriterTests(FairCase):
         self.clock.advance(0)
         self.successResultOf(response)
         self.assertEqual(self.clock.getDelayedCalls(), [])
-
-
-class CongestionTests(FairCase):
-    def fill(self, unit: Unit = REVISION) -> list[Sink]:
-        """Write until the store is congested, and return the watches that cause that."""
-        crowd = [self.watch(BUSY, unit) for _ in range(4 * CROWD)]
-        for _ in range(60):
-            self.put(b"busy/a", VALUE)
-            turn(self.clock)
-            if self.node.kv.is_congested():
-                return crowd
-        raise self.failureException("the store was never congested")
-
-    def check_paced_writer(self, unit: Unit) -> None:
-        crowd = self.fill(unit)
-        for _ in range(20):
-            while self.node.kv.is_congested():
-                self.assertTrue(turn(self.clock))
-            sent = len(self.calls)
-            self.put(b"busy/a", VALUE)
-            self.assertLessEqual(len(self.calls) - sent, 30)
-        self.clock.advance(0)
-        self.assertEqual({tuple(sink.revisions) for sink in crowd}, {tuple(range(2, self.service.revision + 1))})
-
-    def test_writer_that_waits_while_the_store_is_congested_ends_no_watch(self) -> None:
-        self.check_paced_writer(REVISION)
-
-    def test_writer_that_waits_ends_no_watch_by_log_entry(self) -> None:
-        self.check_paced_writer(ENTRY)
-
-    def test_clients_that_do_not_read_cause_no_congestion(self) -> None:
-        for sink in self.fill():
-            sink.is_full = True
-        self.clock.advance(0)
-        for _ in range(60):
-            self.assertFalse(self.node.kv.is_congested())
-            self.put(b"busy/a", VALUE)
-
-    def test_congestion_ends_with_the_watches(self) -> None:
-        for sink in self.fill():
-            sink.watch.cancel()
-        self.assertFalse(self.node.kv.is_congested())
-
-    def test_own_writer_waits_until_the_congestion_has_ended(self) -> None:
-        self.fill()
-        self.put(b"busy/a", VALUE)
-        response = Deferred.fromCoroutine(self.service.execute(PutOp(b"busy/a", VALUE)))
-        self.assertNoResult(response)
-        response.addCallback(lambda _: self.node.kv.is_congested())
-        self.clock.advance(0)
-        self.assertFalse(self.successResultOf(response))
 
 
 class FairQueueTests(SynchronousTestCase):

@@ -60,9 +60,7 @@ LIMITS = (
 )
 KEYS = [b"%c%d" % (letter, number) for letter in b"abc" for number in range(3)]
 RANGES = ((b"a", b"b"), (b"a", b"b"), (b"a", b"d"), (b"a1", b"b2"), (b"c0", b"c0\0"))
-SITUATIONS = {
-    "events", "native events", "gaps", "native gaps", "progress", "feeds", "debts", "congestion", "hidden compactions",
-}  # fmt: skip
+SITUATIONS = {"events", "native events", "gaps", "native gaps", "progress", "feeds", "debts", "hidden compactions"}
 
 
 class Event(NamedTuple):
@@ -244,7 +242,6 @@ class Run:
         self.steps: Any = None
         self.compacts_at = 0
         self.loses_history = random.random() < 0.75
-        self.waits_for_watches = random.random() < 0.5
         limits = StoreLimits(0, random.choice((4, 30)) if self.loses_history else 100_000)
         self.seq += 1
         self.begin(INTERNAL_PREFIX + "kv", [encode_internal(SetLimits(1, limits))])
@@ -284,12 +281,8 @@ class Run:
         self.steps = None if isinstance(result, ApplyResult) else result
 
     def apply(self) -> None:
-        """Apply the next slice of the log. Like a follower, the store may first wait for its congested watches."""
+        """Apply the next slice of the log."""
         if self.steps is None:
-            if self.waits_for_watches and self.kv.is_congested():
-                self.counts["congestion"] += 1
-                self.check(turn(self.clock), "the watches are congested, but the node has nothing to do")
-                return
             self.seq += 1
             self.begin("kv", [self.command() for _ in range(self.random.choice((1, 1, 8)))])
         elif next(self.steps, self) is self:
@@ -321,7 +314,6 @@ class Run:
             client.finish()
         self.clock.pump([0] + [1] * 60)
         left = len(self.service.watches), self.budget.used_bytes, self.service.debts.claimed, self.clock.calls
-        self.check(not self.kv.is_congested(), "the store is still congested")
         self.check(not any(left), f"watches, memory, writers or timers remain: {left}")
 
 

@@ -7,20 +7,17 @@ displace those events, must not end the watches that were only waiting for the n
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Final
 
 from txvbcast.kv.history import HistoryPart, KeyHistory
 from txvbcast.kv.store import KvStore
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Cursor, Unit
 from txvbcast.runtime.clock import Clock
 
 #: The limits on the events that only the backlog holds. Larger limits of the key history replace them.
 EVENTS_MAX: Final = 100_000
 BYTES_MAX: Final = 64 << 20
-#: Events beyond this fraction of a limit are at risk. The rest of the backlog takes the entries that are on their way.
-AT_RISK_FRACTION: Final = 0.75
 #: The backlog's events are dropped after a whole interval in which none of them was needed.
 IDLE_INTERVAL_S: Final = 10.0
 
@@ -34,7 +31,6 @@ class Backlog:
     :param on_expired: called after events were dropped because no reader had needed them.
     :ivar is_needed: set by a reader of dropped events, to keep them for another interval.
     :ivar is_half_full: whether the dropped events take more than half of a limit.
-    :ivar at_risk: the last revision and seq of the events that it will drop next, or nothing unless it is nearly full.
     """
 
     def __init__(
@@ -53,7 +49,6 @@ class Backlog:
         self.history = KeyHistory(store.history.parts.copy(), origin=store.history.origin)
         self.revision, self.watched_from, self.watched_after = store.revision, store.watched_from, store.watched_after
         self.is_half_full = False
-        self.at_risk: dict[Unit, int] = {}
         self._store_begin, self._end = store.history.begin, store.history.end
 
     def close(self) -> None:
@@ -78,20 +73,13 @@ class Backlog:
             self._enforce_limits()
         return added
 
-    def is_any_at_risk(self, cursors: Iterable[Cursor]) -> bool:
-        """Return whether one of the cursors is among the events that the backlog will drop next."""
-        numbers = {unit: range(unit.oldest(self), last + 1) for unit, last in self.at_risk.items()}
-        return bool(numbers) and any(cursor.next in numbers[cursor.unit] for cursor in cursors)
-
     def _enforce_limits(self) -> None:
         stored, parts = self._store.history, self.history.parts
         events_max, bytes_max = max(EVENTS_MAX, stored.changes), max(BYTES_MAX, stored.bytes_max)
-        size_bytes, used, self.at_risk = 0, 0.0, {}
+        size_bytes, used = 0, 0.0
         for part in reversed(parts[: _index_of(parts, stored.begin)]):
             size_bytes += part.size_bytes
             used = max(size_bytes / bytes_max, (stored.begin - part.first) / events_max)
-            if used > AT_RISK_FRACTION and not self.at_risk:
-                self.at_risk = {REVISION: part.after[-1].modified, ENTRY: part.after[-1].seq}
             if used > 1:
                 self._drop(part.after[-1].modified + 1, part.after[-1].seq)
                 break

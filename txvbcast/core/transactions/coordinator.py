@@ -175,10 +175,6 @@ class Coordinator:
         for flight in self.in_progress.values():
             if flight.core.unanswered and flight.core.flight.mode.voted == mode.voted:
                 return flight.core.deadline_s - flight.core.timeout_s
-        return self.queued_since_s(mode)
-
-    def queued_since_s(self, mode: Mode) -> float:
-        """Return when the oldest unsent transaction that can delay ``mode`` was submitted, or the current time."""
         heads = (
             queue[0].deadline_s - timeout_s
             for (its, timeout_s), queue in self.queued.items()
