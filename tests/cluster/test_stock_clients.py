@@ -152,7 +152,7 @@ class GrpcTests(StockClientCase):
         self.wait_for_members(alone, {1})
         self.assertEqual(self.status_of("/readyz"), 200)
 
-    def test_starved_node_sends_calls_away_but_keeps_streams_and_single_endpoint_clients(self) -> None:
+    def test_severely_starved_node_sends_calls_away_but_keeps_streams_and_single_endpoint_clients(self) -> None:
         self.start_nodes()
         self.add_user("alone")
         channel = self.enterContext(open_channel(self.addresses, self.certs.files(ADMIN)))
@@ -170,7 +170,7 @@ class GrpcTests(StockClientCase):
             return 3 in watches
 
         self.wait_until("node 3 serves a watch", watch_on_node_3)
-        with throttled(self.cluster[3]):
+        with throttled(self.cluster[3], stopped_s=0.49):
             self.wait_for_members(others, {1, 2})
             put = single.unary_unary("/etcdserverpb.KV/Put", PutRequest.SerializeToString, PutResponse.FromString)
             self.assertEqual(put(PutRequest(key=b"watched", value=b"v"), PATIENCE_S).header.member_id, 3)

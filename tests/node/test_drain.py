@@ -309,7 +309,7 @@ class DrainTests(DrainCase):
 
 
 class StarvedTests(DrainCase):
-    """Every node takes four samples per second. Those of a starved node carry the monitor's verdict."""
+    """Every node takes four samples per second. A node that is starved is severely so, unless a test says otherwise."""
 
     def setUp(self) -> None:
         self.earlier: set[int] = set()  # the members of version 0.6
@@ -329,32 +329,61 @@ class StarvedTests(DrainCase):
 
         return send_as_version
 
-    def run_for(self, seconds: float, *starved: int, late: tuple[int, ...] = ()) -> None:
+    def run_for(self, seconds: float, *starved: int, late: tuple[int, ...] = (), mild: tuple[int, ...] = ()) -> None:
+        """Let the timers of the ``late`` and ``mild`` nodes be 90 ms late. The monitor finds the latter starved."""
         for _ in range(round(4 * seconds)):
             for k, drain in self.drains.items():
-                drain.on_sample(0.05 if k in (*starved, *late) else 0.0, k in starved)
+                drain.on_sample(0.3 if k in starved else 0.09 if k in (*late, *mild) else 0.0, k in (*starved, *mild))
             self.clock.pump([0.0, 0.125, 0.125])
 
     def shedding(self) -> set[int]:
         return {k for k, port in self.ports.items() if port.must_leave(MOBILE)}
 
     def test_starved_node_moves_only_the_calls_of_clients_that_have_another_member(self) -> None:
-        self.run_for(0.25, 1)
+        self.run_for(0.75, 1)
         self.assertEqual((self.shedding(), self.port.extent, self.port.must_leave(FIXED)), ({1}, Extent.CALLS, False))
         self.assertEqual(set(self.requests), {Draining(is_done=False)})
 
     def test_recovered_node_serves_everyone_and_stops_asking(self) -> None:
         self.run_for(1, 1)
-        self.run_for(RECOVERED_AFTER_S - 1)
+        self.run_for(0.5)
         self.assertEqual(self.shedding(), {1})
-        self.run_for(1)
+        self.run_for(0.25)
         self.assertEqual((self.shedding(), self.clock.getDelayedCalls()), (set(), []))
 
-    def test_severe_delays_in_a_row_count_before_the_monitor_has_a_verdict(self) -> None:
+    def test_severe_delays_in_a_row_count_without_the_verdict_of_the_monitor(self) -> None:
         for late_s in [*[30.0] * (SEVERE_SAMPLES - 1), 0.0, *[0.3] * SEVERE_SAMPLES]:
             self.assertEqual(self.shedding(), set())
             self.drains[1].on_sample(late_s, False)
             self.clock.advance(0)
+        self.assertEqual(self.shedding(), {1})
+
+    def test_mildly_starved_node_sends_nobody_away(self) -> None:
+        self.run_for(30, mild=(1,))
+        self.assertEqual((self.port.has_sent_away, self.requests), (False, []))
+
+    def test_isolated_stuns_send_nobody_away(self) -> None:
+        for _ in range(20):
+            self.run_for(0.5, 1)
+            self.run_for(0.25, mild=(1,))
+        self.assertEqual(self.requests, [])
+
+    def test_drain_outlasts_two_punctual_timers_and_ends_although_a_mild_shortage_remains(self) -> None:
+        self.run_for(0.5, 1)
+        for _ in range(5):
+            self.run_for(0.25, 1)
+            self.run_for(0.5)
+            self.assertEqual(self.shedding(), {1})
+        self.run_for(0.25, 1)
+        self.run_for(0.75, mild=(1,))
+        self.assertEqual(self.shedding(), set())
+
+    def test_members_that_were_recently_starved_get_no_clients_even_while_their_timers_are_punctual(self) -> None:
+        """Under a throttle that all nodes share, each of them has severely late timers now and then."""
+        self.run_for(1, mild=IDS)
+        self.run_for(RECOVERED_AFTER_S - 1, 1)
+        self.assertFalse(self.port.has_sent_away)
+        self.run_for(1 + STARVED_POLL_INTERVAL_S_MAX, 1)
         self.assertEqual(self.shedding(), {1})
 
     def test_node_keeps_shedding_while_its_stops_make_it_catch_up(self) -> None:

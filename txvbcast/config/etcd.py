@@ -61,8 +61,8 @@ class EtcdConfig:
         Choice(DRAIN_MODES),
         "auto",
         "Which gRPC clients are [moved to other nodes](../development/etcd-compatibility.md#announced-pauses) before "
-        "an absence. `auto` moves those that can use another member, and also their calls while the node is starved "
-        "of CPU. `always` needs clients that reopen their streams.",
+        "an absence. `auto` moves those that can use another member, and also their calls while the node is "
+        "severely starved of CPU. `always` needs clients that reopen their streams.",
         reloadable=True,
     )
     drain_timeout_s: float = setting(

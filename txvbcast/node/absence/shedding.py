@@ -1,7 +1,8 @@
-"""Decide when a node that is starved of CPU may send its etcd clients' calls to other members.
+"""Decide when a node that is severely starved of CPU may send its etcd clients' calls to other members.
 
-The clients' own load may cause the shortage, which would then follow them from node to node. A node therefore counts as
-starved for a while after the last evidence, and waits ever longer between its drains.
+A drain can hold off a client that it mistakes for one with another member. It therefore lasts only while the node is
+too slow to serve that client anyway. The clients' own load may cause the shortage, which would then follow them from
+node to node, so a node waits ever longer between its drains.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from txvbcast.runtime.clock import Clock
 
 log = Logger()
 
-#: A node also counts as starved once this many timers in a row have been this late. With so little CPU, each reactor
-#: turn is longer than the one before. Within seconds, the monitor takes them for pauses, and a drain takes too long.
+#: A node is severely starved once this many timers in a row have been this late, and until as many have not. With so
+#: little CPU, each reactor turn is longer than the one before, and a later drain would itself take many seconds.
 SEVERE_SAMPLES, SEVERE_LATE_S = 3, 0.1
-#: A node stays starved for this long after the last evidence. One punctual timer interrupts the monitor's verdict, and
-#: after one long stop, the monitor needs about 7 s for a new one.
+#: A node takes no clients from a starved member for this long after it was starved itself, even mildly. One punctual
+#: timer interrupts the monitor's verdict, and after one long stop, the monitor needs about 7 s for a new one.
 RECOVERED_AFTER_S: Final = 10.0
 #: The wait after a drain, which doubles with each further one. It is reset after twice the maximum without a drain.
 BACKOFF_S_MIN, BACKOFF_S_MAX = 10.0, 600.0
@@ -34,7 +35,7 @@ class Shedding:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._delays_s: deque[float] = deque(maxlen=SEVERE_SAMPLES)
-        self._is_starved = False
+        self._is_severe = False
         self._starved_at_s = -inf
         self._has_begun = False
         self._ended_s = -inf
@@ -43,7 +44,7 @@ class Shedding:
     @property
     def has_cpu(self) -> bool:
         """Whether this node is known not to be starved. That is unknown just after its start."""
-        return bool(self._delays_s) and not self._is_starved
+        return bool(self._delays_s) and self._clock.seconds() >= self._starved_at_s + RECOVERED_AFTER_S
 
     @property
     def is_late(self) -> bool:
@@ -52,16 +53,16 @@ class Shedding:
 
     @property
     def is_due(self) -> bool:
-        """Whether this node is starved, and has waited long enough since its last drain."""
-        return self._is_starved and self._clock.seconds() >= self._ended_s + self._backoff_s
+        """Whether this node is severely starved, and has waited long enough since its last drain."""
+        return self._is_severe and self._clock.seconds() >= self._ended_s + self._backoff_s
 
     def on_sample(self, late_s: float, is_starved: bool) -> None:
         """Take a timer's delay, and the slowness monitor's verdict."""
-        now_s = self._clock.seconds()
         self._delays_s.append(late_s)
-        if is_starved or (len(self._delays_s) == SEVERE_SAMPLES and min(self._delays_s) > SEVERE_LATE_S):
-            self._starved_at_s = now_s
-        self._is_starved = now_s - self._starved_at_s < RECOVERED_AFTER_S
+        severe_count = sum(each > SEVERE_LATE_S for each in self._delays_s)
+        self._is_severe = severe_count >= (1 if self._is_severe else SEVERE_SAMPLES)
+        if is_starved or self._is_severe:
+            self._starved_at_s = self._clock.seconds()
 
     def begin(self) -> None:
         """Record that a client has been sent away, unless a drain is already in progress."""
