@@ -37,10 +37,14 @@ def _running(command: Sequence[object], log: Path, **options: Any) -> Iterator[s
 
 
 class ClientProgram:
-    """The output of a running client. ``tests/cluster/clients/client.py`` describes the fields."""
+    """The output of a running client. ``tests/cluster/clients/client.py`` describes the fields.
 
-    def __init__(self, kind: str) -> None:
+    :param prefix: a prefix that the client watches, instead of writing and watching ``tick``.
+    """
+
+    def __init__(self, kind: str, prefix: str = "") -> None:
         self.kind = kind
+        self._prefix = prefix
         self._lines: list[tuple[float, dict[str, Any]]] = []
 
     @contextlib.contextmanager
@@ -49,7 +53,7 @@ class ClientProgram:
         is_npm = self.kind.startswith("npm")
         interpreter, script = ("clients-node", "client.js") if is_npm else ("clients-python", "client.py")
         tls = () if files is None else (files.ca, files.certificate, files.key)
-        command = [tool(interpreter), PROGRAMS / script, self.kind, ",".join(endpoints), *tls]
+        command = [tool(interpreter), PROGRAMS / script, self.kind, self._prefix, ",".join(endpoints), *tls]
         environment = {"PATH": path_with("etcdctl")}
         with _running(command, logs / f"{self.kind}.log", stdout=subprocess.PIPE, env=environment) as process:
             threading.Thread(target=self._read, args=(process.stdout,), daemon=True).start()

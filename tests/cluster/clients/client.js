@@ -4,7 +4,7 @@ const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Etcd3 } = require("etcd3");
 
-const [kind, endpoints, ca, cert, key] = process.argv.slice(2);
+const [kind, prefix, endpoints, ca, cert, key] = process.argv.slice(2);
 const report = (fields) => console.log(JSON.stringify(fields));
 
 const balancing = {
@@ -13,15 +13,24 @@ const balancing = {
 };
 const client = new Etcd3({
   ...(kind === "npm-round_robin" ? balancing : { hosts: endpoints.split(",") }),
-  credentials: { rootCertificate: readFileSync(ca), certChain: readFileSync(cert), privateKey: readFileSync(key) },
+  credentials: ca && {
+    rootCertificate: readFileSync(ca),
+    certChain: readFileSync(cert),
+    privateKey: readFileSync(key),
+  },
 });
 
 async function main() {
-  const watcher = await client.watch().key("tick").create();
-  watcher.on("put", (kv) => report({ event: Number(kv.value.toString()) }));
+  const watcher = await (prefix ? client.watch().prefix(prefix) : client.watch().key("tick")).create();
+  if (prefix) {
+    watcher.on("put", (kv) => report({ change: ["PUT", String(kv.key), String(kv.value)] }));
+    watcher.on("delete", (kv) => report({ change: ["DELETE", String(kv.key), String(kv.value)] }));
+  } else {
+    watcher.on("put", (kv) => report({ event: Number(kv.value.toString()) }));
+  }
   watcher.on("disconnected", (error) => report({ resumed: String(error) }));
   watcher.on("error", (error) => report({ error: String(error) }));
-  for (;;) {
+  while (!prefix) {
     try {
       report({ put: Number((await client.put(kind).value("v")).header.member_id) });
     } catch (error) {
