@@ -48,7 +48,10 @@ class SendQueueTests(StalledCase):
     def queue(self) -> tuple[SendQueue, list[bytes]]:
         """Return a queue, and the buffer of a transport that takes one piece."""
         buffer: list[bytes] = []
-        return SendQueue(self.budget, buffer.append, lambda: bool(buffer), lambda: buffer.append(b"aborted")), buffer
+        queue = SendQueue(
+            self.budget, lambda piece, _: buffer.append(piece), lambda: bool(buffer), lambda: buffer.append(b"aborted")
+        )
+        return queue, buffer
 
     def test_equal_messages_are_charged_once_until_the_last_is_sent(self) -> None:
         queues = [self.queue()[0] for _ in range(3)]
@@ -135,7 +138,7 @@ class EtcdTests(StalledCase):
         self.assertEqual(self.events(reading), [(1, True)])
         self.assertEqual((self.client.h2.open_outbound_streams, self.budget.used_bytes), (0, 0))
 
-    def test_websocket_gets_a_response_in_pieces_as_one_message(self) -> None:
+    def test_websocket_gets_a_large_response_as_one_frame(self) -> None:
         self.put()
         self.side.connect()
         client = WSConnection(ConnectionType.CLIENT)
@@ -143,9 +146,8 @@ class EtcdTests(StalledCase):
         for event in (events.Request("node", "/v3/watch"), create):
             client.receive_data(self.side.feed(client.send(event)))
             received = list(client.events())
-        _, *pieces = received
-        self.assertEqual([each.message_finished for each in pieces], [False] * 6 + [True])
-        [event] = json.loads("".join(each.data for each in pieces))["result"]["events"]
+        _, frame = received
+        [event] = json.loads(frame.data)["result"]["events"]
         self.assertEqual(b64decode(event["kv"]["value"]), VALUE)
 
     def test_websocket_is_not_read_until_its_last_piece_is_sent(self) -> None:

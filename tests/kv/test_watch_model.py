@@ -118,12 +118,12 @@ class Stream:
         self.run.check(False, f"the stream has ended with {error}")
 
     def send(self, chunks: list[bytes]) -> None:
-        self.write(b"".join(self.frame(chunks)))
+        self.write(b"".join(self.frame(chunks)), 0)
 
     def frame(self, chunks: list[bytes]) -> list[bytes]:
         return [prefix(sum(map(len, chunks))), *chunks]
 
-    def write(self, piece: bytes) -> None:
+    def write(self, piece: bytes, left_bytes: int) -> None:
         self.unsent_bytes += len(piece)
         for message in self.reader.read(piece):
             self.received(WatchResponse.FromString(message))

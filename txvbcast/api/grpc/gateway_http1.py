@@ -65,6 +65,7 @@ class Http1Response:
     def __init__(self, request: Any) -> None:
         self._request = request
         self._pending: PendingResponse | None = None
+        self._is_mid_chunk = False
         self.is_full = False
 
     def serve(self, gateway: Gateway) -> None:
@@ -119,6 +120,18 @@ class Http1Response:
     def send(self, data: bytes) -> None:
         """Send a chunk of a streamed response."""
         self._request.write(data)
+
+    def send_piece(self, piece: bytes, left_bytes: int) -> None:
+        """Send a piece of a chunk. ``Request.write`` would make each piece a chunk of its own."""
+        request = self._request
+        if not request.startedWriting:
+            request.write(b"")  # sends the headers, which decide whether the response is chunked
+        if not request.chunked:
+            request.write(piece)
+            return
+        header = b"" if self._is_mid_chunk else b"%x\r\n" % (len(piece) + left_bytes)
+        self._is_mid_chunk = left_bytes > 0
+        request.channel.writeSequence([header, piece, b"" if left_bytes else b"\r\n"])
 
     def end(self) -> None:
         """Finish a streamed response."""

@@ -93,6 +93,10 @@ class WebStream:
         """Send a chunk of a streamed response."""
         self._stream.send(data)
 
+    def send_piece(self, piece: bytes, left_bytes: int) -> None:
+        """Send a piece of a line. HTTP/2's frames do not delimit messages."""
+        self._stream.send(piece)
+
     def end(self) -> None:
         """Finish a streamed response."""
         self._stream.send(b"", self._last())

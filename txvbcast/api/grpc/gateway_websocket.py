@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from typing import Any, Final
 
 import attrs
@@ -18,10 +19,22 @@ MESSAGE_BYTES_MAX: Final = 1 << 16
 #: A browser cannot set headers, so it passes its token as a second subprotocol after this one.
 _BEARER: Final = "Bearer"
 
+#: The first byte of a text frame that ends its message.
+_FINAL_TEXT: Final = 0x81
+
 
 def is_upgrade(request: WebRequest) -> bool:
     """Return whether an HTTP/1.1 request asks for a WebSocket."""
     return request.verb == "GET" and request.fields.get("upgrade", "").lower() == "websocket"
+
+
+def text_frame_header(size_bytes: int) -> bytes:
+    """Return the header of a server's frame that holds a whole text message. wsproto can encode only whole frames."""
+    if size_bytes < 126:
+        return struct.pack("!BB", _FINAL_TEXT, size_bytes)
+    if size_bytes < 1 << 16:
+        return struct.pack("!BBH", _FINAL_TEXT, 126, size_bytes)
+    return struct.pack("!BBQ", _FINAL_TEXT, 127, size_bytes)
 
 
 class WebSocket:
@@ -41,6 +54,8 @@ class WebSocket:
         self._message = bytearray()
         self._call: OpenCall | None = None
         self._is_mid_message = False
+        self._is_mid_frame = False  # only while the send buffer is full, which stops the reading of further pings
+        self._waiting_frames = bytearray()  # the pongs and the closing frame that wait for the end of that frame
 
     def accept(self, request: WebRequest, gateway: Gateway) -> bool:
         """Complete the handshake and open the call. Return False if the request got an HTTP error instead."""
@@ -77,13 +92,17 @@ class WebSocket:
             elif isinstance(event, events.CloseConnection):
                 self._close(event.code)
             if not self._is_open():
-                self.lost()
+                self._end_call_if_closed()
                 return
         if self.is_full:
             self._transport.pauseProducing()
 
     def _is_open(self) -> bool:
         return self._socket.state is ConnectionState.OPEN
+
+    def _end_call_if_closed(self) -> None:
+        if not (self._is_open() or self._is_mid_frame):  # otherwise the call still has the rest of the frame
+            self.lost()
 
     def _on_fragment(self, fragment: events.Message[Any]) -> None:
         self._message += fragment.data.encode() if isinstance(fragment.data, str) else fragment.data
@@ -114,6 +133,14 @@ class WebSocket:
         text = data.decode().removesuffix("\n")
         self._send_event(events.TextMessage(text, message_finished=not self._is_mid_message))
 
+    def send_piece(self, piece: bytes, left_bytes: int) -> None:
+        """Send a piece of a frame, which omits the newline of its line."""
+        if not (self._is_mid_frame or self._is_open()):
+            return
+        header = b"" if self._is_mid_frame else text_frame_header(len(piece) + left_bytes - 1)
+        self._is_mid_frame = left_bytes > 0
+        self._write(header + (piece if left_bytes else piece[:-1]))
+
     def end(self) -> None:
         """Close the connection, because the call has ended."""
         if self._is_mid_message:
@@ -125,15 +152,22 @@ class WebSocket:
         self._transport.abortConnection()
 
     def _close(self, code: int, reason: str = "") -> None:
-        if self._send_event(events.CloseConnection(code, reason)):
-            self._channel.loseConnection()
+        self._send_event(events.CloseConnection(code, reason))
 
-    def _send_event(self, event: events.Event) -> bool:
-        """Send a frame, and return True. Return False instead if the closing frame has already been sent."""
-        is_open = self._socket.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING)
-        if is_open:
-            self._transport.write(self._socket.send(event))
-        return is_open
+    def _send_event(self, event: events.Event) -> None:
+        """Send a frame after the one in progress, unless a closing frame precedes it."""
+        if self._socket.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING):
+            self._waiting_frames += self._socket.send(event)
+            self._write(b"")
+
+    def _write(self, data: bytes) -> None:
+        """Write a part of the frame in progress. If that completes it, also write the frames that wait for it."""
+        if self._waiting_frames and not self._is_mid_frame:
+            data += self._waiting_frames
+            self._waiting_frames.clear()
+        self._transport.write(data)
+        if not (self._is_mid_frame or self._is_open()):
+            self._channel.loseConnection()
 
     # --- connection events ---
 
@@ -141,6 +175,7 @@ class WebSocket:
         """Resume sending, because the send buffer has drained. Resume reading too, unless it fills up again."""
         if self._call is not None:
             self._call.ready()
+            self._end_call_if_closed()
         if not self.is_full:  # the responses to further requests would pile up after the queued ones
             self._transport.resumeProducing()
 

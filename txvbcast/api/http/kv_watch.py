@@ -69,7 +69,7 @@ class KeyWatch(ServerSentEvents):
         self._node = node
         self._budget = budget
         self._queue = SendQueue(
-            budget, lambda data: request.write(data), lambda: self.is_full, partial(abort_connection, request)
+            budget, lambda data, _: request.write(data), lambda: self.is_full, partial(abort_connection, request)
         )
         self._is_closing = False  # whether the stream ends once the queue is empty
         self._watches = watches

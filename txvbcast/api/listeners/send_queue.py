@@ -27,7 +27,7 @@ def take_piece(parts: deque[bytes | memoryview], size_bytes: int) -> bytes:
 class SendQueue:
     """The messages of one stream that wait for room in its transport. The caller adds no events while any wait.
 
-    :param write: passes a piece of one message to the transport.
+    :param write: passes a piece of one message to the transport. It also receives the size of that message's rest.
     :param is_full: returns whether the transport is full. Call :meth:`flush` when it has drained.
     :param abort: ends the stream, because its client does not read it.
     :param unsent_bytes: returns the size of the transport's buffer, if the transport reveals it.
@@ -36,7 +36,7 @@ class SendQueue:
     def __init__(
         self,
         budget: ResponseBudget,
-        write: Callable[[bytes], object],
+        write: Callable[[bytes, int], object],
         is_full: Callable[[], bool],
         abort: Callable[[], None],
         unsent_bytes: Callable[[], int] = lambda: 0,
@@ -65,7 +65,7 @@ class SendQueue:
             self.add(self.shared([data]))
             self.flush()
         else:
-            self._write(data)
+            self._write(data, 0)
 
     def shared(self, chunks: Iterable[bytes]) -> list[bytes]:
         """Charge a message's chunks to the budget until the queue is empty, and return their shared copies."""
@@ -83,9 +83,10 @@ class SendQueue:
         try:
             while self._messages and not self._is_full():
                 piece = take_piece(self._messages[0], SMALL_BYTES)
-                if not self._messages[0]:
+                left_bytes = sum(map(len, self._messages[0]))
+                if not left_bytes:
                     self._messages.popleft()
-                self._write(piece)
+                self._write(piece, left_bytes)
                 self._share.has_progressed, self._last_bytes = True, self._unsent_bytes()
         finally:
             self._is_writing = False
