@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
-import importlib
 import json
 import os
+import pkgutil
 import runpy
 import signal
 import socket
@@ -25,11 +25,11 @@ from tests.runner.forking import ForkServer
 
 
 def preload(modules: list[str]) -> None:
-    """Import modules, but leave it to each forked process to install a reactor of its own."""
+    """Load each ``MODULE`` or ``MODULE:ATTRIBUTE``, but leave it to each forked process to install its reactor."""
     gc.disable()
     installReactor(object())  # Klein imports the reactor, but uses it only in Klein.run, which no node calls
     for name in modules:
-        importlib.import_module(name)
+        pkgutil.resolve_name(name)
     del sys.modules["twisted.internet.reactor"], twisted.internet.reactor
     gc.freeze()
     gc.enable()

@@ -26,6 +26,7 @@ NODE_MODULES: Final = (
     "twisted.internet.default",
     "txvbcast.tap",
     "txvbcast.daemon.process",
+    "txvbcast.api.http.app:HttpApi.routes.app",  # built on first use, with Klein
 )
 #: The modules that most jobs import.
 JOB_MODULES: Final = (

@@ -141,9 +141,8 @@ class RoutePermissionTests(UsersCase):
         self.patch(self.node, "status", lambda with_output=True: real_status())
 
     def test_every_route_has_a_requirement_and_a_sample_request(self) -> None:
-        declared = {
-            (method, rule.rule) for rule in HttpApi.app.url_map.iter_rules() for method in rule.methods - {"HEAD"}
-        }
+        rules = HttpApi.routes.app.url_map.iter_rules()
+        declared = {(method, rule.rule) for rule in rules for method in rule.methods - {"HEAD"}}
         self.assertEqual(set(HttpApi.routes.needs), declared)
         self.assertEqual(set(REQUESTS), declared)
 

@@ -77,7 +77,6 @@ class HttpApi:
         TransactionRequests,
         UserRequests,
     )
-    app = routes.app
 
     def __init__(
         self,
@@ -129,7 +128,7 @@ class HttpApi:
             UserRequests: UserRequests(node, users),
         }
         self.site = ApiSite(
-            self.app.resource(),
+            self.routes.resource(self),
             limits.body_bytes_max,
             limits.requests_max,
             timeouts or clock,
@@ -156,28 +155,28 @@ class HttpApi:
 
     # --- errors ---
 
-    @app.handle_errors(Forbidden)
+    @routes.handle_errors(Forbidden)
     def on_forbidden(self, request: Any, failure: Failure) -> bytes:
         """Respond to a caller that lacks a permission or is not authenticated."""
         if auth_of(request).user:
             return problem_body(request, Problem("forbidden", failure.getErrorMessage()))
         return problem_body(request, Problem("unauthenticated", failure.getErrorMessage()))
 
-    @app.handle_errors(Problem)
+    @routes.handle_errors(Problem)
     def on_problem(self, request: Any, failure: Failure) -> bytes:
         """Respond with the problem document for an error that a handler raised."""
         problem = failure.value
         assert isinstance(problem, Problem)
         return problem_body(request, problem)
 
-    @app.handle_errors(SubmissionError)
+    @routes.handle_errors(SubmissionError)
     def on_submission_error(self, request: Any, failure: Failure) -> bytes:
         """Respond to a request that the cluster could not complete."""
         error = failure.value
         assert isinstance(error, SubmissionError)
         return problem_body(request, problem_from(error))
 
-    @app.handle_errors(HTTPException)
+    @routes.handle_errors(HTTPException)
     def on_no_route(self, request: Any, failure: Failure) -> bytes:
         """Respond to an unknown path or an unsupported method."""
         path = request.path.decode("latin-1")
@@ -188,7 +187,7 @@ class HttpApi:
             return problem_body(request, Problem("method-not-allowed", detail))
         return problem_body(request, Problem("not-found", f"unknown path {path}", {"field": "path"}))
 
-    @app.handle_errors(Exception)
+    @routes.handle_errors(Exception)
     def on_unexpected_error(self, request: Any, failure: Failure) -> bytes:
         """Log an unexpected error with its traceback, and respond without the details."""
         _log.failure(

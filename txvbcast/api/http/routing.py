@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import attrs
-from klein import Klein
+from twisted.web.resource import IResource
 from twisted.web.server import Request
 from werkzeug.routing import BaseConverter
 
@@ -15,6 +16,9 @@ from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import auth_of
 from txvbcast.security.access import OPEN, Access
 from txvbcast.security.requirements import Requirement
+
+if TYPE_CHECKING:
+    from klein import Klein
 
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
@@ -66,19 +70,47 @@ class _Anything(BaseConverter):
 class Routes:
     """The routes that are declared on the methods of some handler classes.
 
-    :ivar app: the Klein application, to be used as a class attribute of a :class:`RoutedApi`.
     :ivar needs: the required permission of each route, by method and path.
     :raises ValueError: if a route is declared twice.
     """
 
     def __init__(self, *classes: type) -> None:
-        self.app = Klein()
-        self.app.url_map.converters["anything"] = _Anything
         self.needs: dict[tuple[str, str], Requirement] = {}
+        self._endpoints: list[tuple[_Route, str, Callable[..., Any]]] = []
+        self._error_handlers: list[tuple[type[Exception], Callable[..., Any]]] = []
         for owner in classes:
             for name, member in vars(owner).items():
                 if isinstance(declared := getattr(member, "route", None), _Route):
                     self._add(owner, name, declared)
+
+    def handle_errors(self, kind: type[Exception]) -> Callable[[Handler], Handler]:
+        """Return a decorator for the API's method that responds to errors of this kind. The first match applies."""
+
+        def declare(handler: Handler) -> Handler:
+            self._error_handlers.append((kind, handler))
+            return handler
+
+        return declare
+
+    @cached_property
+    def app(self) -> Klein:
+        """The Klein application, which is built on first use.
+
+        That takes at least 50 ms, and installs Twisted's default reactor unless the process has installed one.
+        """
+        from klein import Klein  # not at the top: importing it installs a reactor
+
+        app = Klein()
+        app.url_map.converters["anything"] = _Anything
+        for declared, endpoint, checked in self._endpoints:
+            app.route(declared.path, methods=[declared.method], endpoint=endpoint)(checked)
+        for kind, handler in self._error_handlers:
+            app.handle_errors(kind)(handler)
+        return app
+
+    def resource(self, api: RoutedApi) -> IResource:
+        """Return the resource that serves these routes with the handlers of ``api``."""
+        return self.app.__get__(api, type(api)).resource()  # bind it, as if it were a class attribute
 
     def _add(self, owner: type, name: str, declared: _Route) -> None:
         def checked(api: RoutedApi, request: Request, /, **variables: Any) -> Any:
@@ -95,4 +127,4 @@ class Routes:
         if (declared.method, declared.path) in self.needs:
             raise ValueError(f"{declared.method} {declared.path} is declared twice")
         self.needs[declared.method, declared.path] = declared.need
-        self.app.route(declared.path, methods=[declared.method], endpoint=f"{owner.__name__}.{name}")(checked)
+        self._endpoints.append((declared, f"{owner.__name__}.{name}", checked))
