@@ -17,6 +17,13 @@ def blocks(page: str, language: str = "") -> list[str]:
     return [text for marked, text in found if marked == language]
 
 
+def with_more_asyncio_work(example: str) -> str:
+    """Return an asyncio example whose ``main`` is part of an application that keeps using the loop afterwards."""
+    definitions, _ = example.split("asyncio.run(main(*sys.argv[1:]))")
+    application = "async def application():\n    await main(*sys.argv[1:])\n    await asyncio.to_thread(int)\n"
+    return f"{definitions}{application}asyncio.run(application())\n"
+
+
 def prose(page: str) -> str:
     """Return the page without its fenced code blocks."""
     return re.sub(r"^```.*?^```$", "", page, flags=re.DOTALL | re.MULTILINE)

@@ -15,9 +15,9 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests.cluster.forked import ForkedCluster
-from tests.cluster.load import Submission, put
+from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
-from tests.docs.pages import DOCS, EXAMPLES, blocks, rows
+from tests.docs.pages import DOCS, EXAMPLES, blocks, rows, with_more_asyncio_work
 from tests.tiers import extended, thorough
 from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
@@ -124,7 +124,7 @@ class EmbeddingTests(ClusterCase):
 
     def write_examples(self) -> Path:
         """Create a cluster, save the examples in its directory, and return that directory."""
-        script, tac = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        script, tac, _ = blocks((DOCS / "development/embedding.md").read_text(), "python")
         directory = self.make().directory
         (directory / "seats.py").write_text(script)
         (directory / "seats.tac").write_text(tac)
@@ -164,12 +164,36 @@ class EmbeddingTests(ClusterCase):
 
 
 @extended
+class EmbeddedAsyncioTests(ClusterCase):
+    """The asyncio example in ``docs/development/embedding.md``."""
+
+    has_other_clients = True
+
+    def test_each_node_commits_serves_clients_and_exits_cleanly_on_sigterm(self) -> None:
+        *_, program = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        cluster = self.make()
+        # With -c the node is not forked, so the example's own imports run.
+        self.run_with(lambda node: ("-c", with_more_asyncio_work(program), node.config.name))
+        self.run_cluster()
+        nodes = cluster.nodes.values()
+        self.wait_until("each node has committed", lambda: all("committed" in each.log.read_text() for each in nodes))
+        self.assertEqual(self.submit(put(2, "key")).kind, COMMITTED)
+        master = cluster[1].process
+        cluster[1].stop()
+        output = cluster[1].log.read_text()
+        self.restart(1)  # the final checks need every node
+        self.wait_home()
+        self.assertEqual(master.returncode, 0, output)
+        self.assertRegex(output, r"\Acommitted as entry \d+\n\Z")
+
+
+@extended
 class EmbeddedFailureTests(unittest.SynchronousTestCase):
     def test_every_example_exits_with_1_if_its_port_is_in_use(self) -> None:
         cluster = ForkedCluster(Path(self.mktemp()).absolute(), 1)
         self.addCleanup(cluster.stop)
         directory, config = cluster.directory, cluster[1].config
-        script, tac = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        script, tac, with_asyncio = blocks((DOCS / "development/embedding.md").read_text(), "python")
         (directory / "seats.py").write_text(script)
         (directory / "seats.tac").write_text(tac)
         peer = load(config).listen.peer
@@ -178,6 +202,7 @@ class EmbeddedFailureTests(unittest.SynchronousTestCase):
         environment = {**os.environ, "NODE_CONFIG": str(config), "WEB_PORT": "0", "PYTHONPATH": str(EXAMPLES.parent)}
         for arguments in (
             ("seats.py", config),
+            ("-c", with_asyncio, config),
             (EXAMPLES / "counter.py", config, "10"),
             (*twistd, "seats.tac"),
             (*twistd, EXAMPLES / "web_node.tac"),

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ROOT, ClusterCase
-from tests.docs.pages import DOCS, blocks
+from tests.docs.pages import DOCS, blocks, with_more_asyncio_work
 from tests.tiers import extended, thorough
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import LocalNode
@@ -178,7 +178,7 @@ class AsyncioTests(ClusterCase):
         keys = (["city/Bonn", "city/Köln", "city/Ulm"], ["tree/ash", "tree/elm", "tree/oak"])
         for program, stored in zip(programs, keys, strict=True):
             ran = subprocess.run(
-                [sys.executable, "-c", program, *arguments],
+                [sys.executable, "-c", with_more_asyncio_work(program), *arguments],
                 env={"PYTHONPATH": str(ROOT), "PYTHONIOENCODING": "utf-8"},
                 capture_output=True,
                 text=True,
@@ -186,6 +186,17 @@ class AsyncioTests(ClusterCase):
             )
             self.assertEqual((ran.returncode, ran.stderr), (0, ""))
             self.assertEqual(ran.stdout.splitlines()[:2], ["stored: [True, True, True]", f"keys: {stored}"])
+
+    def test_twisted_example_exits_after_an_error(self) -> None:
+        """Resolving a name starts a thread in the reactor's pool, which the interpreter waits for."""
+        cluster = self.make(1)  # never started
+        page = (DOCS / "development/python-client.md").read_text()
+        (program,) = (block for block in blocks(page, "python") if "installReactor" in block)
+        port = load(cluster[1].config).listen.client.port
+        command = [sys.executable, "-c", program, str(cluster.directory / "certs" / "admin.pem"), f"localhost:{port}"]
+        ran = subprocess.run(command, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=60)
+        self.assertEqual(ran.returncode, 1)
+        self.assertIn("Unreachable", ran.stderr.splitlines()[-1])
 
     def check_cluster(self) -> None:
         """Skip the usual checks; only the examples' output matters."""
