@@ -12,6 +12,11 @@ from collections.abc import Callable, Iterable
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget, Share
 
 
+def needs_pieces(size_bytes: int) -> bool:
+    """Return whether a message of this size is too large to pass to the transport at once."""
+    return size_bytes > SMALL_BYTES
+
+
 def take_piece(parts: deque[bytes | memoryview], size_bytes: int) -> bytes:
     """Remove and return the first ``size_bytes`` of ``parts``."""
     piece = []
@@ -57,7 +62,7 @@ class SendQueue:
 
     def must_queue(self, size_bytes: int) -> bool:
         """Return whether a message of this size has to pass through the queue."""
-        return size_bytes > SMALL_BYTES or bool(self._messages)
+        return needs_pieces(size_bytes) or bool(self._messages)
 
     def send(self, data: bytes) -> None:
         """Send a message that needs no framing."""
