@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 from types import SimpleNamespace
 
 from twisted.internet.task import Clock
@@ -10,6 +11,7 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.core.base.inputs import Slowness
+from txvbcast.node.absence.shedding import Shedding
 from txvbcast.node.link_monitor import LinkSample
 from txvbcast.node.slowness import LOG_INTERVAL_S, WINDOW_S, SlownessMonitor
 from txvbcast.runtime.histogram import Histogram
@@ -231,6 +233,63 @@ class StarvationTests(MonitorCase):
     def test_report_has_the_slow_disk_and_links(self) -> None:
         self.run_for(8, 100, round_trip_s=0.2, loses_every_ms=10)
         self.assertEqual(self.reports[-1], Slowness(disk=True, slow_links=frozenset({2}), lossy_links=frozenset({2})))
+
+
+class SevereStarvationTests(MonitorCase):
+    """The monitor's samples decide whether the node sends calls away."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        shedding, self.verdicts = Shedding(self.clock), []
+
+        def on_sample(late_s: float, is_starved: bool) -> None:
+            shedding.on_sample(late_s, is_starved)
+            self.verdicts.append(shedding.is_due)
+
+        self.monitor.on_sample = on_sample
+
+    def throttle(self, seconds: float, period_ms: int, turn_ms: int, cpu: float, running_ms: int = 10) -> list[bool]:
+        """Run the machine once per period, and the reactor's timers once per turn. Return the verdicts."""
+        self.verdicts.clear()
+        self.run_for(
+            seconds,
+            cpu=cpu,
+            runs=lambda at_ms: at_ms % turn_ms < running_ms,
+            machine_runs=lambda at_ms: at_ms % period_ms < running_ms,
+        )
+        return self.verdicts
+
+    def test_short_stops_that_stretch_every_reactor_turn_are_severe_until_they_end(self) -> None:
+        """No single stop is long enough, so only the reactor's timers show how little CPU the node has."""
+        for cpu, turn_ms in product((0.02, 1.0), (500, 1000, 3000)):
+            self.throttle(6, 100, turn_ms, cpu)
+            self.assertEqual(set(self.throttle(12, 100, turn_ms, cpu)), {True}, (cpu, turn_ms))
+            self.run_for(1.5)
+            self.assertFalse(self.verdicts[-1])
+            self.run_for(WINDOW_S)
+
+    def test_throttled_turn_of_many_seconds_stays_severe_although_the_sleeper_was_last_punctual(self) -> None:
+        self.throttle(6, 100, 1000, cpu=0.02)
+        self.run_for(12, cpu=0.02, runs=lambda ms: ms == 12_000, machine_runs=lambda ms: ms % 200 == 0 or ms > 9000)
+        self.assertTrue(self.verdicts[-1])
+
+    def test_long_stops_of_a_guest_count_before_three_reactor_turns_have_ended(self) -> None:
+        self.assertTrue(self.throttle(3, 500, 1500, cpu=1.0)[-1])
+
+    def test_mild_throttle_is_not_severe_even_with_an_occasional_long_turn(self) -> None:
+        for cpu in (0.15, 1.0):
+            for _ in range(5):
+                self.assertNotIn(True, self.throttle(6, 120, 120, cpu, running_ms=20))
+                self.assertNotIn(True, self.throttle(1.2, 120, 1200, cpu, running_ms=20))
+
+    def test_own_work_is_not_severe(self) -> None:
+        for turn_ms in (500, 3000):
+            self.assertNotIn(True, self.throttle(12, 10, turn_ms, cpu=1.0))
+
+    def test_isolated_stuns_are_not_severe(self) -> None:
+        for cpu, stun_ms in product((0.1, 1.0), (500, 1500, 5000)):
+            self.run_for(30, cpu=cpu, runs=lambda at_ms, stun_ms=stun_ms: at_ms % (stun_ms + 3000) >= stun_ms)
+        self.assertNotIn(True, self.verdicts)
 
 
 class LinkTests(MonitorCase):

@@ -59,6 +59,8 @@ STARVED_AFTER_S = 5.0
 #: A shortage ends after this long without a late timer. That is about six samples, because some timers fire between the
 #: stops of a throttle and are punctual.
 STARVED_GAP_S = 1.5
+#: A timer that is later than this counts towards severe starvation; see :mod:`txvbcast.node.absence.shedding`.
+SEVERE_LATE_S = 0.1
 #: After a start or a pause, a node samples for this long before it reports to the protocol.
 REPORT_AFTER_S: Final = 2.0
 
@@ -152,6 +154,10 @@ class _Shortage:
             self._samples.popleft()
         if is_late:
             self._late_at_s = wakeup.at_s
+
+    def is_throttle(self, now_s: float) -> bool:
+        """Return whether the latest samples show a throttle, however recently it began."""
+        return _shows_throttle([each for each in self._samples if each.at_s > self._began_s], now_s)
 
     def starved_ms(self, now_s: float) -> int:
         """Return the median delay in milliseconds if the node is starved, or else 0."""
@@ -276,7 +282,8 @@ class SlownessMonitor:
         self._schedule()
         sync_s = self._take_mean_sync_s()
         overdue_s = elapsed_s - delay_s
-        wakeups = self._take_wakeups(Wakeup(now_s, elapsed_s, overdue_s, 0.0 if was_busy else overdue_s), was_busy)
+        tick = Wakeup(now_s, elapsed_s, overdue_s, 0.0 if was_busy else overdue_s)
+        wakeups = self._take_wakeups(tick, was_busy)
         if now_s < self._recovered_s:
             return
         for each in wakeups:
@@ -288,8 +295,8 @@ class SlownessMonitor:
         if sync_s is not None:
             self._syncs.add(now_s, max(elapsed_s, sync_s), sync_s)
         self._sample_links(now_s)
-        for each in wakeups:
-            self.on_sample(each.late_s, self._starved_ms > 0)
+        for late_s in self._timer_delays_s(tick, wakeups):
+            self.on_sample(late_s, self._starved_ms > 0)
         is_due = now_s - self._checked_s >= LOG_AFTER_S
         # If all nodes are throttled at once, the followers must report that before the master counts as starved.
         if is_due or was_starved or any(each.late_s > LATE_S_MAX for each in wakeups):
@@ -310,6 +317,17 @@ class SlownessMonitor:
         if tick.overdue_s > RECOVERY_S:  # a throttle can stretch one reactor turn to the length of a pause
             return sleeps if _shows_throttle(sleeps, tick.at_s) else [tick]
         return sleeps if was_busy and was_sleeping else [tick]
+
+    def _timer_delays_s(self, tick: Wakeup, wakeups: Sequence[Wakeup]) -> list[float]:
+        """Return the delays of the timers up to ``tick`` that a lack of CPU has caused.
+
+        The sleeper waits for one stop of a throttle, but a timer waits for all the stops in a reactor turn. That delay
+        counts once for each long stop. If it is as long as a pause, it counts for each timer that was missed.
+        """
+        if not (_shows_throttle(wakeups, tick.at_s) or self._shortage.is_throttle(tick.at_s)):
+            return [each.late_s for each in wakeups]
+        count = sum(each.late_s > SEVERE_LATE_S or tick.overdue_s > RECOVERY_S for each in wakeups)
+        return [tick.overdue_s] * max(1, count)
 
     def _summary(self, status: SlownessStatus) -> Slowness:
         return Slowness(

@@ -14,14 +14,14 @@ from typing import Final
 
 from twisted.logger import Logger
 
-from txvbcast.node.slowness import STARVED_LATE_S
+from txvbcast.node.slowness import SEVERE_LATE_S, STARVED_LATE_S
 from txvbcast.runtime.clock import Clock
 
 log = Logger()
 
-#: A node is severely starved once this many timers in a row have been this late, and until as many have not. With so
-#: little CPU, each reactor turn is longer than the one before, and a later drain would itself take many seconds.
-SEVERE_SAMPLES, SEVERE_LATE_S = 3, 0.1
+#: A node is severely starved once this many timers in a row were later than ``SEVERE_LATE_S``, and until as many
+#: were not. With so little CPU, each reactor turn is longer than the one before, and a later drain would take seconds.
+SEVERE_SAMPLES: Final = 3
 #: A node takes no clients from a starved member for this long after it was starved itself, even mildly. One punctual
 #: timer interrupts the monitor's verdict, and after one long stop, the monitor needs about 7 s for a new one.
 RECOVERED_AFTER_S: Final = 10.0
