@@ -171,7 +171,7 @@ class UpgradeFromLevel7Tests(ClusterCase):
 
     closed = False
     commit = WITHOUT_CHAIN
-    #: Whether a node is also downgraded, and two are restarted at the end. CI does that only for the latest release.
+    #: Whether a node is also downgraded, and two are restarted at the end. CI does that only for recent releases.
     is_full = THOROUGH
 
     def check_cluster(self) -> None:
@@ -238,6 +238,13 @@ class UpgradeFromLevel14Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.6.0."""
 
     commit = "b08e205a"
+    is_full = True
+
+
+class UpgradeFromLevel15Tests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.7.0."""
+
+    commit = "15053c41"
     is_full = True
 
 
