@@ -9,7 +9,7 @@ from txvbcast.core.base.effects import Prepare, Send
 from txvbcast.core.base.membership_table import Member
 from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.core.terms.mastership import Mastership
-from txvbcast.core.transactions.attempts import FENCED_MAX, KnownAttempts
+from txvbcast.core.transactions.attempts import ENDED_MAX, KnownAttempts
 from txvbcast.core.transactions.coordinator import Coordinator
 from txvbcast.core.transactions.participant import Participant
 from txvbcast.wire.messages import FINALITY_LEVEL, Entry, Label, MembersEntry, Mode, Role, Standing, Withdraw
@@ -111,5 +111,5 @@ class VoteTests(CohortCase):
             self.participant.on_propose(self.voted(number), voting=True)
             self.apply(standing(3, Standing.NORMAL, incarnation=1 + number))
             self.participant.release_fenced()
-        for kept, limit in (self.attempts.fenced, FENCED_MAX), (self.participant.abandoned_votes.pending, FLIGHTS_MAX):
+        for kept, limit in (self.attempts.ended, ENDED_MAX), (self.participant.abandoned_votes.pending, FLIGHTS_MAX):
             self.assertEqual([fid.number for fid in kept], list(range(301 - limit, 301)))

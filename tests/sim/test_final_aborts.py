@@ -4,7 +4,7 @@ from tests.sim.seat_sales import SeatsCase
 from txvbcast.core.transactions import pending_aborts
 from txvbcast.core.transactions.pending_aborts import WAITING_FOR_ATTEMPTS_MAX
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
-from txvbcast.wire.messages import AskAttempts, Forward
+from txvbcast.wire.messages import AskAttempts, Forward, Withdraw
 
 
 class ResubmissionTests(SeatsCase):
@@ -89,7 +89,73 @@ class ResubmissionTests(SeatsCase):
         self.cluster.crash(3)
         self.cluster.recover()
         self.assertIsInstance(self.result(self.attempt(1)), Aborted)
-        self.until(lambda: not self.replica(1).attempts.fenced)
+        self.until(lambda: not self.replica(1).attempts.ended)
+
+    def await_retry(self, *others):
+        """Let node 3's attempt wait for its retry, after a flight that also has the ``others``."""
+        locker, coordinator = self.start().manager(2), self.replica(3).coordinator
+        locker.locked = {"7"}
+        first = self.attempt(3, timeout=20)
+        for payload in others:
+            self.buy(3, payload, timeout=20)
+        self.until(lambda: coordinator.postponed, 0.00001)
+        for each in coordinator.postponed.values():
+            each.until_s += 0.1
+        self.cluster.advance(0.05)
+        locker.locked, locker.vetoes = set(), True
+        return first
+
+    def test_attempt_that_waits_for_its_retry_is_reported(self):
+        first, second = self.await_retry(), self.attempt(1)
+        self.cluster.advance(0.02)
+        self.cluster.manager(2).vetoes = False
+        self.assertEqual(self.result(second), self.result(first))
+        self.assertIsInstance(first[0], Committed)
+
+    def check_retry_of_paused_node(self, *others):
+        first = self.await_retry(*others)
+        self.cluster.pause(3)
+        self.assertIsInstance(self.result(self.attempt(1)), OutcomeUnknown)
+        self.cluster.manager(2).vetoes = False
+        self.cluster.resume(3)
+        self.assertIsInstance(self.result(first), Committed)
+        self.until(lambda: not self.replica(1).attempts.ended)
+
+    def test_withdrawn_attempt_counts_while_its_paused_coordinator_may_retry_it(self):
+        self.check_retry_of_paused_node()
+
+    def test_attempt_counts_after_the_rest_of_its_flight_has_committed(self):
+        self.check_retry_of_paused_node(b"8 bob")
+
+    def test_attempt_counts_after_a_member_has_missed_its_withdrawal_and_asked_for_it(self):
+        self.start()
+        self.hold_vote(2)
+        self.attempt(3, timeout=20)
+        self.until(lambda: self.cluster.manager(1).reserved)
+        participant = self.replica(1).participant
+        [fid] = participant.voted_ids.values()
+        participant.on_withdraw(Withdraw(fid, self.replica(3).journal.applied))
+        self.assertEqual(list(participant.attempts.ended), [fid])
+
+    def test_final_veto_in_a_flight_that_commits_leaves_no_doubt_if_its_coordinator_is_then_paused(self):
+        cluster = self.start()
+        self.result(self.buy(1, b"7 bob"))
+        first, other = self.attempt(3), self.buy(3, b"8 bob")
+        self.assertEqual((type(self.result(first)), type(self.result(other))), (Aborted, Committed))
+        cluster.pause(3)
+        self.assertIsInstance(self.result(self.attempt(1)), Aborted)
+
+    def test_attempt_counts_while_its_coordinator_has_not_learned_of_the_fence(self):
+        cluster = self.start()
+        self.world.network.part([1], [3])
+        first = self.attempt(3, timeout=20)
+        self.until(lambda: self.replica(2).attempts.ended)
+        cluster.advance(2)
+        cluster.manager(2).vetoes = True
+        self.assertIsInstance(self.result(self.attempt(1, timeout=2)), OutcomeUnknown)
+        cluster.manager(2).vetoes = False
+        cluster.heal()
+        self.assertIsInstance(self.result(first), Committed)
 
     def test_reservation_of_an_attempt_that_then_fails_is_no_veto(self):
         cluster = self.start()

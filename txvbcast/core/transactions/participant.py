@@ -59,7 +59,7 @@ class Participant:
         if self._is_past(flight):
             if self.journal.is_fenced(flight, self.journal.applied_table):
                 self.context.reach(CoverageProbe.PROPOSAL_OF_FENCED_FLIGHT)
-                self.attempts.on_fenced(flight)
+                self.attempts.on_ended(flight)
             return False
         held = self.held.get(flight.id)
         if held is None:
@@ -123,7 +123,7 @@ class Participant:
 
     def on_ask_attempts(self, peer: int, query: AskAttempts) -> None:
         """Report the attempts of the given requests that this node knows of."""
-        self.context.send(peer, self.attempts.report(query, self._voted_flights()))
+        self.context.send(peer, self.attempts.report(peer, query, self._voted_flights()))
 
     def _is_past(self, flight: Flight) -> bool:
         journal = self.journal
@@ -214,6 +214,8 @@ class Participant:
         has_voted = held.core.phase is ParticipantPhase.VOTED
         if not has_voted and (report := self.attempts.for_vote(held.core.flight, self._voted_flights())):
             self.context.send(fid.origin, report)  # in place of the vote
+        if withdraw.retry or withdraw.seq:  # the response to a query does not say whether a retry follows
+            self.attempts.on_ended(held.core.flight)
         self._release(fid, "withdrawn by its coordinator", bool(withdraw.retry))
 
     def before_apply(self, flight: Flight, skipped: bool) -> None:
@@ -224,13 +226,19 @@ class Participant:
         if self.voted_ids and (other := self.voted_ids.get(_without_nonce(fid), fid)) != fid:
             self._release(other, f"its coordinator, node {fid.origin}, was reverted")
 
-    def on_applied(self, fid: FlightId) -> None:
-        """Discard the stored proposal of a flight whose log entry has been applied or skipped."""
-        held = self.held.get(fid)
+    def on_applied(self, flight: Flight) -> None:
+        """Discard the stored proposal of a flight whose log entry has been applied or skipped.
+
+        The transactions that the entry omits may be retried, unless this node has refused them for good.
+        """
+        held = self.held.get(flight.id)
         if held is not None:
+            if flight.indices is not None:
+                vetoed = (each.index for each in held.core.refused if not each.retry)
+                self.attempts.on_ended(held.core.flight, {*flight.indices, *vetoed})
             if held.machine is not None:
                 held.machine.applied()
-            self._drop(fid)
+            self._drop(flight.id)
 
     def on_installed(self) -> None:
         """Abort the stored proposals that a snapshot from another member has made obsolete.
@@ -253,7 +261,7 @@ class Participant:
             flight = held.core.flight
             if flight.born < journal.applied and journal.is_fenced(flight, journal.applied_table):
                 self.context.reach(CoverageProbe.PROPOSAL_FENCED)
-                self.attempts.on_fenced(flight)
+                self.attempts.on_ended(flight)
                 self._release(fid, f"fenced as of seq {journal.applied}", is_retried=True)
 
     def _release(self, fid: FlightId, reason: str, is_retried: bool = False) -> None:
