@@ -19,7 +19,7 @@ with blocking.connect(*sys.argv[2:], tls=Credentials(cert=sys.argv[1])) as clien
 
     try:
         client.submit("no such manager", b"")
-    except OutcomeUnknown as unknown:  # it may have been committed: any node can be queried by request ID
-        print("unknown:", client.outcome(unknown.request_id or ""))
+    except OutcomeUnknown as unknown:  # it may have been committed, or still may be: any node can settle that
+        print("applied:", client.settle(unknown.request_id or "", unknown.since).applied)
     except SubmissionError as failed:  # it was not committed
         print("failed:", failed)

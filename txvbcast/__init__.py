@@ -13,6 +13,7 @@ if TYPE_CHECKING:
         NoQuorum,
         OutcomeUnknown,
         Overloaded,
+        Settlement,
         Unsafe,
         VbcastError,
     )
@@ -38,6 +39,7 @@ __all__ = [
     "Overloaded",
     "Refused",
     "Service",
+    "Settlement",
     "Tx",
     "Unsafe",
     "VbcastError",

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.view import ReplicaView
-from txvbcast.errors import Committed, SubmissionError
+from txvbcast.errors import Committed, Settlement, SubmissionError
 from txvbcast.events import Event
 from txvbcast.wire.messages import Label, Mode
 
@@ -122,6 +122,11 @@ class DataNode(Protocol):
 
     def outcome(self, request_id: str, user: str = "") -> Committed | None:
         """Return the result of the committed transaction with this request ID, or None if it is unknown."""
+
+    def settle(
+        self, request_id: str, timeout_s: float = 5.0, user: str = "", since: int | None = None
+    ) -> Deferred[Settlement]:
+        """Settle a request ID. The Deferred fails with ValueError if this node or cluster cannot do that."""
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""

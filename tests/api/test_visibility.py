@@ -95,6 +95,10 @@ class HttpTests(VisibilityCase):
             self.assertEqual((await self.ask("GET", f"/v1/tx/{name}"))[0], 200, name)
         await self.refused(404, "not-found", "GET", "/v1/tx/x")
 
+    async def test_limited_user_settles_in_its_own_name(self) -> None:
+        await self.ask("POST", "/v1/settlements", {"request_id": "x"})
+        self.assertEqual(self.node.asked[-1], ("settle", "x", 5.0, "eve", None))
+
 
 class DashboardTests(VisibilityCase):
     def setUp(self) -> None:
@@ -151,6 +155,10 @@ class NativeTests(VisibilityCase):
         self.responses(submit(1, payload, rm="kv"), submit(2, payload, rm="kv", request_ids=("own",)))
         outcomes = self.responses(*(m.AskOutcome(k, name) for k, name in enumerate(("s#10", "own", "x"), 1)))
         self.assertEqual([bool(each.seq) for each in outcomes], [True, True, False])
+
+    def test_limited_user_settles_in_its_own_name(self) -> None:
+        self.responses(m.Settle(1, "x", 5000, 3))
+        self.assertEqual(self.node.asked[-1], ("settle", "x", 5.0, "eve", 3))
 
 
 class EtcdTests(VisibilityCase):

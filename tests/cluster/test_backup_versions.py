@@ -33,6 +33,8 @@ LEVEL_12 = "0e9a45a"
 LEVEL_13 = "7ed7ac2"
 #: The last release with feature level 14.
 LEVEL_14 = "b08e205a"
+#: The last release with feature level 15.
+LEVEL_15 = "15053c41"
 
 
 def run_earlier(code: Path, *words: object) -> subprocess.CompletedProcess[str]:
@@ -52,7 +54,7 @@ class ReleasedCommandTests(RoundTripCase):
 
     async def check(self, with_snapshot: bool) -> None:
         nodes = await self.run_workload(2, with_snapshot)
-        for commit in (LEVEL_7, LEVEL_10, LEVEL_11, LEVEL_12, LEVEL_13, LEVEL_14):
+        for commit in (LEVEL_7, LEVEL_10, LEVEL_11, LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15):
             code, backup, new = (self.folder / f"{name}-{commit}" for name in ("code", "backup", "new"))
             unpack_earlier(code, commit)
             for words in (("backup", backup), ("verify", backup), ("init", new, "--nodes", 1, "--insecure")):

@@ -14,7 +14,7 @@ from urllib.parse import quote
 import attrs
 
 from tests.cluster.running import ROOT, ClusterCase, tolerate_stalls
-from tests.cluster.test_backup_versions import LEVEL_12, LEVEL_13, LEVEL_14, run_earlier
+from tests.cluster.test_backup_versions import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15, run_earlier
 from tests.cluster.test_upgrade import unpack_earlier
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError
@@ -143,6 +143,9 @@ class ForgottenSessionTests(FullTableCase):
     def assert_refused(self, node: LocalNode, since: int) -> None:
         refusal = self.assertRaises(CommandError, self.put, node, "payment", since)
         self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", "session-forgotten"))
+        body = {"request_id": "payment", "since": since}
+        refusal = self.assertRaises(CommandError, node.api.send, "POST", "/v1/settlements", None, body, TIMEOUT_S)
+        self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", "session-forgotten"))
 
     def test_only_resends_are_refused_also_after_restoring_the_backup_of_a_release(self) -> None:
         self.start_with_snapshots(1)
@@ -157,7 +160,7 @@ class ForgottenSessionTests(FullTableCase):
         self.assert_refused(node, seq - 1)
         self.assertEqual(self.assertRaises(CommandError, self.put, node, "payment", -1).kind, "bad-request")
 
-        for commit in (LEVEL_12, LEVEL_13, LEVEL_14):
+        for commit in (LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15):
             code, backup = self.unpack(commit), Path(self.mktemp()).absolute()
             restored = LocalCluster(Path(self.mktemp()).absolute(), 1)
             self.addCleanup(restored.stop)

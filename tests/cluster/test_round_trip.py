@@ -19,7 +19,8 @@ from txvbcast.deploy.local_cluster import is_settled
 from txvbcast.errors import SubmissionError
 from txvbcast.wire import kv, users
 from txvbcast.wire import kv_operations as ops
-from txvbcast.wire.messages import Mode
+from txvbcast.wire.labels import label_of_one
+from txvbcast.wire.messages import INT64_MAX, Mode
 
 #: Rounds of operations before and after the point at which a test may wait for a snapshot.
 ROUNDS = (60, 25)
@@ -34,6 +35,7 @@ class Workload:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.request_ids: list[str] = []
+        self.settled_ids: list[str] = []
         self._tokens = [self.random.randbytes(32) for _ in range(12)]
 
     async def run(self, nodes: list[EmbeddedNode], rounds: int) -> None:
@@ -50,6 +52,8 @@ class Workload:
         compact = ops.Compact(node.kv.store.revision - 10)
         for command in (ops.GrantLease(lease, 3600), ops.PutOp(name.encode(), b"leased", lease), compact):
             await submit("kv", ops.encode_command(command), Mode.BROADCAST, 30.0)
+        self.settled_ids.append(f"settled-{name}")
+        await node.service.settle(self.settled_ids[-1], timeout=30.0)
         token = users.AddToken(name, self.random.randbytes(32))
         for change in (users.AddRole(name), users.AddUser(name, b"password hash", (name,)), token):
             await submit(users.USERS_MANAGER, users.encode_command(change), Mode.BROADCAST, 30.0)
@@ -160,6 +164,10 @@ class RoundTripCase(EmbeddedClusterCase):
             },
             "roles": dict(accounts.roles),
             "request results": {name: result for name, result in results.items() if result is not None},
+            "settlements": [
+                str(node.service.driver.resource_managers.earlier_response(label_of_one("kv", name), b"", INT64_MAX))
+                for name in self.workload.settled_ids
+            ],
             "register": node.register.held,
         }
 

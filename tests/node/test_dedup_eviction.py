@@ -136,6 +136,15 @@ class ForgottenSessionTests(unittest.SynchronousTestCase):
         log.restart()
         self.assertEqual(log.submit("a#1", since=1).code, "session-forgotten")
 
+    def test_recreated_session_stays_suspect_when_it_is_copied_for_a_snapshot(self) -> None:
+        log = Log(sessions=2)
+        since = log.seq
+        log.submit("s#1", since)
+        log.use_sessions(2)
+        log.submit("s#2", log.seq)
+        log.table.rows()
+        self.assertEqual(log.submit("s#1", since).code, "session-forgotten")
+
     def test_recent_evictions_of_other_sessions_refuse_nothing(self) -> None:
         log = Log(sessions=3)
         log.use_sessions(20)

@@ -51,6 +51,7 @@ MAIN = (
     "attempt_is_aborted_like_a_request",
     "coordinators_choose_their_own_voters",
     "large_session_evicts_the_others",
+    "settling_is_a_lookup",
     # the choice of the master, and the key-value store
     *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SCORED),
     *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),

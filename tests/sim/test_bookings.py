@@ -7,11 +7,11 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import bookings
 from tests.tiers import cpu_bound
-from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.bookings.checks import BookingCheck, SessionAges
-from txvbcast.sim.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, taken_by
+from txvbcast.sim.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, SeenSettlement, taken_by
 from txvbcast.sim.bookings.options import Hosting
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
@@ -95,6 +95,34 @@ class CheckTests(unittest.SynchronousTestCase):
         self.commit(booking)
         self.assertEqual(self.violated, [53])
 
+    def settle(self, answer, has_since=True):
+        self.use_sessions("buyer-1")
+        request = self.check.requests[1]
+        request.settlements.append(SeenSettlement(answer, "node 1", has_since, self.seq - 1, self.seq))
+        self.check.check(request)
+
+    def test_commit_after_a_settlement_is_a_violation_while_the_session_is_remembered(self):
+        for others, expected in ("abab", [57]), ("abc", []):
+            self.setUp()
+            booking = self.attempt(UNKNOWN)
+            self.settle(Settlement(applied=False))
+            self.use_sessions(*others)
+            self.commit(booking)
+            self.assertEqual(self.violated, expected)
+
+    def test_only_a_settlement_without_since_may_miss_a_forgotten_request(self):
+        for others, has_since, expected in ("ab", False, [57]), ("abc", True, [57]), ("abc", False, []):
+            self.setUp()
+            self.commit(self.attempt(UNKNOWN))
+            self.use_sessions(*others)
+            self.settle(Settlement(applied=False), has_since)
+            self.assertEqual(self.violated, expected)
+
+    def test_settlement_with_a_result_that_no_manager_has_seen_is_a_violation(self):
+        self.attempt(UNKNOWN)
+        self.settle(Settlement(applied=True))
+        self.assertRaises(Violation, self.check.on_end)
+
     def test_commit_that_no_manager_has_seen_is_a_violation(self):
         self.attempt(Committed(5, 0, b""))
         self.assertRaises(Violation, self.check.on_end)
@@ -114,7 +142,14 @@ class RunTests(unittest.SynchronousTestCase):
     def test_every_kind_of_manager_sells_seats_and_refuses_rivals(self):
         for hosting in Hosting:
             requests = self.run_briefly(hosting=hosting).bookings.check.requests.values()
-            self.assertEqual({type(each.attempts[-1].answer) for each in requests if each.seat}, {Committed, Aborted})
+            answers = {type(each.attempts[-1].answer) for each in requests if each.seat and not each.settles}
+            self.assertEqual(answers, {Committed, Aborted})
+
+    def test_callers_receive_both_answers_to_settlements_through_nodes_and_clients(self):
+        swarm = Swarm(1, bookings("paused", "one_announces", payment_rate=20.0))
+        swarm.run()
+        settlements = [seen for each in swarm.bookings.check.requests.values() for seen in each.settlements]
+        self.assertEqual(len({(seen.answer.applied, seen.via.split()[0]) for seen in settlements}), 4)
 
     def test_run_with_instances_and_their_snapshots_repeats(self):
         first, second = (self.run_briefly(hosting=Hosting.EXTERNAL, keep_bytes=1000).world for _ in range(2))

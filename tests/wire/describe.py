@@ -145,6 +145,8 @@ def _default(field: msgspec.structs.FieldInfo) -> str:
         return ""
     if field.default is msgspec.UNSET:
         return ", default absent"
+    if field.default == b"":
+        return ", default empty"
     default = field.default.value if isinstance(field.default, enum.Enum) else field.default
     return f", default {'nil' if default is None else json.dumps(default)}"
 

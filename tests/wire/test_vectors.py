@@ -47,6 +47,7 @@ LATER_FIELDS = {
     "Pong.applied",
     "ProbeReply.newer",
     "ProgramVote.retry",
+    "QueryFailed.code",
     "Refusal.retry",
     "Submit.since",
     "Welcome.applied",

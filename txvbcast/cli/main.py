@@ -35,6 +35,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("txvbcast.cli.diagnostics.status", "status"),
     "kv": ("txvbcast.cli.kv.command", "kv"),
     "submit": ("txvbcast.cli.submit", "submit"),
+    "settle": ("txvbcast.cli.settle", "settle"),
     "action": ("txvbcast.cli.action", "action"),
     "inactive": ("txvbcast.cli.absences.inactive", "inactive"),
     "hook": ("txvbcast.cli.absences.hook", "hook"),
@@ -60,7 +61,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 #: The sections of the help, each with its commands.
 SECTIONS: dict[str, tuple[str, ...]] = {
     "Setup": ("demo", "create", "join", "init", "check-config", "reset"),
-    "Data": ("kv", "submit"),
+    "Data": ("kv", "submit", "settle"),
     "Planned pauses": ("inactive", "hook", "platform"),
     "Cluster": ("status", "members", "master", "reload", "action"),
     "Security": ("cert", "user", "role"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import shlex
 from collections.abc import Mapping
 from typing import Any
 
@@ -70,9 +71,14 @@ def submit(
     if refusal:
         advice = "to write keys, use vbcast kv put or vbcast kv delete"
         raise CommandError("aborted", f"{text}, but nothing was changed: {refusal}; {advice}", document)
+    session.emit(document, with_result(text, document))
+
+
+def with_result(text: str, document: Mapping[str, Any]) -> str:
+    """Return ``text``, followed by a line with the result of the committed transaction if that is not empty."""
     result = printable(str(document.get("result", document.get("result_b64", ""))))
     label = "result" if "result" in document else "result (base64)"
-    session.emit(document, f"{text}\n{label}: {result}" if result else text)
+    return f"{text}\n{label}: {result}" if result else text
 
 
 def _refusal(document: Mapping[str, Any]) -> str:
@@ -92,10 +98,15 @@ def new_request_id() -> str:
 
 
 def with_request_id(failed: CommandError, request_id: str) -> CommandError:
-    """Return ``failed``, adding instructions for a safe retry if its outcome is unknown."""
+    """Return ``failed``, adding the ways to learn its outcome if that is unknown."""
     if failed.code is not ExitCode.UNKNOWN:
         return failed
-    detail = f"{failed.message}; retry with --request-id {request_id} to learn the outcome; it takes effect only once"
+    cause = failed.message.partition("; settle request ")[0]  # the node's advice does not name the command
+    quoted, dashes = shlex.quote(request_id), "-- " if request_id.startswith("-") else ""
+    detail = (
+        f"{cause}; retry with --request-id {quoted}, which takes effect only once, or learn the final outcome with: "
+        f"vbcast settle {dashes}{quoted}"
+    )
     return failed.with_detail(detail, request_id=request_id)
 
 

@@ -69,7 +69,7 @@ class CoalescedSubmits:
         """Deliver the error of each failed transaction to its Deferred or Future."""
         ids: Sequence[str | None] = effect.request_ids or (None,) * len(effect.places)
         for place, name in zip(effect.places, ids, strict=True):
-            self.answer(self.waiting[place], effect.failure.error(name))
+            self.answer(self.waiting[place], effect.error(name))
 
 
 @attrs.define(eq=False)

@@ -16,7 +16,7 @@ from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue
 from txvbcast.client.session_driver import describe_holder, new_lease_id
-from txvbcast.errors import Committed, SubmissionError
+from txvbcast.errors import Committed, Settlement, SubmissionError
 from txvbcast.interfaces import ResourceManager
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -140,6 +140,19 @@ class AsyncKvCalls(ABC):
         Return None if the connected node has no record of the ID. That does not mean that the transaction was aborted.
         """
         return results.committed_or_none(await self._ask(results.ask_outcome(request_id), timeout))
+
+    async def settle(self, request_id: str, since: int | None = None, timeout: float = 5.0) -> Settlement:
+        """Find out for good whether a request was applied. If it was not, no attempt with its ID will be.
+
+        It is safe to repeat this call, also through another client. No resource manager sees it.
+
+        :param since: the ``since`` of the request's first OutcomeUnknown. Without it, the answer holds only while the
+            cluster remembers the ID.
+        :raises OutcomeUnknown: there is no answer. Unless the error has a ``code``, a later call may get one.
+        :raises BadRequest: the node is a witness, or a member runs version 0.7.0 or earlier.
+        """
+        with results.settling(request_id, since):
+            return results.settlement(await self._ask(results.settle(request_id, since), timeout))
 
     async def status(self, timeout: float = 5.0) -> dict[str, Any]:
         """Return the status of the connected node and of the cluster, like ``GET /v1/status``."""

@@ -10,11 +10,13 @@ from typing import Any, Union
 import msgspec
 
 from txvbcast.client.failures import CallFailure
+from txvbcast.errors import SubmissionError
 from txvbcast.wire.client_messages import (
     Changes,
     Items,
     LeaseLeft,
     Outcome,
+    Settled,
     Spans,
     Status,
     ToNode,
@@ -92,12 +94,18 @@ class DeliverFailed(msgspec.Struct, frozen=True):
 
     :ivar places: their offsets in the submission.
     :ivar request_ids: their request IDs if the outcome is unknown, otherwise empty.
+    :ivar since: if the outcome is unknown, a seq up to which no attempt has committed any of them.
     """
 
     ticket: int
     places: tuple[int, ...]
     failure: CallFailure
     request_ids: tuple[str, ...] = ()
+    since: int | None = None
+
+    def error(self, request_id: str | None) -> SubmissionError:
+        """Return the exception for one of the transactions, given its element of ``request_ids``."""
+        return self.failure.error(request_id, self.since)
 
 
 class DeliverResponse(msgspec.Struct, frozen=True):
@@ -145,7 +153,7 @@ class DeliverEvent(msgspec.Struct, frozen=True):
     event: Event
 
 
-Answer = Union[Values, Items, Outcome, Status, Changes, Spans, LeaseLeft, Work, VotesCast]
+Answer = Union[Values, Items, Outcome, Status, Changes, Spans, LeaseLeft, Work, VotesCast, Settled]
 Effect = Union[
     Dial, Close, Send, SetTimer, Using, AllRefused, DeliverCommitted, DeliverFailed, DeliverResponse,
     DeliverQueryFailed, DeliverEvent

@@ -71,7 +71,9 @@ class Queries:
 
     def _send(self, now_s: float, query: Query, link: NodeLink) -> None:
         if type(query.message) in _NEWER_QUERIES and link.newest < _NEWER_QUERIES[type(query.message)]:
-            self._fail(query, f"node {link.node_id} {_OLDER_VERSION}", FailureKind.ABORTED)
+            is_settlement = isinstance(query.message, wire.Settle)  # Aborted would seem to be its answer
+            kind = FailureKind.BAD_REQUEST if is_settlement else FailureKind.ABORTED
+            self._fail(query, f"node {link.node_id} {_OLDER_VERSION}", kind)
             return
         self._number += 1
         message: Any = msgspec.structs.replace(query.message, query=self._number)
@@ -140,7 +142,8 @@ class Queries:
             return
         query.asked -= 1
         if query.asked == 0 and self._open.pop(query.ticket, None) is not None:
-            self._out.append(DeliverQueryFailed(query.ticket, CallFailure(message.kind, message.reason)))
+            failure = CallFailure(message.kind, message.reason, code=message.code or "")
+            self._out.append(DeliverQueryFailed(query.ticket, failure))
 
     def on_no_quorum(self, now_s: float, link: NodeLink, message: wire.QueryFailed, has_other_node: bool) -> None:
         """Keep a query for another attempt after the node on ``link`` has rejected it for lack of a quorum.

@@ -286,6 +286,7 @@ class Client(LoopClient):
     get = deferred_call(LoopClient.get)
     items = deferred_call(LoopClient.items)
     outcome = deferred_call(LoopClient.outcome)
+    settle = deferred_call(LoopClient.settle)
     status = deferred_call(LoopClient.status)
     txn = deferred_call(LoopClient.txn)
     serve = deferred_call(LoopClient.serve)

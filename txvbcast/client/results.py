@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from reprlib import repr as shortened
 from typing import Any, cast, overload
 
 import attrs
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from txvbcast.client.effects import DeliverCommitted, DeliverFailed
-from txvbcast.errors import Committed, SubmissionError
+from txvbcast.client.failures import BadRequest, ClientClosed
+from txvbcast.errors import Committed, Settlement, SubmissionError, unsettled
 from txvbcast.wire import client_messages as wire
-from txvbcast.wire.arguments import text
+from txvbcast.wire.arguments import count, text
 
 #: The number of keys in one page of a listing.
 LISTING_KEYS = 1000
@@ -86,7 +89,7 @@ class Outcomes(Sequence[Committed | SubmissionError]):
         for index, (told, name) in sorted(self._failed.items()):
             key = id(told), name
             if key not in errors:
-                errors[key] = told.failure.error(name)
+                errors[key] = told.error(name)
             failures[index] = errors[key]
         return failures
 
@@ -110,7 +113,7 @@ class Outcomes(Sequence[Committed | SubmissionError]):
         failed = self._failed.get(index)
         if failed is not None:
             told, name = failed
-            return told.failure.error(name)
+            return told.error(name)
         if not self._sorted:
             self._runs.sort(key=lambda run: run.place)
             self._sorted = True
@@ -178,6 +181,31 @@ def ask_outcome(request_id: str) -> wire.AskOutcome:
     :raises TypeError: ``request_id`` is not a str.
     """
     return wire.AskOutcome(1, text("request_id", request_id))
+
+
+def settle(request_id: str, since: int | None) -> wire.Settle:
+    """Build the query that settles a request ID.
+
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: ``since`` is negative.
+    """
+    return wire.Settle(1, text("request_id", request_id), 1, UNSET if since is None else count("since", since))
+
+
+@contextmanager
+def settling(request_id: str, since: int | None) -> Iterator[None]:
+    """Convert the failure of the block's settlement to OutcomeUnknown, unless it is the application's mistake."""
+    try:
+        yield
+    except (BadRequest, ClientClosed):
+        raise
+    except SubmissionError as error:
+        raise unsettled(error, request_id, since) from None
+
+
+def settlement(settled: wire.Settled) -> Settlement:
+    """Convert the response to :func:`settle`."""
+    return Settlement(settled.applied, Committed(settled.seq, settled.index, settled.result) if settled.seq else None)
 
 
 def key_value(values: wire.Values) -> KeyValue | None:

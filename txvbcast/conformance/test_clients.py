@@ -16,7 +16,8 @@ from txvbcast.conformance.steps import switch_off
 from txvbcast.wire import client_messages as c
 from txvbcast.wire.client_messages import FailureKind, Value
 from txvbcast.wire.kv import decode_result, delete_payload, put_payload
-from txvbcast.wire.messages import Decide, Label, Mode, Propose, Read, ReadAt
+from txvbcast.wire.labels import SETTLEMENT
+from txvbcast.wire.messages import SETTLEMENTS_LEVEL, Decide, Label, Mode, Propose, Read, ReadAt
 
 _MISSING = Value(b"", 0)
 
@@ -97,6 +98,77 @@ class EvictionTests(ConformanceCase):
         client.send(c.Ping(5))
         self.assertGreater(client.expect(c.Pong, number=5).applied or 0, last)
         self.assertEqual(client.get("key", linearizable=True), Value(b"value", original.seq))
+
+
+def _settle(client: Client, request_id: str, **fields: int) -> int:
+    """Send a Settle, and return its query number."""
+    query = client.next_number()
+    client.send(c.Settle(query, request_id, REQUEST_TIMEOUT_MS, **fields))
+    return query
+
+
+class SettlementTests(ConformanceCase):
+    @checks("CLIENT-20", "CLIENT-21", "CLIENT-22")
+    def test_settlement_is_a_log_entry_that_excludes_later_attempts(self) -> None:
+        cluster = self.start_follower()
+        client, payload = cluster.client(), put_payload("key", b"value")
+
+        query = _settle(client, "name", since=1)
+
+        flight = cluster.master.expect(Propose).flight
+        self.assertEqual((flight.mode, flight.items), (Mode.BROADCAST, (b"",)))
+        self.assertEqual(flight.labels, (Label(1, SETTLEMENT, "name", since=1),))
+        client.expect(c.Settled, query=query, applied=False, seq=0)
+        client.expect(c.Settled, query=_settle(client, "name"), applied=False, seq=0)
+        for mode in Mode:
+            attempt = client.submit(payload, mode=mode, request_ids=("name",))
+            client.expect(c.Failed, batch=attempt.batch, kind=FailureKind.ABORTED, code="settled")
+        cluster.master.replicate(cluster.master.flight(payload, labels=(Label(1, "kv", "name"),)))
+        self.assertEqual(client.get("key", linearizable=True), _MISSING)
+        client.send(c.AskOutcome(query := client.next_number(), "name"))
+        client.expect(c.Outcome, query=query, seq=0)
+
+    @checks("CLIENT-20", "CLIENT-22")
+    def test_request_that_precedes_the_settlement_in_the_log_wins(self) -> None:
+        cluster = self.start_follower()
+        master, client = cluster.master, cluster.client()
+        order = master.append(master.flight(put_payload("key", b"value"), labels=(Label(1, "kv", "name"),)))
+
+        settled = client.expect(c.Settled, query=_settle(client, "name"), applied=True, seq=order.seq, index=0)
+
+        self.assertEqual(decode_result(settled.result).version, order.seq)
+
+    @checks("CLIENT-20", "CLIENT-21", "CLIENT-22")
+    def test_settled_number_leaves_lower_ones_open_and_one_below_the_floor_is_unknown(self) -> None:
+        client = self.start_follower().client()
+        client.expect(c.Settled, query=_settle(client, f"{client.session}#2"), applied=False)
+
+        _commit(client, put_payload("key", b"value"), first=1)
+        _commit(client, put_payload("key", b"value"), first=3, done=2)
+
+        query = _settle(client, f"{client.session}#1")
+        client.expect(c.QueryFailed, query=query, kind=FailureKind.OUTCOME_UNKNOWN, code="result-dropped")
+
+    @checks("CLIENT-22")
+    def test_request_whose_session_was_forgotten_is_unknown(self) -> None:
+        cluster = self.start_follower()
+        client, since = cluster.client(), cluster.master.log.last
+        _apply_requests(cluster, Label(1, "kv", "name"))
+        for first in range(5):
+            _apply_requests(cluster, *(Label(1, "kv", str(name)) for name in range(first, 10_000, 5)))
+
+        query = _settle(client, "name", since=since)
+
+        client.expect(c.QueryFailed, query=query, kind=FailureKind.OUTCOME_UNKNOWN, code="session-forgotten")
+
+    @checks("CLIENT-23")
+    def test_settlement_is_refused_below_its_feature_level(self) -> None:
+        cluster = self.start_follower(level=SETTLEMENTS_LEVEL - 1)
+        client = cluster.client()
+
+        client.expect(c.QueryFailed, query=_settle(client, "name"), kind=FailureKind.BAD_REQUEST)
+
+        cluster.master.expect_none(Propose)
 
 
 class TransactionTests(ConformanceCase):

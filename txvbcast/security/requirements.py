@@ -64,6 +64,11 @@ KEEP: Final = Requirement("`write` on one of the lease's keys", WRITE_SOME.check
 ASK_LEASE: Final = Requirement(f"{ANY.description}; to renew the lease, {KEEP.description}", ANY.check)
 ALARM: Final = _administrative(f"{ANY.description}; to raise or clear an alarm, {OPERATE.description}", ANY.check)
 OUTCOME: Final = Requirement(f"{ANY.description}; for another user's transaction, {WRITE_ALL.description}", ANY.check)
+SETTLE: Final = Requirement(
+    f"{ANY.description}, or {WRITE_ALL.description} without a key-value store; to learn that another user's "
+    f"transaction was applied, {WRITE_ALL.description}",
+    ANY.check,
+)
 RUN: Final = _administrative("`run` on the action", ANY.check)
 ANNOUNCE: Final = _administrative(
     f"`announce` on the member; for another caller's absence, {OPERATE.description}",
@@ -105,6 +110,16 @@ def check_transaction(access: Access, auth: AuthContext, payload: bytes, keys_of
         access.check(auth, Action.WRITE)
     else:
         check_operation(access, auth, decode_operation(payload), keys_of)
+
+
+def check_settlement(access: Access, auth: AuthContext, has_store: bool) -> None:
+    """Check that the caller may submit some transaction, which could take the same request ID as a settlement.
+
+    :param has_store: whether the node has a key-value store, to which every user may submit an empty transaction.
+    :raises Forbidden: if the caller lacks a required permission.
+    """
+    if not has_store:
+        access.check(auth, Action.WRITE)
 
 
 def check_operation(access: Access, auth: AuthContext, operation: Operation | Command | None, keys_of: KeysOf) -> None:

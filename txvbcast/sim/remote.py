@@ -142,7 +142,7 @@ class RemoteClient:
         for place, name in zip(effect.places, names, strict=True):
             outcome = self.outcomes[effect.ticket][place]
             outcome.request_id = outcome.request_id or name
-            self._answer(outcome, effect.failure.error(name))
+            self._answer(outcome, effect.error(name))
 
     def _answer(self, outcome: Outcome, answer: Committed | Exception) -> None:
         world = self._world

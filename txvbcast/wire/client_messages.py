@@ -619,6 +619,38 @@ class Outcome(msgspec.Struct, frozen=True):
     result: bytes
 
 
+class Settle(msgspec.Struct, frozen=True):
+    """Settles a request ID, which needs feature level 16. The response is :class:`Settled`.
+
+    :ivar query: the number that the client gives a query, which the responses echo.
+    :ivar request_id: the request ID to settle.
+    :ivar timeout_ms: the time after which the node fails the query.
+    :ivar since: a seq that was committed before the request's first attempt.
+    """
+
+    query: Positive
+    request_id: str
+    timeout_ms: Positive
+    since: Count | msgspec.UnsetType = msgspec.UNSET
+
+
+class Settled(msgspec.Struct, frozen=True):
+    """The response to :class:`Settle`.
+
+    :ivar query: the number that the client gives a query, which the responses echo.
+    :ivar applied: whether the request was applied. If not, no attempt of it will be.
+    :ivar seq: the seq of the request's log entry; 0 if it was not applied, or if its result cannot be given.
+    :ivar index: the request's index in that entry.
+    :ivar result: the request's result.
+    """
+
+    query: Positive
+    applied: bool
+    seq: Count = 0
+    index: Count = 0
+    result: bytes = b""
+
+
 class AskStatus(msgspec.Struct, frozen=True):
     """Requests the node's status, as ``GET /v1/status`` does. The response is :class:`Status`.
 
@@ -710,18 +742,23 @@ class QueryFailed(msgspec.Struct, frozen=True):
     :ivar query: the number that the client gives a query, which the responses echo.
     :ivar kind: the kind of failure.
     :ivar reason: a human-readable explanation.
+    :ivar code: for :class:`Settle`, the cause of an unknown outcome, as in :class:`Failed`.
     """
 
     query: Positive
     kind: FailureKind
     reason: str
+    code: str | msgspec.UnsetType = msgspec.UNSET
 
 
-Query = GetKeys | ListKeys | AskOutcome | AskStatus | Follow | AskChanges | ReadSpans | AskLease | AskWork | CastVotes
+Query = (
+    GetKeys | ListKeys | AskOutcome | AskStatus | Follow | AskChanges | ReadSpans | AskLease | AskWork | CastVotes
+    | Settle
+)  # fmt: skip
 ToNode = Union[ClientHello, Submit, Query, Unfollow, Ping]
 ToClient = Union[
     Welcome, Refused, Leaving, Pong, Committed, Failed, Values, Items, Outcome, Status, Following, Event, QueryFailed,
-    Changes, Spans, LeaseLeft, Work, VotesCast,
+    Changes, Spans, LeaseLeft, Work, VotesCast, Settled,
 ]  # fmt: skip
 ClientMessage = Union[ToNode, ToClient]
 
@@ -732,7 +769,7 @@ CLIENT_OPCODES: Final[dict[int, type[ClientMessage]]] = {
     150: GetKeys, 151: Values, 152: ListKeys, 153: Items, 154: AskOutcome, 155: Outcome, 156: AskStatus, 157: Status,
     158: Follow, 159: Unfollow, 160: Event, 161: QueryFailed, 162: Following,
     163: AskChanges, 164: Changes, 165: ReadSpans, 166: Spans, 167: AskLease, 168: LeaseLeft,
-    169: AskWork, 170: Work, 171: CastVotes, 172: VotesCast,
+    169: AskWork, 170: Work, 171: CastVotes, 172: VotesCast, 173: Settle, 174: Settled,
 }  # fmt: skip
 #: The highest message type number to assume for an older node that does not report one in its Welcome.
 FIRST_NEWEST: Final = 162

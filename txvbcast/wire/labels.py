@@ -25,6 +25,8 @@ CHECK_MARKER = "(corruption check)"
 #: A resource manager's **internal name** is this prefix followed by its name. The ports reject internal names, so a
 #: manager that receives a transaction under its internal name knows that a node created it.
 INTERNAL_PREFIX = "(internal)"
+#: The pseudo resource manager of a settlement, which only takes its request ID, so that no later attempt is applied.
+SETTLEMENT = INTERNAL_PREFIX + "(settlement)"
 
 #: The number in a request ID. It has at most 18 digits, so that it fits in a 63-bit integer.
 _NUMBER = re.compile("[1-9][0-9]{0,17}")

@@ -27,3 +27,4 @@ class FailureCode(StrEnum):
     ALREADY_APPLIED = "already-applied"
     SESSION_FORGOTTEN = "session-forgotten"
     NO_SPACE = "no-space"
+    SETTLED = "settled"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterable
+from contextlib import nullcontext
 from typing import Any
 
 from twisted.internet.task import Clock
@@ -16,9 +17,10 @@ from tests.api.native.test_protocol import FACTS, HELLO, submit
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.dashboard_login import OWN_SESSION
 from txvbcast.api.http.site import ApiRequest
-from txvbcast.api.native.permissions import REQUIREMENTS
+from txvbcast.api.native.permissions import REQUIREMENTS, check_query
 from txvbcast.api.native.queries import _READS
 from txvbcast.api.native.registry import ClientConnections
+from txvbcast.errors import Forbidden
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY, AuthContext, Trust
 from txvbcast.security.requirements import ANNOUNCE, INVITED, KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
@@ -42,6 +44,7 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/readyz"): ("/readyz", None),
     ("POST", "/v1/tx"): ("/v1/tx", {"rm": "kv", "payload_b64": base64.b64encode(put_payload("k", b"1")).decode()}),
     ("GET", "/v1/tx/<anything:request_id>"): ("/v1/tx/x", None),
+    ("POST", "/v1/settlements"): ("/v1/settlements", {"request_id": "x"}),
     ("GET", "/v1/kv"): ("/v1/kv?prefix=k", None),
     ("POST", "/v1/kv"): ("/v1/kv", {"then": [{"put": "k", "value": "1"}]}),
     ("GET", "/v1/kv/<anything:key>"): ("/v1/kv/k", None),
@@ -330,6 +333,7 @@ QUERIES = (
     m.AskChanges(1, "kv", "k", 0),
     m.AskLease(1, "kv", LEASE, True, 5000),
     m.AskOutcome(1, "x"),
+    m.Settle(1, "x", 5000),
     m.AskStatus(1),
     m.Follow(1),
     m.Unfollow(1),
@@ -376,6 +380,13 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
         self.assertEqual(self.failures(QUERIES, "elsewhere"), of_keys | serving)
         self.assertEqual(self.failures(QUERIES, "k"), serving)
         self.assertEqual(self.failures(QUERIES, "write"), set())
+
+    def test_settling_needs_the_permission_to_submit_something(self) -> None:
+        for role, has_store, is_allowed in ("k", True, True), ("k", False, False), ("write", False, True):
+            allow(self.node, role)
+            stores = {"kv": self.node.kv} if has_store else {}
+            with nullcontext() if is_allowed else self.assertRaises(Forbidden):
+                check_query(self.node.users, EVE, m.Settle(1, "x", 5000), stores)
 
     def test_read_only_transaction_needs_read_permission_on_its_keys(self) -> None:
         allow(self.node, "k")

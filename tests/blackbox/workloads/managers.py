@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
+from tests.blackbox.disturbance import Violation
 from tests.blackbox.lab import Lab, endpoint
 from tests.blackbox.ledger import DUMP, SOLD_TO, VETO, Ledger, LedgerFactory, Record, parse_records
 from tests.blackbox.ports import CALL_S, eventually
@@ -25,6 +26,7 @@ from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, encode_command
 
 _MANAGERS: Final = ("embedded", "external")
+_SETTLED: Final = ("settled as not applied", "settled as applied")
 #: Payloads are padded, so that the nodes and the external instances take snapshots.
 _PAYLOAD_BYTES: Final = 8192
 #: The number of keys in a sliced delete, the number that is written at a time, and the pause between two deletes.
@@ -56,7 +58,7 @@ class Managers(Workload):
             {"name": "external", "plugin": "program", "options": {"keep": "1MiB"}},
         ]
     }
-    required = (*_MANAGERS, "embedded vetoes", "external vetoes", "sliced entries", "contested seats")
+    required = (*_MANAGERS, "embedded vetoes", "external vetoes", "sliced entries", "contested seats", *_SETTLED)
     pause_s = 0.25
 
     def __init__(self, lab: Lab, seed: int) -> None:
@@ -83,7 +85,7 @@ class Managers(Workload):
         threading.Thread(target=serve, daemon=True).start()
 
     def steps(self) -> Iterable[Step]:
-        return [*(partial(self._submit_any, rm) for rm in _MANAGERS), self._slice, self._contest_seat]
+        return [*(partial(self._submit_any, rm) for rm in _MANAGERS), self._slice, self._contest_seat, self._settle]
 
     def _submit_any(self, rm: str) -> None:
         mode = self.rng.choice(("broadcast", "2pc", "3pc"))
@@ -111,7 +113,7 @@ class Managers(Workload):
             self.done["contested seats"] += 1
 
     def _buy(self, rm: str, name: str) -> None:
-        """Resubmit a purchase as the manual says. The first attempt is so short that its outcome is often unknown."""
+        """Resubmit a purchase until it is definite. The first attempt is so short that its outcome is often unknown."""
         for timeout_s in (0.02, 2.0, 2.0):
             client = self.ports.native(self.any_node())
             try:
@@ -123,6 +125,31 @@ class Managers(Workload):
                     continue
                 self._aborted.add(name)
             return
+
+    def _settle(self) -> None:
+        """Settle a request on one node while its attempt is sent to another. The ledgers must agree with the answer."""
+        rm, mode = self.rng.choice(_MANAGERS), self.rng.choice(("broadcast", "2pc", "3pc"))
+        name, lead_s = f"settled{next(self.numbers)}", self.rng.choice((-0.2, 0.0, 0.0, 0.2))
+
+        def submit() -> None:
+            time.sleep(max(0.0, -lead_s))
+            self._committed[rm][name] = self.ports.native(self.any_node()).submit(rm, name.encode(), mode, 2.0, name)
+
+        attempt = self._rivals.submit(submit)
+        time.sleep(max(0.0, lead_s))
+        try:
+            settlement = self.ports.native(self.any_node()).settle(name)
+        finally:
+            failure = attempt.exception()
+        if not settlement.applied:
+            self._aborted.add(name)
+        if settlement.committed and self._committed[rm].setdefault(name, settlement.committed).seq != (
+            settlement.committed.seq
+        ):
+            raise Violation(f"{name} was settled as {settlement}, but had committed as {self._committed[rm][name]}")
+        if settlement.applied and isinstance(failure, Aborted | NoQuorum | Overloaded):
+            raise Violation(f"{name} was settled as applied, but its only attempt had failed: {failure!r}")
+        self.done[_SETTLED[settlement.applied]] += 1
 
     def _slice(self) -> None:
         began_s = time.monotonic()

@@ -14,7 +14,7 @@ import msgspec
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX
-from txvbcast.wire.messages import Mode
+from txvbcast.wire.messages import INT64_MAX, Mode
 
 #: Maximum length of an absence's ``source``.
 SOURCE_CHARS_MAX = 64
@@ -40,6 +40,14 @@ class SubmitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mode: str = "broadcast"
     timeout_ms: TimeoutMs = TIMEOUT_MS_DEFAULT
     request_id: RequestId | None = None
+
+
+class SettleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of ``POST /v1/settlements``."""
+
+    request_id: RequestId
+    since: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
+    timeout_ms: TimeoutMs = TIMEOUT_MS_DEFAULT
 
 
 class InactiveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

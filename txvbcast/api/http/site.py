@@ -33,7 +33,7 @@ _QUOTED_CHARS_MAX: Final = 80
 
 #: The paths that count as client traffic, which is rejected under overload. All other paths are for operators, and are
 #: always served.
-_CLIENT_PATHS = (b"/v1/tx", b"/v1/kv", b"/v1/leases", b"/v1/events")
+_CLIENT_PATHS = (b"/v1/tx", b"/v1/settlements", b"/v1/kv", b"/v1/leases", b"/v1/events")
 
 _PROBLEM_KIND = b"application/problem+json"
 _SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS"})

@@ -12,7 +12,7 @@ from twisted.web.server import Request
 from txvbcast.api.http import parsing
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.site import auth_of
-from txvbcast.errors import Committed, SubmissionError
+from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError, unsettled
 from txvbcast.kv.service import RequestIdReused, check_limits
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
@@ -86,10 +86,11 @@ class Submitter:
         try:
             yield
         except SubmissionError as error:
-            problem = problem_from(error)
+            is_unknown = isinstance(error, OutcomeUnknown)
+            problem = problem_from(unsettled(error, request_id, None) if request_id and is_unknown else error)
             if request_id is not None:
                 problem.extensions["request_id"] = request_id
-            if error.code in (FailureCode.SESSION_FORGOTTEN, FailureCode.ALREADY_APPLIED):
+            if error.code in (FailureCode.SESSION_FORGOTTEN, FailureCode.ALREADY_APPLIED, FailureCode.SETTLED):
                 problem.extensions.update(code=error.code, applied=self.node.applied)
             raise problem from error
         except RequestIdReused as error:

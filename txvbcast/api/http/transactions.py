@@ -1,4 +1,4 @@
-"""The HTTP handlers for transactions of any resource manager, under ``/v1/tx``."""
+"""The HTTP handlers for transactions of any resource manager, under ``/v1/tx`` and ``/v1/settlements``."""
 
 from __future__ import annotations
 
@@ -9,21 +9,28 @@ from twisted.web.server import Request
 from txvbcast.api.http import parsing
 from txvbcast.api.http.large_responses import within_budget
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
-from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
-from txvbcast.errors import Committed
+from txvbcast.errors import Committed, SubmissionError
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watch_cursor import ENTRY
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
-from txvbcast.security.requirements import OUTCOME, TRANSACTION, check_manager, check_transaction
+from txvbcast.security.requirements import (
+    OUTCOME,
+    SETTLE,
+    TRANSACTION,
+    check_manager,
+    check_settlement,
+    check_transaction,
+)
 from txvbcast.security.visibility import Visibility
 
 
 class TransactionRequests:
-    """The handlers that submit transactions and look up their outcomes."""
+    """The handlers that submit transactions, and look up or settle their outcomes."""
 
     def __init__(self, node: AdminNode, kv: KeyValueService | None, submitter: Submitter, access: Access) -> None:
         self._node = node
@@ -65,6 +72,29 @@ class TransactionRequests:
                 {"request_id": request_id},
             )
         return await _respond_committed(request, committed, {"request_id": request_id, "outcome": "committed"})
+
+    @route("POST", "/v1/settlements", SETTLE)
+    async def settle(self, request: Request) -> bytes | None:
+        """Report that a request was applied, or make sure that it never will be."""
+        read_query(request.uri)
+        body, auth = read_body(body_of(request), parsing.SettleBody), auth_of(request)
+        check_settlement(self._access, auth, self._kv is not None)
+        user = Visibility(self._access, auth).limited_user
+        try:
+            settlement = await self._node.settle(body.request_id, body.timeout_ms / 1000, user, body.since)
+        except SubmissionError as error:
+            problem = problem_from(error)
+            problem.extensions["request_id"] = body.request_id
+            if error.code:
+                problem.extensions["code"] = error.code
+            raise problem from error
+        except ValueError as error:
+            is_witness = self._node.view.config.witness
+            raise Problem("bad-request", str(error), {"witness": True} if is_witness else None) from error
+        fields = {"request_id": body.request_id, "outcome": "committed" if settlement.applied else "aborted"}
+        if settlement.committed is None:
+            return respond(request, fields)
+        return await _respond_committed(request, settlement.committed, fields)
 
 
 async def _respond_committed(request: Request, committed: Committed, fields: dict[str, Any]) -> bytes | None:

@@ -13,10 +13,12 @@ from txvbcast.security.requirements import (
     NOTHING,
     OUTCOME,
     READ_KEYS,
+    SETTLE,
     WRITE_ALL,
     Requirement,
     check_operation,
     check_renewal,
+    check_settlement,
 )
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.key_names import range_of
@@ -30,6 +32,7 @@ REQUIREMENTS: Final[Mapping[type, Requirement]] = {
     m.AskChanges: READ_KEYS,
     m.AskLease: ASK_LEASE,
     m.AskOutcome: OUTCOME,
+    m.Settle: SETTLE,
     m.AskStatus: ANY,
     m.Follow: ANY,
     m.Unfollow: NOTHING,
@@ -57,6 +60,8 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
                 check_operation(access, auth, decode_operation(query.transaction), lambda lease: ())
         case m.AskLease(renews=True) if query.rm in stores:
             check_renewal(access, auth, stores[query.rm].lease_keys(query.lease))
+        case m.Settle():
+            check_settlement(access, auth, bool(stores))
 
 
 def held_permission(query: Any) -> tuple[Action | None, KeyRange] | None:

@@ -19,7 +19,7 @@ from txvbcast.security.permissions import ADMIN
 from txvbcast.wire.actions import ACTIONS_MANAGER
 from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.external_messages import state_manager
-from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, labels_of
+from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, SETTLEMENT, labels_of
 from txvbcast.wire.messages import Entry
 from txvbcast.wire.users import USERS_MANAGER
 
@@ -50,7 +50,7 @@ class BackupOrigin:
     @property
     def managers(self) -> set[str]:
         """The names of the resource managers that have data in the backup, except those that every node has."""
-        names = {part.partition(OF_TABLE)[0].removeprefix(INTERNAL_PREFIX) for part in self.parts}
+        names = {part.partition(OF_TABLE)[0].removeprefix(INTERNAL_PREFIX) for part in self.parts - {SETTLEMENT}}
         return names - {NOBODY, CHECK_MARKER, USERS_MANAGER, ACTIONS_MANAGER, *map(state_manager, names)}
 
     @classmethod

@@ -1,4 +1,4 @@
-"""Invariants 50 to 53: a veto is final, an abort is final, and a request is applied once.
+"""Invariants 50 to 53 and 57: a veto, an abort and a settlement are final, and a request is applied once.
 
 These checks know the callers' responses, the managers' calls and the request IDs in the log. They ask no node who its
 voters are, what is in doubt or what it remembers.
@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.interfaces import Tx
-from txvbcast.sim.bookings.history import Booking, BookingRequest, LogPosition, SeenVote, taken_by
+from txvbcast.sim.bookings.history import Booking, BookingRequest, LogPosition, SeenSettlement, SeenVote, taken_by
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
@@ -93,8 +94,11 @@ class BookingCheck(Watcher):
         for booking in request.applied:
             if all(attempt.has_failed for attempt in request.attempts if attempt.booking == booking):
                 self._fail("invariant 4: a transaction was applied, although it failed", request)
+        for settlement in request.settlements:
+            if not settlement.answer and not all(self._is_excused(request, settlement, seq) for seq in request.seqs):
+                self._fail("invariant 57: a request was settled as not applied, but was applied", request)
         last = request.attempts[-1]  # an abort ends the request
-        if not isinstance(last.answer, Aborted):
+        if not isinstance(last.answer, Aborted) or (request.settles and last.answer.code == FailureCode.SETTLED):
             return
         if request.seqs and self._ages.may_be_forgotten(request.request_id, request.seqs[0], last.ended_at_seq + 1):
             return  # to the nodes, it was a new request
@@ -106,6 +110,13 @@ class BookingCheck(Watcher):
         elif not any(cause in last.answer.reason for cause in _CAUSES_OF_ABORTS):
             self._fail("invariant 52: a request was aborted without a veto or a timeout", request)
 
+    def _is_excused(self, request: BookingRequest, settlement: SeenSettlement, applied_seq: int) -> bool:
+        """Return whether a forgotten session explains that a request which was applied is settled as not applied."""
+        may_be_forgotten = partial(self._ages.may_be_forgotten, request.request_id)
+        if may_be_forgotten(settlement.began_at_seq, applied_seq):  # the settlement came first
+            return True
+        return not settlement.has_since and may_be_forgotten(applied_seq, settlement.ended_at_seq + 1)
+
     def on_end(self) -> None:
         """Check each reported commit. An external manager may apply it long after the response."""
         for request in self.requests.values():
@@ -115,6 +126,9 @@ class BookingCheck(Watcher):
                 code = attempt.answer.code if isinstance(attempt.answer, OutcomeUnknown) else ""
                 if code == FailureCode.ALREADY_APPLIED and not request.seqs:
                     raise Violation(f"invariant 3: a request was reported as applied, but was not\n{request}")
+            for answer in (settlement.answer for settlement in request.settlements if settlement.answer):
+                if not request.seqs or (answer.committed is not None and answer.committed.seq not in request.seqs):
+                    raise Violation(f"invariant 57: a request was not applied as its settlement says\n{request}")
 
     def _fail(self, problem: str, *requests: BookingRequest) -> None:
         self.world.violated(Violation("\n".join([problem, *map(str, requests)])))

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
+from txvbcast.errors import Committed, OutcomeUnknown, Settlement, SubmissionError
 
 #: The names of the resource managers. Only the first one requires a vote.
 SEATS: Final = "seats"
@@ -88,11 +88,33 @@ class BookingAttempt:
         return f"through {self.via} at {self.began_s:.4f} s, timeout {self.timeout_s:g} s: {answer}"
 
 
+@attrs.frozen
+class SeenSettlement:
+    """A final outcome that a caller has received, from ``settle`` or for an attempt with a settled ID.
+
+    :ivar has_since: whether the call had the ``since`` of the request's first attempt.
+    :ivar began_at_seq: the number of committed entries at the time of the call.
+    :ivar ended_at_seq: the number of committed entries at the time of the answer.
+    """
+
+    answer: Settlement
+    via: str
+    has_since: bool
+    began_at_seq: int
+    ended_at_seq: int
+
+    def __str__(self) -> str:
+        since = "with" if self.has_since else "without"
+        return f"through {self.via} {since} since, from seq {self.began_at_seq} to {self.ended_at_seq}: {self.answer}"
+
+
 @attrs.define(eq=False)
 class BookingRequest:
     """A purchase or a payment, with all attempts at it.
 
     :ivar request_id: the ID, or None until the client has reported the one that it generated.
+    :ivar settles: whether its caller settles the ID after an unknown outcome, where others only resubmit.
+    :ivar since: a seq that was committed before the first attempt, or None until the caller has learned one.
     :ivar applied: the transactions that a manager has committed.
     :ivar is_finished: whether its caller has a definite result, and will not resubmit it.
     """
@@ -100,7 +122,10 @@ class BookingRequest:
     seat: int
     buyer: int
     request_id: str | None
+    settles: bool = False
+    since: int | None = None
     attempts: list[BookingAttempt] = attrs.field(factory=list)
+    settlements: list[SeenSettlement] = attrs.field(factory=list)
     votes: list[SeenVote] = attrs.field(factory=list)
     applied: dict[Booking, LogPosition] = attrs.field(factory=dict)
     is_finished: bool = False
@@ -113,6 +138,7 @@ class BookingRequest:
     def __str__(self) -> str:
         lines = [f"buyer {self.buyer}, seat {self.seat}, request ID {self.request_id}:"]
         lines += [f"attempt {offset} {attempt}" for offset, attempt in enumerate(self.attempts)]
+        lines += [f"settled {settlement}" for settlement in self.settlements]
         for flight in dict.fromkeys(vote.flight for vote in self.votes):
             votes = (f"node {vote.node_id} at {vote.at_s:.4f} s" for vote in self.votes if vote.flight == flight)
             lines.append(f"flight {flight} reached {', '.join(votes)}")

@@ -1,0 +1,67 @@
+"""``vbcast settle``: learn the final outcome of a request."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.cli.session import Command, CommandSession, Number, node_command, text_argument, to_ms
+from txvbcast.cli.submit import timeout_option, with_result
+
+
+def _failing_as_unknown(command: Command) -> Command:
+    """Give every failure except a usage error the exit code 4, because 1 and 3 say that a request had no effect."""
+
+    @functools.wraps(command)
+    def with_code(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return command(*args, **kwargs)
+        except CommandError as failed:
+            if failed.code is not ExitCode.USAGE:
+                failed.code = ExitCode.UNKNOWN
+            raise
+
+    return with_code  # type: ignore[return-value]
+
+
+@click.command()
+@click.argument("request_id", metavar="ID")
+@click.option(
+    "--since",
+    type=Number("a seq", least=0),
+    metavar="SEQ",
+    help="A seq that was committed before the request's first attempt. Without it, the answer holds only while the "
+    "cluster remembers the ID.",
+)
+@timeout_option
+@_failing_as_unknown
+@node_command
+def settle(session: CommandSession, request_id: str, since: int | None, timeout: float) -> ExitCode:
+    """Find out for good whether the request ID took effect.
+
+    If the request was not applied, this command makes sure that it never will be, and a new try needs a new ID. It is
+    safe to repeat, on any node.
+
+    Exit codes: 0 applied; 1 not applied; 2 usage error, or the node cannot settle requests; 4 no answer.
+    """
+    body = {"request_id": text_argument(request_id, "request ID"), "since": since, "timeout_ms": to_ms(timeout)}
+    try:
+        response = session.nodes.call(lambda api: api.send("POST", "/v1/settlements", body=body, wait_s=timeout))
+    except CommandError as failed:
+        if failed.kind != "not-found":
+            raise
+        detail = "cannot settle a request: the node runs version 0.7.0 or earlier; upgrade all members"
+        raise CommandError("bad-request", detail) from failed
+    document = response.to_json()
+    if response.field("outcome", str) == "aborted":
+        session.emit(document, "not applied, and it never will be; use a new ID for a new try")
+        return ExitCode.REFUSED
+    if "seq" in document:
+        text = f"applied as entry {response.field('seq', int)}, index {response.field('index', int)}"
+        session.emit(document, with_result(text, document))
+    else:
+        session.emit(document, "applied, but its result is no longer kept")
+    return ExitCode.DONE

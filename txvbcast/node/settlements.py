@@ -1,0 +1,81 @@
+"""Settle a request ID: learn that its transaction was applied, or make sure that it never will be.
+
+A **settlement** is a transaction without effect that takes the ID in the deduplication table. Whichever entry with the
+ID comes first in the log wins, so it does not matter where an attempt is waiting. See ``docs/protocol/clients.md``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import attrs
+from twisted.internet.defer import Deferred
+
+from txvbcast.errors import Aborted, OutcomeUnknown, Settlement
+from txvbcast.node.submissions import SubmissionHost, Submissions
+from txvbcast.runtime.clock import Clock
+from txvbcast.wire import arguments
+from txvbcast.wire.labels import SETTLEMENT
+from txvbcast.wire.messages import SETTLEMENTS_LEVEL, Mode
+from txvbcast.wire.problems import FailureCode
+
+
+@attrs.frozen
+class Settlements:
+    """Submits the settlements of one node's clients, and interprets the responses.
+
+    :param missing_level_reason: returns why the cluster has not reached a feature level, or an empty string.
+    """
+
+    _host: SubmissionHost
+    _submissions: Submissions
+    _clock: Clock
+    _missing_level_reason: Callable[[int], str]
+
+    def settle(
+        self, request_id: str, timeout_s: float = 5.0, user: str = "", since: int | None = None
+    ) -> Deferred[Settlement]:
+        """Settle a request ID.
+
+        :param user: the caller, if it may see only its own results.
+        :param since: a seq that was committed before the request's first attempt.
+        :returns: a Deferred that fires with the final outcome. It fails with ValueError on a witness and below
+            ``SETTLEMENTS_LEVEL``, and otherwise with OutcomeUnknown, Overloaded or NoQuorum, but never with Aborted.
+        :raises TypeError: an argument has the wrong type.
+        :raises ValueError: the timeout is not positive, or ``since`` is negative.
+        """
+        request_id, timeout_s = arguments.text("request_id", request_id), arguments.seconds("the timeout", timeout_s)
+        since = None if since is None else arguments.count("since", since)
+        return Deferred.fromCoroutine(self._settle(request_id, timeout_s, user, since))
+
+    async def _settle(self, request_id: str, timeout_s: float, user: str, since: int | None) -> Settlement:
+        if self._host.config.witness:
+            node_id = self._host.config.node_id
+            raise ValueError(f"cannot settle a request on node {node_id}, which is a witness; use another node")
+        if self._missing_level_reason(SETTLEMENTS_LEVEL):
+            timeout_s = await self._require_level(timeout_s)
+        if since is None and self._host.resource_managers.has_forgotten(request_id):
+            since = 0  # the ID would look new, although it is known not to be
+        try:
+            committed = await self._submissions.submit(
+                SETTLEMENT, b"", Mode.BROADCAST, timeout_s, request_id, user, since
+            )
+        except Aborted as error:
+            if error.code == FailureCode.SETTLED:
+                return Settlement(applied=False)
+            raise OutcomeUnknown(f"the settlement has failed: {error.reason}", error.who) from error
+        except OutcomeUnknown as error:
+            if error.code == FailureCode.ALREADY_APPLIED:
+                return Settlement(applied=True)
+            raise
+        return Settlement(applied=True, committed=committed)
+
+    async def _require_level(self, timeout_s: float) -> float:
+        """Check the feature level on a current log, which a node may lack after its start. Return the time left."""
+        deadline_s = self._clock.seconds() + timeout_s
+        await self._submissions.read_barrier(timeout_s)
+        if reason := self._missing_level_reason(SETTLEMENTS_LEVEL):
+            raise ValueError(f"cannot settle a request below feature level {SETTLEMENTS_LEVEL}: {reason}")
+        if (left_s := deadline_s - self._clock.seconds()) <= 0:
+            raise OutcomeUnknown("timed out while this node was catching up")
+        return left_s
