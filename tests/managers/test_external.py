@@ -15,7 +15,7 @@ from zope.interface import implementer
 
 from tests.cluster.ledger import flight_with, item
 from tests.core.samples import entry
-from txvbcast.client.external_manager import ExternalManagerRunner, offer_snapshot, send_snapshot
+from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUploader
 from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
 from txvbcast.core.base.states import OwnState
@@ -101,6 +101,7 @@ class ExternalClient:
         self.world = world
         self.journal = Journal()
         self.serving = ExternalManagerRunner(self.journal)
+        self.uploader = SnapshotUploader(self.serving, lambda: 200)
         self.registration: Any = None
         self.node = world.random.choice(world.nodes)
         self.answers: list[tuple[Tx, Any]] = []  # votes that the manager has not returned yet
@@ -123,6 +124,7 @@ class ExternalClient:
         self.journal.prepared.clear()
         self.journal.applied_seq = self.journal.applied[-1][0] if self.journal.applied else 0
         self.serving = ExternalManagerRunner(self.journal)
+        self.uploader = SnapshotUploader(self.serving, lambda: 200)
 
     def ask(self) -> bool:
         """Fetch work and do it. Return whether there was any."""
@@ -136,8 +138,8 @@ class ExternalClient:
             return False
         if self.world.is_safe or self.world.random.random() < 0.8:  # otherwise the connection drops
             self.answers += [(tx, self.serving.ask(tx)) for tx in self.serving.take(work)]
-            if work.state_above:
-                self.upload = self.upload_snapshot(work.state_above)
+            if upload := self.uploader.on_work(work):
+                self.upload = self.submit(upload)
         else:
             self.disconnect()
         return True
@@ -155,13 +157,8 @@ class ExternalClient:
             ballot = self.serving.ballot(votes)
             self.node.manager.cast(ballot.life, ballot.votes)
 
-    def upload_snapshot(self, keep_bytes: int) -> Iterator[None]:
-        """Upload a snapshot, yielding after each chunk so that other steps can interleave."""
-        chunks = yield from self.submit(offer_snapshot(self.serving, keep_bytes, 200))
-        yield from self.submit(send_snapshot(chunks))
-
     def submit(self, flow: Any) -> Iterator[Any]:
-        """Run a flow that submits transactions, yielding after each one."""
+        """Run a flow that submits transactions, yielding after each one so that other steps can interleave."""
         answer = None
         while True:
             try:

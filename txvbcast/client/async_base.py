@@ -185,10 +185,6 @@ class LoopClient(SessionDriver, AsyncKvCalls):
         """Create a Deferred or Future that calls ``on_cancel`` if it is cancelled."""
 
     @abstractmethod
-    def _answer(self, promise: Any, answer: object) -> None:
-        """Complete a Deferred or Future with a result or an exception, unless it was cancelled."""
-
-    @abstractmethod
     def _call_later(self, delay_s: float, call: Callable[[], None]) -> Callable[[], None]:
         """Schedule ``call`` in the loop's thread. Return a function that cancels it and is safe to call at any time."""
 

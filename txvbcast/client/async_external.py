@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any
 
-from txvbcast.client.external_manager import ExternalManagerRunner, next_work, offer_snapshot, send_snapshot
+from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUploader, next_work
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
@@ -20,7 +20,9 @@ class AsyncExternalManager:
 
     :param run: executes a multi-step operation (a generator from :mod:`txvbcast.client.recipes`).
     :param ask: sends a query to a node.
-    :param begin_task: runs a coroutine in the background.
+    :param begin_task: runs a coroutine in the background, and returns a function that cancels it.
+    :param promise: creates a Deferred or Future.
+    :param answer: completes a Deferred or Future with a result or an exception, unless it is complete.
     """
 
     def __init__(
@@ -28,27 +30,60 @@ class AsyncExternalManager:
         manager: ResourceManager,
         run: Callable[[Flow[Any]], Awaitable[Any]],
         ask: Callable[[QueryMessage, float | None], Awaitable[Any]],
-        begin_task: Callable[[Coroutine[Any, Any, None]], object],
+        begin_task: Callable[[Coroutine[Any, Any, None]], Callable[[], object]],
+        promise: Callable[[], Awaitable[Any]],
+        answer: Callable[[Any, object], None],
     ) -> None:
         self._runner = ExternalManagerRunner(manager)
         self._run = run
         self._ask = ask
         self._begin_task = begin_task
+        self._promise = promise
+        self._answer = answer
+        self._cancels: dict[Flow[Any], Callable[[], object]] = {}  # for the poll and the upload, while they run
+        self._work: Awaitable[wire.Work | None] | None = None
+        self._error: BaseException | None = None
 
     async def serve(self, payload_bytes_max: Callable[[], int]) -> None:
         """Fetch transactions and pass them to the resource manager to vote on or apply, until the client is closed."""
         runner = self._runner
+        uploader = SnapshotUploader(runner, payload_bytes_max)
         try:
-            while True:
-                work: wire.Work = await self._run(next_work(runner))
-                self._vote(runner.take(work))
-                if work.state_above:
-                    chunks = await self._run(offer_snapshot(runner, work.state_above, payload_bytes_max()))
-                    self._begin_task(_ignoring_failure(self._run(send_snapshot(chunks))))
+            while self._error is None:
+                self._work = self._promise()
+                self._start(next_work(runner))
+                if work := await self._work:
+                    self._vote(runner.take(work))
+                    if upload := uploader.on_work(work):
+                        self._start(upload)
+            raise self._error
         except ClientClosed:
             return
+        except GeneratorExit:  # the garbage collector is also closing the tasks, and their event loop may be gone
+            self._cancels.clear()
+            raise
         finally:
+            while self._cancels:
+                self._cancels.popitem()[1]()
             runner.release()
+
+    def _start(self, flow: Flow[wire.Work] | Flow[None]) -> None:
+        """Run a poll or an upload in the background. The poll's result, or an error of either, wakes :meth:`serve`."""
+        self._cancels[flow] = lambda: None
+        cancel = self._begin_task(self._run_and_wake(flow))
+        if flow in self._cancels:  # Twisted may have run it to its end
+            self._cancels[flow] = cancel
+
+    async def _run_and_wake(self, flow: Flow[Any]) -> None:
+        work = None
+        try:
+            work = await self._run(flow)
+        except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 - serve() raises it
+            self._error = self._error or error
+        finally:
+            flow.close()  # frees the snapshot, to which a traceback may still refer
+        if self._cancels.pop(flow, None) and (work or self._error):
+            self._answer(self._work, work)
 
     def _vote(self, asked: Iterable[Tx]) -> None:
         """Ask the resource manager to vote on each transaction.

@@ -56,6 +56,14 @@ class AsyncKvCalls(ABC):
         """Return the largest payload that the cluster accepts."""
 
     @abstractmethod
+    def _promise(self) -> Any:
+        """Create a Deferred or Future."""
+
+    @abstractmethod
+    def _answer(self, promise: Any, answer: object) -> None:
+        """Complete a Deferred or Future with a result or an exception, unless it was cancelled."""
+
+    @abstractmethod
     def _sleep(self, delay_s: float) -> Awaitable[Any]:
         """Return an awaitable that completes after ``delay_s`` seconds."""
 
@@ -228,7 +236,7 @@ class AsyncKvCalls(ABC):
         :raises BadRequest: the nodes have no such resource manager or do not enforce its ``required_mode``, or the
             state of ``manager`` does not match their log.
         """
-        runner = AsyncExternalManager(manager, self._run, self._ask, self._begin_task)
+        runner = AsyncExternalManager(manager, self._run, self._ask, self._begin_task, self._promise, self._answer)
         await runner.serve(self._payload_bytes_max)
 
     async def _run(self, flow: Flow[T]) -> T:

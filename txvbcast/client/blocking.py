@@ -11,12 +11,11 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from txvbcast.client import environment, recipes, results
+from txvbcast.client.blocking_external import BlockingExternalManager
 from txvbcast.client.blocking_io import BlockingDriver
 from txvbcast.client.blocking_kv import Lease, Lock, Watch
 from txvbcast.client.effects import Event
 from txvbcast.client.endpoints import host_and_port
-from txvbcast.client.external_manager import ExternalManagerRunner, next_work, offer_snapshot, send_snapshot
-from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import TxnResult, WatchCursor, checked
 from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
@@ -311,24 +310,7 @@ class Client:
         :raises BadRequest: the nodes have no such resource manager or do not enforce its ``required_mode``, or the
             state of ``manager`` does not match their log.
         """
-        runner = ExternalManagerRunner(manager)
-        try:
-            while True:
-                work = self.run(next_work(runner))
-                votes = [runner.vote(tx, runner.ask(tx)) for tx in runner.take(work)]
-                wanted = [vote for vote in votes if vote is not None]
-                if wanted:
-                    self._driver.ask(runner.ballot(wanted), None)
-                if work.state_above:
-                    self.run(
-                        send_snapshot(
-                            self.run(offer_snapshot(runner, work.state_above, self._driver.payload_bytes_max))
-                        )
-                    )
-        except ClientClosed:
-            return
-        finally:
-            runner.release()
+        BlockingExternalManager(manager, self._driver).serve()
 
     def run(self, flow: Flow[T]) -> T:
         """Run a multi-step operation from :mod:`txvbcast.client.recipes`, and return its result.

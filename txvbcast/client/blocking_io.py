@@ -14,8 +14,8 @@ import ssl
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import attrs
@@ -78,7 +78,7 @@ class _Waiter:
 
 
 @attrs.define(eq=False)
-class _PendingQuery:
+class PendingQuery:
     """A query that is waiting for its response."""
 
     answer: effects.Answer | SubmissionError | None = None
@@ -120,7 +120,7 @@ class BlockingDriver(SessionDriver):
         self._links: dict[int, _Link] = {}
         self._timer_s: float | None = None
         self._submissions: dict[int, Outcomes] = {}
-        self._queries: dict[int, _PendingQuery] = {}
+        self._queries: dict[int, PendingQuery] = {}
         self._refused = ""
         self._busy = False
 
@@ -178,20 +178,29 @@ class BlockingDriver(SessionDriver):
         self, rm: str, payloads: Sequence[bytes], mode: Mode | str, timeout: float, request_ids: Sequence[str] | None
     ) -> Outcomes:
         """Submit transactions, and wait until each has an outcome."""
+        with self.submitting(rm, payloads, mode, timeout, request_ids) as outcomes:
+            self.wait(lambda: outcomes.complete)
+        return outcomes
+
+    @contextmanager
+    def submitting(
+        self, rm: str, payloads: Sequence[bytes], mode: Mode | str, timeout: float, request_ids: Sequence[str] | None
+    ) -> Iterator[Outcomes]:
+        """Submit transactions without waiting. Their outcomes are filled in while any thread waits."""
         many = arguments.many_data("payloads", payloads)
-        outcomes = Outcomes(len(many))
-        with self._lock:
-            self._enter()
-            ticket = next(self._tickets)
-            self._submissions[ticket] = outcomes
-            try:
+        outcomes, ticket = Outcomes(len(many)), 0
+        try:
+            with self._lock:
+                self._enter()
+                ticket = next(self._tickets)
+                self._submissions[ticket] = outcomes
                 now_s = self._process_pending_input()
                 pending = self._session.submit(now_s, ticket, rm, many, arguments.mode(mode), timeout, request_ids)
                 self._run_effects(pending)
-                self._wait(lambda: outcomes.complete)
-            finally:
-                del self._submissions[ticket]
-        return outcomes
+            yield outcomes
+        finally:
+            with self._lock:
+                self._submissions.pop(ticket, None)
 
     def _deliver_committed(self, effect: effects.DeliverCommitted) -> None:
         outcomes = self._submissions.get(effect.ticket)
@@ -208,21 +217,36 @@ class BlockingDriver(SessionDriver):
 
         :raises SubmissionError: the query failed.
         """
-        query = _PendingQuery()
-        with self._lock:
-            self._enter()
-            ticket = next(self._tickets)
-            self._queries[ticket] = query
-            try:
-                self._run_effects(self._session.ask(self._process_pending_input(), ticket, message, timeout_s))
-                self._wait(lambda: query.answer is not None)
-            finally:
-                del self._queries[ticket]
-                if query.answer is None and not self._closed:  # the call was interrupted
-                    self._run_effects(self._session.forget(self._now_s(), ticket))
+        with self.asking(message, timeout_s) as query:
+            self.wait(lambda: query.answer is not None)
         if isinstance(query.answer, SubmissionError):
             raise query.answer
         return query.answer
+
+    @contextmanager
+    def asking(self, message: QueryMessage, timeout_s: float | None) -> Iterator[PendingQuery]:
+        """Send a query without waiting. Leaving the block cancels it if it has no response yet."""
+        query, ticket = PendingQuery(), 0
+        try:
+            with self._lock:
+                self._enter()
+                ticket = next(self._tickets)
+                self._queries[ticket] = query
+                self._run_effects(self._session.ask(self._process_pending_input(), ticket, message, timeout_s))
+            yield query
+        finally:
+            with self._lock:
+                if self._queries.pop(ticket, None) and query.answer is None and not self._closed:
+                    self._run_effects(self._session.forget(self._now_s(), ticket))
+
+    def wait(self, is_done: Callable[[], bool], until_s: float | None = None) -> bool:
+        """Block until ``is_done`` returns true or the time ``until_s`` is reached. Return False once closed.
+
+        Closing the client has then failed all outstanding requests.
+        """
+        with self._lock:
+            self._wait(lambda: self._closed or is_done(), until_s)
+            return not self._closed
 
     def _deliver_response(self, effect: effects.DeliverResponse) -> None:
         query = self._queries.get(effect.ticket)

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import enum
 import logging
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final
 
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.recipes import Flow, QueryStep, SleepStep, SubmitStep
-from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, Overloaded, reason_of
+from txvbcast.errors import (
+    Aborted,
+    Committed,
+    Forbidden,
+    NoQuorum,
+    OutcomeUnknown,
+    Overloaded,
+    SubmissionError,
+    reason_of,
+)
 from txvbcast.interfaces import IDatabaseResourceManager, Refused, ResourceManager, Tx
 from txvbcast.runtime.randomness import fresh_token
 from txvbcast.wire import arguments
@@ -20,9 +29,11 @@ from txvbcast.wire.external_messages import (
     Chunk,
     ExternalTx,
     Offer,
+    StateMessage,
     encode_state_message,
     state_manager,
 )
+from txvbcast.wire.problems import FailureCode
 
 log = logging.getLogger(__name__)
 
@@ -203,8 +214,8 @@ class ExternalManagerRunner:
 
     # --- snapshots ---------------------------------------------------------------------------------
 
-    def snapshot_chunks(self, sender: str, chunk_bytes: int) -> list[Chunk]:
-        """Take a snapshot of the manager, and split it into chunks.
+    def snapshot_chunks(self, sender: str, chunk_bytes: int) -> Iterator[Chunk]:
+        """Take a snapshot of the manager now, and return an iterator that copies one chunk at a time from it.
 
         :raises ValueError: the snapshot is empty or too large.
         """
@@ -214,11 +225,11 @@ class ExternalManagerRunner:
                 f"snapshot() of resource manager {self.rm} returned {len(state)} bytes, but must return 1 to "
                 f"{STATE_BYTES_MAX}: nodes hold the snapshot in memory for clients that have fallen too far behind"
             )
-        begins = range(0, len(state), chunk_bytes)
-        return [
-            Chunk(sender, position, self._applied, state[begin : begin + chunk_bytes], begin == begins[-1])
+        begins, seq = range(0, len(state), chunk_bytes), self._applied
+        return (
+            Chunk(sender, position, seq, state[begin : begin + chunk_bytes], begin == begins[-1])
             for position, begin in enumerate(begins)
-        ]
+        )
 
 
 def _tx(rm: str, external: ExternalTx) -> Tx:
@@ -253,40 +264,69 @@ def next_work(runner: ExternalManagerRunner) -> Flow[wire.Work]:
             return work
 
 
-def offer_snapshot(
-    runner: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int
-) -> Flow[Iterator[SubmitStep]]:
-    """Offer to upload a snapshot of the external resource manager.
+class SnapshotUploader:
+    """Uploads the snapshots that the nodes request from an external resource manager, one at a time.
 
-    Return an iterator over the submissions that upload the chunks. It is empty if the nodes decline the offer.
+    The client runs an upload beside its polls, and in the same thread. It must never wait for one, because the node may
+    have no room for the upload until this manager has voted.
+
+    :param payload_bytes_max: returns the largest payload that the cluster accepts.
     """
-    sender, rm = fresh_token(9), state_manager(runner.rm)
-    taken = yield from _submit_until_committed(
-        SubmitStep(rm, encode_state_message(Offer(sender, keep_bytes)), CHUNK_TIMEOUT_S, f"{sender}.offer")
-    )
-    if not taken.result:
-        return iter(())
-    overhead = len(encode_state_message(Chunk(sender, 1 << 30, 1 << 62, b"", True))) + 8
-    chunks = runner.snapshot_chunks(sender, max(1, min(CHUNK_BYTES, payload_bytes_max - overhead)))
-    return (SubmitStep(rm, encode_state_message(chunk), CHUNK_TIMEOUT_S, f"{sender}.{chunk.place}") for chunk in chunks)
 
+    def __init__(self, runner: ExternalManagerRunner, payload_bytes_max: Callable[[], int]) -> None:
+        self._runner = runner
+        self._payload_bytes_max = payload_bytes_max
+        self._requested_above = 0  # ``state_above`` of a request that has had no offer yet, or 0
+        self._is_running = False
 
-def send_snapshot(chunks: Iterator[SubmitStep]) -> Flow[None]:
-    """Submit the chunks of a snapshot in order, and stop early if the nodes reject one."""
-    for chunk in chunks:
-        taken = yield from _submit_until_committed(chunk)
-        if not taken.result:
+    def on_work(self, work: wire.Work) -> Flow[None] | None:
+        """Record the request for a snapshot in ``work``, if any. Return a recipe that the client must start, or None.
+
+        A node does not repeat its request, so one that arrives during an upload is answered after it. The recipe
+        raises the errors of ``snapshot()``, and those of an offer that no retry can resolve.
+        """
+        if not work.state_above:
+            return None
+        self._requested_above = work.state_above
+        if self._is_running:
+            return None
+        self._is_running = True
+        return self._answer_requests()
+
+    def _answer_requests(self) -> Flow[None]:
+        while self._requested_above:
+            keep_bytes, self._requested_above = self._requested_above, 0
+            yield from self._upload(keep_bytes)
+        self._is_running = False
+
+    def _upload(self, keep_bytes: int) -> Flow[None]:
+        sender = fresh_token(9)
+        if not (yield from self._submit(Offer(sender, keep_bytes), f"{sender}.offer")):
             return
-
-
-def _submit_until_committed(submission: SubmitStep) -> Flow[Committed]:
-    """Retry a submission until it is committed. Its request ID ensures that it is applied only once."""
-    while True:
+        overhead = len(encode_state_message(Chunk(sender, 1 << 30, 1 << 62, b"", True))) + 8
+        chunks = self._runner.snapshot_chunks(sender, max(1, min(CHUNK_BYTES, self._payload_bytes_max() - overhead)))
         try:
-            committed: Committed = yield submission
+            for chunk in chunks:
+                if not (yield from self._submit(chunk, f"{sender}.{chunk.place}")):
+                    return
         except ClientClosed:
             raise
-        except (NoQuorum, Overloaded, OutcomeUnknown):
+        except SubmissionError as error:
+            log.warning("abandoned the upload of a snapshot of resource manager %s: %s", self._runner.rm, error)
+
+    def _submit(self, message: StateMessage, request_id: str) -> Flow[bool]:
+        """Retry an offer or chunk until it is applied, once. Return False if the nodes have declined it."""
+        step = SubmitStep(state_manager(self._runner.rm), encode_state_message(message), CHUNK_TIMEOUT_S, request_id)
+        while True:
+            try:
+                committed: Committed = yield step
+            except (ClientClosed, Forbidden):
+                raise
+            except (Aborted, NoQuorum, Overloaded, OutcomeUnknown) as error:  # a timeout can also abort
+                if error.code in (FailureCode.ALREADY_APPLIED, FailureCode.RESULT_DROPPED):
+                    return True  # no retry can learn the result; if it was declined, so is the next chunk
+                if error.code == FailureCode.ID_REUSED:  # this process was reverted to a VM snapshot
+                    raise
+            else:
+                return bool(committed.result)
             yield SleepStep(RETRY_DELAY_S)
-        else:
-            return committed

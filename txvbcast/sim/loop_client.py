@@ -96,6 +96,8 @@ class SimLoopClient(LoopClient):
         return Deferred(lambda _: on_cancel())
 
     def _answer(self, promise: Deferred[Any], answer: object) -> None:
+        if promise.called:
+            return
         if isinstance(answer, Exception):
             promise.errback(answer)
         else:

@@ -1,0 +1,100 @@
+"""Snapshot uploads of an external resource manager on an overloaded node, in virtual time."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+from twisted.trial import unittest
+
+from txvbcast.config import LimitsConfig, ProtocolConfig
+from txvbcast.interfaces import Tx
+from txvbcast.managers.external.manager import ExternalManager
+from txvbcast.sim.client_links import ClientConditions, ClientLinks
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.loop_client import SimLoopClient
+from txvbcast.sim.watch import Watcher
+from txvbcast.sim.world import World
+from txvbcast.wire.messages import Mode
+
+PENDING_MAX, KEEP_BYTES, TIMEOUT_S = 5, 30_000, 5.0
+
+
+class Tally:
+    """A resource manager that counts its transactions, and has a snapshot of several chunks."""
+
+    name = "tally"
+
+    def __init__(self) -> None:
+        self.applied_seq = self.count = self.snapshots = 0
+
+    def prepare(self, tx: Tx) -> bool:
+        return True
+
+    def abort(self, tx: Tx) -> None: ...
+
+    def commit(self, tx: Tx) -> bytes:
+        self.count += 1
+        return b""
+
+    def snapshot(self) -> bytes:
+        self.snapshots += 1
+        return (b"%d" % self.count).ljust(1 << 20)
+
+    def restore(self, state: bytes, seq: int) -> None:
+        self.count = int(state)
+
+
+class Hosting(Watcher):
+    """Gives each node the node's side of :class:`Tally`."""
+
+    def on_world(self, world: Cluster) -> None:
+        super().on_world(world)
+        world.further_managers = self.make_managers
+
+    def make_managers(self) -> list[Any]:
+        self.manager = ExternalManager(Tally.name, KEEP_BYTES, waits=True)
+        return [self.manager, self.manager.state]
+
+
+class OverloadTests(unittest.SynchronousTestCase):
+    """Callers keep ``limits.pending`` voted transactions outstanding, and take each free place at once."""
+
+    def setUp(self) -> None:
+        self.links, hosting = ClientLinks(Random(1), ClientConditions()), Hosting()
+        config = attrs.evolve(ProtocolConfig(1, ()), limits=LimitsConfig(pending=PENDING_MAX))
+        self.world = World(1, 1, config=config, watchers=[hosting, self.links])
+        self.state = hosting.manager.state
+        self.results: Counter[str] = Counter()
+        self.world.run(2.0)
+
+    def start_instance(self, number: int) -> tuple[SimLoopClient, Tally]:
+        client, tally = SimLoopClient(number, self.links, self.links.addresses), Tally()
+        serving = Deferred.fromCoroutine(client.serve(tally))
+        self.addCleanup(self.assertNoResult, serving)
+        return client, tally
+
+    def start_callers(self) -> None:
+        for _ in range(PENDING_MAX):
+            self.call()
+
+    def call(self) -> None:
+        self.world.nodes[1].driver.submit(Tally.name, b"x", Mode.TWO_PHASE, TIMEOUT_S).addBoth(self.on_result)
+
+    def on_result(self, result: object) -> None:
+        kind = type(result.value if isinstance(result, Failure) else result).__name__
+        self.results[kind] += 1
+        self.world.clock.post(0.1 if kind == "Overloaded" else 0.0, self.call)
+
+    def test_instance_votes_while_its_offer_finds_no_room_and_the_full_backlog_recovers(self) -> None:
+        _, tally = self.start_instance(1)
+        self.start_callers()
+        self.world.run_until(lambda: self.state.is_full, TIMEOUT_S, "a full backlog")
+        self.assertEqual(tally.snapshots, 0)
+        self.world.run_until(lambda: tally.snapshots == 3, 4 * TIMEOUT_S, "further snapshots")
+        self.assertGreater(self.state.seq, 0)
+        self.assertEqual(self.results.keys(), {"Committed", "Overloaded"})

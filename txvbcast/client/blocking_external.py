@@ -1,0 +1,111 @@
+"""Run an external resource manager in one thread, which alternates between its votes and its snapshot uploads."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator
+from typing import Any
+
+import attrs
+
+from txvbcast.client.blocking_io import BlockingDriver
+from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUploader, next_work
+from txvbcast.client.failures import ClientClosed
+from txvbcast.client.recipes import Flow, QueryStep, RecipeStep, SleepStep, SubmitStep
+from txvbcast.errors import SubmissionError
+from txvbcast.interfaces import ResourceManager
+
+
+@attrs.frozen
+class _Wait:
+    """The condition under which a task can continue. ``until_s`` is set if that is a time."""
+
+    is_over: Callable[[], bool]
+    until_s: float | None = None
+
+
+_Task = Generator[_Wait, None, None]
+
+
+class BlockingExternalManager:
+    """The loop that serves one external resource manager in a blocking client.
+
+    The polls and the upload are two tasks of the calling thread, so the manager is never called from another one.
+    """
+
+    def __init__(self, manager: ResourceManager, driver: BlockingDriver) -> None:
+        self._runner = ExternalManagerRunner(manager)
+        self._driver = driver
+        self._tasks: dict[_Task, _Wait] = {}
+
+    def serve(self) -> None:
+        """Fetch transactions and pass them to the resource manager to vote on or apply, until the client is closed."""
+        try:
+            self._advance(self._task(self._poll()))
+            while self._wait():
+                for task, wait in tuple(self._tasks.items()):
+                    if wait.is_over():
+                        self._advance(task)
+        except ClientClosed:
+            return
+        finally:
+            for task in self._tasks:
+                task.close()
+            self._runner.release()
+
+    def _poll(self) -> Flow[None]:
+        runner = self._runner
+        uploader = SnapshotUploader(runner, lambda: self._driver.payload_bytes_max)
+        while True:
+            work = yield from next_work(runner)
+            votes = [runner.vote(tx, runner.ask(tx)) for tx in runner.take(work)]
+            if wanted := [vote for vote in votes if vote is not None]:
+                yield QueryStep(runner.ballot(wanted), None)
+            if upload := uploader.on_work(work):
+                self._advance(self._task(upload))
+
+    def _wait(self) -> bool:
+        """Wait until a task can continue. Return False if the client is closed."""
+        waits = tuple(self._tasks.values())
+        until_s = min((wait.until_s for wait in waits if wait.until_s is not None), default=None)
+        return self._driver.wait(lambda: any(wait.is_over() for wait in waits), until_s)
+
+    def _advance(self, task: _Task) -> None:
+        if (wait := next(task, None)) is None:
+            self._tasks.pop(task, None)
+        else:
+            self._tasks[task] = wait
+
+    def _task(self, flow: Flow[None]) -> _Task:
+        """Run a recipe like :func:`txvbcast.client.recipes.run`, but yield instead of blocking."""
+        answer: Any = None
+        error: SubmissionError | None = None
+        while True:
+            try:
+                step = flow.send(answer) if error is None else flow.throw(error)
+            except StopIteration:
+                return
+            answer = error = None
+            try:
+                answer = yield from self._execute(step)
+            except SubmissionError as failure:
+                error = failure
+
+    def _execute(self, step: RecipeStep) -> Generator[_Wait, None, object]:
+        outcome: object = None
+        if isinstance(step, SleepStep):
+            until_s = time.monotonic() + step.delay_s
+            yield _Wait(lambda: time.monotonic() >= until_s, until_s)
+        elif isinstance(step, SubmitStep):
+            ids = None if step.request_id is None else [step.request_id]
+            with self._driver.submitting(step.rm, [step.payload], step.mode, step.timeout_s, ids) as outcomes:
+                yield _Wait(lambda: outcomes.complete)
+            outcome = outcomes[0]
+        else:
+            assert isinstance(step, QueryStep)
+            with self._driver.asking(step.message, step.timeout_s) as query:
+                yield _Wait(lambda: query.answer is not None)
+            outcome = query.answer
+        if isinstance(outcome, SubmissionError):
+            raise outcome
+        return outcome
