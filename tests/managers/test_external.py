@@ -19,7 +19,7 @@ from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUplo
 from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
 from txvbcast.core.base.states import OwnState
-from txvbcast.errors import Committed, ConfigError
+from txvbcast.errors import Aborted, Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.managers import loader
 from txvbcast.managers.external import work as external_work
@@ -27,9 +27,10 @@ from txvbcast.managers.external.grace import GRACE_S, ReturnGrace
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.managers.resource_managers import ResourceManagers
-from txvbcast.wire.client_messages import AskWork, ProgramVote
-from txvbcast.wire.external_messages import state_manager
+from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
+from txvbcast.wire.external_messages import Chunk, decode_state_message, state_manager
 from txvbcast.wire.messages import Flight, Mode, Refusal
+from txvbcast.wire.problems import FailureCode
 
 #: The number of random runs, and of steps in each.
 SEEDS, STEPS = 100, 300
@@ -273,6 +274,44 @@ class ServingTests(unittest.TestCase):
                 raise
             given += world.nodes[0].manager.state.seq > 0
         self.assertGreater(given, SEEDS // 2)
+
+
+class UploaderTests(unittest.SynchronousTestCase):
+    """An upload whose steps the test answers. Its client has applied the entries up to seq 2."""
+
+    def setUp(self) -> None:
+        self.journal = Journal()
+        self.journal.applied_seq, self.journal.applied = 2, [[1, 0], [2, 0]]
+        self.runner = ExternalManagerRunner(self.journal)
+        self.upload = SnapshotUploader(self.runner, lambda: 1).on_work(Work(1, "life", 2, state_above=KEEP_BYTES))
+        next(self.upload)
+
+    def accept(self) -> Chunk:
+        """Accept the offer or the latest chunk, and return the next chunk."""
+        return decode_state_message(self.upload.send(Committed(1, 0, b"1")).payload)
+
+    def restore(self) -> None:
+        self.runner.take(Work(1, "other life", 2, state_seq=9, pieces=(b"[[9, 0]]",)))
+
+    def finish(self, *chunks: Chunk) -> tuple[set[int], bytes]:
+        """Accept the remaining chunks. Return the seqs and the data of all."""
+        while not chunks[-1].is_last:
+            chunks += (self.accept(),)
+        return {chunk.seq for chunk in chunks}, b"".join(chunk.data for chunk in chunks)
+
+    def test_restore_before_the_offer_is_accepted_uploads_the_restored_state(self) -> None:
+        self.restore()
+        self.assertEqual(self.finish(self.accept()), ({9}, b"[[9, 0]]"))
+
+    def test_restore_between_chunks_changes_neither_their_data_nor_their_seq(self) -> None:
+        first = self.accept()
+        self.restore()
+        self.assertEqual(self.finish(first), ({2}, b"[[1, 0], [2, 0]]"))
+
+    def test_reverted_client_abandons_a_chunk_whose_id_it_has_used(self) -> None:
+        self.accept()
+        with self.assertLogs("txvbcast.client.external_manager", "WARNING"):
+            self.assertRaises(StopIteration, self.upload.throw, Aborted("reused").with_code(FailureCode.ID_REUSED))
 
 
 class RevertTests(unittest.SynchronousTestCase):
