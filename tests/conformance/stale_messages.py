@@ -63,6 +63,8 @@ STALE_MESSAGE_CASES = {
     "CLIENT-17": "test_session_with_many_requests_gives_up_only_its_own",
     "CLIENT-18": "test_resend_is_refused_once_its_session_is_forgotten",
     "CLIENT-19": "test_resend_is_refused_once_its_session_is_forgotten",
+    "CLIENT-21": "test_settlement_is_a_log_entry_that_excludes_later_attempts",
+    "CLIENT-22": "test_settlement_is_a_log_entry_that_excludes_later_attempts",
     "INPUT-3": "test_connection_that_does_not_begin_with_exactly_one_hello_is_closed",
     "INPUT-5": "test_messages_of_a_deposed_master_have_no_effect",
     "INPUT-7": "test_entries_of_another_fetch_or_after_a_gap_are_not_appended",
@@ -88,7 +90,7 @@ OTHER_MUSTS = {
         "SNAP": (1, 3, 5, 6),
         "MEMB": (1, 2, 3, 4, 5, 6, 8, 9),
         "REVERT": (3, 5, 6, 7, 9, 10, 11, 13, 14, 16),
-        "CLIENT": (1, 2, 3, 4, 5, 7, 8, 10, 11, 13, 14, 16),
+        "CLIENT": (1, 2, 3, 4, 5, 7, 8, 10, 11, 13, 14, 16, 20, 23),
         "INPUT": (1, 2, 4, 6, 9),
     }.items()
     for number in numbers

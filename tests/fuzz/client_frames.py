@@ -38,6 +38,7 @@ from txvbcast.wire.client_messages import (
     Query,
     QueryFailed,
     Refused,
+    Settled,
     Status,
     Submit,
     Values,
@@ -58,6 +59,7 @@ PORT_INFO: Final = PortInfo(
 _HELLO: Final = CLIENT_TYPICAL["ClientHello"]
 _TO_CLIENTS: Final = (
     Welcome, Refused, Leaving, Pong, Committed, Failed, Values, Items, Outcome, Status, Following, Event, QueryFailed,
+    Settled,
 )  # fmt: skip
 
 

@@ -162,6 +162,12 @@ class Access(Protocol):
         :raises Forbidden: if the caller has no permissions.
         """
 
+    def check_current(self, auth: AuthContext) -> None:
+        """Require that this node's users are recent enough to accept a write from the caller.
+
+        :raises NoQuorum: if they are outdated.
+        """
+
     def hold(
         self, auth: AuthContext, action: Action | None, key_range: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
@@ -228,6 +234,9 @@ class Open:
         """Permit every announcement."""
 
     def check_known(self, auth: AuthContext) -> None:
+        """Accept every caller."""
+
+    def check_current(self, auth: AuthContext) -> None:
         """Accept every caller."""
 
     def hold(

@@ -117,7 +117,9 @@ def check_settlement(access: Access, auth: AuthContext, has_store: bool) -> None
 
     :param has_store: whether the node has a key-value store, to which every user may submit an empty transaction.
     :raises Forbidden: if the caller lacks a required permission.
+    :raises NoQuorum: if this node's users are outdated.
     """
+    access.check_current(auth)
     if not has_store:
         access.check(auth, Action.WRITE)
 

@@ -299,6 +299,14 @@ class Users:
         if not self._has_all(auth) and not self._granted(auth):
             raise self._deny(auth, None, None)
 
+    def check_current(self, auth: AuthContext) -> None:
+        """Require that this node's users are recent enough to accept a write from the caller.
+
+        :raises NoQuorum: if they are outdated.
+        """
+        if self._is_in_doubt(auth, Action.WRITE):
+            raise NoQuorum(_BEHIND)
+
     def hold(
         self, auth: AuthContext, action: Action | None, key_range: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
