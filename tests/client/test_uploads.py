@@ -21,6 +21,7 @@ from txvbcast.client import external_manager
 from txvbcast.config import PluginConfig
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
 from txvbcast.interfaces import Tx
+from txvbcast.managers.external import upload_monitor
 from txvbcast.node.submissions import Submissions
 from txvbcast.wire.external_messages import CHUNK_BYTES, Offer, decode_state_message, state_manager
 from txvbcast.wire.problems import FailureCode
@@ -280,6 +281,24 @@ class AsyncioUploadTests(UploadChecks, UploadCase, SingleNodeCase):
 @extended
 class BlockingUploadTests(UploadChecks, UploadCase, SingleNodeCase):
     flavour = "blocking"
+
+    async def test_node_lets_another_instance_take_over_an_upload_that_ended_on_a_full_backlog(self) -> None:
+        self.patch(upload_monitor, "UPLOAD_CHECK_S", 0.05)
+        await self.begin()
+        self.obstacles[1] = None
+        await self.stop_at(OFFER)
+        while not self.manager.state.is_full:
+            await self.commit(LARGE)
+        del self.obstacles[OFFER]
+        self.held.pop()()
+        await self.until(lambda: 1 in self.reached)
+        await self.call(self.instance.close)
+        self.obstacles.clear()
+        self.tally = Tally()
+        await self.serve(self.tally)
+        await self.until(lambda: not self.manager.state.is_full)
+        await self.commit(LARGE, 3)
+        await self.check_snapshot()
 
 
 class FailoverChecks:

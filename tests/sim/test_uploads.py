@@ -8,12 +8,15 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
 from txvbcast.managers.external.manager import ExternalManager
+from txvbcast.managers.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
+from txvbcast.managers.external.upload_monitor import UPLOAD_CHECK_S, UploadMonitor
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.loop_client import SimLoopClient
@@ -69,6 +72,7 @@ class OverloadTests(unittest.SynchronousTestCase):
         config = attrs.evolve(ProtocolConfig(1, ()), limits=LimitsConfig(pending=PENDING_MAX))
         self.world = World(1, 1, config=config, watchers=[hosting, self.links])
         self.state = hosting.manager.state
+        UploadMonitor([self.state], self.world.nodes[1].clock)
         self.results: Counter[str] = Counter()
         self.world.run(2.0)
 
@@ -98,3 +102,45 @@ class OverloadTests(unittest.SynchronousTestCase):
         self.world.run_until(lambda: tally.snapshots == 3, 4 * TIMEOUT_S, "further snapshots")
         self.assertGreater(self.state.seq, 0)
         self.assertEqual(self.results.keys(), {"Committed", "Overloaded"})
+
+    def abandon_upload(self, number: int) -> None:
+        """Start an instance, and kill it when the nodes have accepted its offer."""
+        client, tally = self.start_instance(number)
+        self.world.run_until(lambda: tally.snapshots, 60.0, "an accepted offer")
+        client.kill()
+
+    def test_full_backlog_recovers_after_its_uploader_has_died(self) -> None:
+        self.start_callers()
+        self.abandon_upload(1)
+        self.assertTrue(self.state.is_full)
+        self.start_instance(2)
+        self.world.run_until(lambda: self.state.seq, 60.0, "a snapshot")
+        committed = self.results["Committed"]
+        self.world.run_until(lambda: self.results["Committed"] > committed, 60.0, "a commit")
+
+    def test_backlog_recovers_again_after_each_completed_upload(self) -> None:
+        self.start_callers()
+        for number in range(STALLED_UPLOADS_MAX + 1):
+            self.abandon_upload(2 * number)
+            client, _ = self.start_instance(2 * number + 1)
+            self.world.run_until(lambda before=self.state.seq: self.state.seq > before, 60.0, "a snapshot")
+            client.kill()
+
+    def test_backlog_stays_bounded_if_every_uploader_dies(self) -> None:
+        self.start_callers()
+        for number in range(STALLED_UPLOADS_MAX + 1):
+            self.abandon_upload(number)
+        kept_bytes = self.state.kept_bytes
+        self.start_instance(100)
+        self.world.run(60.0)
+        self.assertEqual(self.state.kept_bytes, kept_bytes)
+        self.assertLess(kept_bytes, (FULL_FACTOR + STALLED_UPLOADS_MAX + 1) * KEEP_BYTES)
+
+    def test_backlog_stays_full_while_a_slow_upload_makes_progress(self) -> None:
+        self.start_callers()
+        client, tally = self.start_instance(1)
+        self.world.run_until(lambda: tally.snapshots, 60.0, "an accepted offer")
+        kept_bytes, submit = self.state.kept_bytes, client.submit
+        client.submit = lambda *args: deferLater(client.clock, 0.9 * UPLOAD_CHECK_S, submit, *args)
+        self.world.run_until(lambda: self.state.seq or self.state.kept_bytes > kept_bytes, 60.0, "a snapshot")
+        self.assertEqual((self.state.seq > 0, tally.snapshots), (True, 1))

@@ -16,6 +16,9 @@ from txvbcast.wire.external_messages import STATE_BYTES_MAX, Chunk, Offer, decod
 UPLOAD_GRACE_FACTOR: Final = 1
 #: New transactions are rejected once the backlog exceeds this multiple of ``keep_bytes``.
 FULL_FACTOR: Final = 4
+#: The number of stalled uploads in a row for which a full backlog may grow on. Without a limit, clients that always die
+#: during their upload would exhaust the nodes' memory. The value is a rough choice.
+STALLED_UPLOADS_MAX: Final = 3
 
 _ACCEPTED: Final = b"1"
 _NOT_WANTED: Final = b""
@@ -59,6 +62,9 @@ class ExternalSnapshot:
         self._incoming_seq = 0
         self._incoming: list[bytes] = []
         self._changed: dict[str, SnapshotRow | None] = {}
+        # These two are local to this node, so they must not affect what is applied.
+        self._checked_progress = ("", 0)
+        self._stalled: set[str] = set()  # the uploads that have stalled on a full backlog since the last snapshot
 
     @property
     def kept_bytes(self) -> int:
@@ -81,8 +87,19 @@ class ExternalSnapshot:
 
     @property
     def is_full(self) -> bool:
-        """Whether the backlog is so large that new transactions should be rejected."""
-        return self.kept_bytes > FULL_FACTOR * self.keep_bytes
+        """Whether the backlog is so large that new transactions should be rejected.
+
+        Only new transactions can make an upload late, so a stalled one admits them until another client may take over.
+        """
+        is_over_limit = self.kept_bytes > FULL_FACTOR * self.keep_bytes
+        return is_over_limit and (self._uploader not in self._stalled or self.is_wanted(self.keep_bytes))
+
+    def check_progress(self) -> None:
+        """Mark the current upload as stalled if it keeps the backlog full, and has not grown since the last call."""
+        before, self._checked_progress = self._checked_progress, (self._uploader, len(self._incoming))
+        is_blocking = self.is_full and not self.is_wanted(self.keep_bytes)
+        if is_blocking and before == self._checked_progress and len(self._stalled) < STALLED_UPLOADS_MAX:
+            self._stalled.add(self._uploader)
 
     # --- IResourceManager ---
 
@@ -133,6 +150,7 @@ class ExternalSnapshot:
         self.seq, self.chunks, self._incoming = self._incoming_seq, self._incoming, []
         self._changed |= {_key("state", index): SnapshotRow(self.seq, data) for index, data in enumerate(self.chunks)}
         self._changed[_UPLOADER_KEY], self._uploader = None, ""
+        self._stalled.clear()
 
     def _forget(self, which: str, chunks: list[bytes]) -> None:
         self._changed |= dict.fromkeys(_key(which, index) for index in range(len(chunks)))
@@ -166,6 +184,7 @@ class ExternalSnapshot:
         self._incoming_seq, self._incoming = _chunks("coming", rows)
         self.seq, self.chunks = _chunks("state", rows)
         self._changed = {}
+        self._stalled.clear()
         self.applied_seq = seq
 
 

@@ -12,6 +12,7 @@ from twisted.python.failure import Failure
 
 from txvbcast.errors import Committed
 from txvbcast.managers.external.grace import ReturnGrace
+from txvbcast.managers.external.upload_monitor import UploadMonitor
 from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import PAYMENTS, SEATS
 from txvbcast.sim.bookings.managers import BookingManager, ExternalSeats, SeatStore
@@ -89,6 +90,7 @@ class ManagerCopies(Watcher):
             elif isinstance(manager, ExternalSeats):
                 driver = node.driver
                 self._graces[node] = ReturnGrace([manager.votes], driver.events, node.clock, driver.view.state)
+                UploadMonitor([manager.state], node.clock)  # it ends with the node's clock
                 if node.node_id not in self._instances:
                     self._start(node.node_id, BookingManager(SEATS, self._check))
 

@@ -1,0 +1,32 @@
+"""Detect stalled snapshot uploads, which could otherwise keep an external resource manager's backlog full for ever."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from txvbcast.managers.external.snapshot import ExternalSnapshot
+from txvbcast.runtime.clock import Clock, Timer
+
+#: An upload has stalled if it adds no chunk between two checks. A longer interval rejects transactions for longer after
+#: an uploader has died. A shorter one lets other clients take over a slow upload. The value is a rough choice.
+UPLOAD_CHECK_S: Final = 5.0
+
+
+class UploadMonitor:
+    """Periodically checks the progress of the uploads to ``snapshots``."""
+
+    def __init__(self, snapshots: Sequence[ExternalSnapshot], clock: Clock) -> None:
+        self._snapshots = snapshots
+        self._clock = clock
+        self._timer: Timer | None = clock.callLater(UPLOAD_CHECK_S, self._check) if snapshots else None
+
+    def stop(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+
+    def _check(self) -> None:
+        self._timer = self._clock.callLater(UPLOAD_CHECK_S, self._check)
+        for snapshot in self._snapshots:
+            snapshot.check_progress()
