@@ -14,9 +14,10 @@ from twisted.trial import unittest
 
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
+from txvbcast.managers.external import upload_monitor
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
-from txvbcast.managers.external.upload_monitor import UPLOAD_CHECK_S, UploadMonitor
+from txvbcast.managers.external.upload_monitor import UploadMonitor
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.loop_client import SimLoopClient
@@ -68,6 +69,8 @@ class OverloadTests(unittest.SynchronousTestCase):
     """Callers keep ``limits.pending`` voted transactions outstanding, and take each free place at once."""
 
     def setUp(self) -> None:
+        self.usual_check_s, self.check_s = upload_monitor.UPLOAD_CHECK_S, 5.0
+        self.patch(upload_monitor, "UPLOAD_CHECK_S", self.check_s)
         self.links, hosting = ClientLinks(Random(1), ClientConditions()), Hosting()
         config = attrs.evolve(ProtocolConfig(1, ()), limits=LimitsConfig(pending=PENDING_MAX))
         self.world = World(1, 1, config=config, watchers=[hosting, self.links])
@@ -136,11 +139,19 @@ class OverloadTests(unittest.SynchronousTestCase):
         self.assertEqual(self.state.kept_bytes, kept_bytes)
         self.assertLess(kept_bytes, (FULL_FACTOR + STALLED_UPLOADS_MAX + 1) * KEEP_BYTES)
 
+    def test_upload_is_not_taken_over_during_a_snapshot_call_of_two_minutes(self) -> None:
+        self.patch(upload_monitor, "UPLOAD_CHECK_S", self.usual_check_s)
+        self.start_callers()
+        self.abandon_upload(1)  # the node cannot tell this from a call that has not returned
+        self.call = lambda: None
+        self.world.run(120.0)
+        self.assertTrue(self.state.is_full)
+
     def test_backlog_stays_full_while_a_slow_upload_makes_progress(self) -> None:
         self.start_callers()
         client, tally = self.start_instance(1)
         self.world.run_until(lambda: tally.snapshots, 60.0, "an accepted offer")
         kept_bytes, submit = self.state.kept_bytes, client.submit
-        client.submit = lambda *args: deferLater(client.clock, 0.9 * UPLOAD_CHECK_S, submit, *args)
+        client.submit = lambda *args: deferLater(client.clock, 0.9 * self.check_s, submit, *args)
         self.world.run_until(lambda: self.state.seq or self.state.kept_bytes > kept_bytes, 60.0, "a snapshot")
         self.assertEqual((self.state.seq > 0, tally.snapshots), (True, 1))

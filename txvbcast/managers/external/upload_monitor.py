@@ -8,9 +8,9 @@ from typing import Final
 from txvbcast.managers.external.snapshot import ExternalSnapshot
 from txvbcast.runtime.clock import Clock, Timer
 
-#: An upload has stalled if it adds no chunk between two checks. A longer interval rejects transactions for longer after
-#: an uploader has died. A shorter one lets other clients take over a slow upload. The value is a rough choice.
-UPLOAD_CHECK_S: Final = 5.0
+#: An upload has stalled if it adds no chunk between two checks. No chunk arrives during the uploader's ``snapshot()``,
+#: so the interval must be far longer than any such call. Otherwise a healthy upload would be taken over.
+UPLOAD_CHECK_S: Final = 300.0
 
 
 class UploadMonitor:
