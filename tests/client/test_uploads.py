@@ -268,6 +268,16 @@ class TwistedUploadTests(UploadChecks, UploadCase, SingleNodeCase):
 class AsyncioUploadTests(UploadChecks, UploadCase, SingleNodeCase):
     flavour = "asyncio"
 
+    async def test_cancellation_inside_the_snapshot_method_ends_serving(self) -> None:
+        def snapshot() -> bytes:
+            raise asyncio.CancelledError
+
+        await self.begin()
+        await self.stop_at(OFFER)
+        self.tally.snapshot = snapshot
+        self.make_room()
+        await self.serving.addBoth(lambda failure: self.assertEqual(failure.type.__name__, "CancelledError"))
+
     async def test_cancelling_serve_ends_the_upload(self) -> None:
         await self.begin()
         tasks = []

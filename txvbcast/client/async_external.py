@@ -78,7 +78,9 @@ class AsyncExternalManager:
         work = None
         try:
             work = await self._run(flow)
-        except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 - serve() raises it
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - serve() raises it, unless it has cancelled this task itself
             self._error = self._error or error
         finally:
             flow.close()  # frees the snapshot, to which a traceback may still refer
