@@ -92,6 +92,12 @@ class ForgottenSessionTests(unittest.SynchronousTestCase):
         self.assertTrue(self.log.table.has_forgotten(Request.parse("order")))
         self.assertEqual(kind(self.log.settle("order", self.since)), FORGOTTEN)
 
+    def test_session_that_is_used_again_is_still_known_to_have_been_forgotten(self):
+        self.log.submit("order#1")
+        self.log.use_sessions(2)
+        self.log.submit("order#2")
+        self.assertTrue(self.log.table.has_forgotten(Request.parse("order#1")))
+
     def test_settlement_without_since_misleads_no_caller_that_has_it(self):
         self.log.submit("order")
         self.log.use_sessions(6)
