@@ -178,6 +178,12 @@ class TxnTests(KeyCase):
         code, printed, _ = await self.run_here("--json", "kv", "txn", "-", stdin=text)
         self.assertEqual((code, json.loads(printed)["results"][0]["value"]), (1, "n1"))
 
+    async def test_settle_exits_as_the_transaction_has_done(self) -> None:
+        text = json.dumps({"if": [{"key": "lock", "version": 0}], "then": [{"put": "lock", "value": ""}]}).encode()
+        for name, expected in ("first", 0), ("second", 1):
+            code, _, _ = await self.run_here("kv", "txn", "-", "--request-id", name, stdin=text)
+            self.assertEqual((code, (await self.run_here("settle", name))[0]), (expected, expected))
+
     async def test_invalid_input_and_unknown_outcome_are_reported(self) -> None:
         await self.fails(2, "kv", "txn", "-", says="stdin: then[0]: Expected `str`", stdin=b'{"then": [{"put": 5}]}')
         await self.fails(2, "kv", "txn", "-", says="stdin is not JSON", stdin=b"put a 5")

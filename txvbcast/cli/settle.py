@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
+from contextlib import suppress
 from typing import Any
 
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import Command, CommandSession, Number, node_command, text_argument, to_ms
-from txvbcast.cli.submit import timeout_option, with_result
+from txvbcast.cli.submit import field_bytes, timeout_option, with_result
 
 
 def _failing_as_unknown(command: Command) -> Command:
@@ -25,6 +26,21 @@ def _failing_as_unknown(command: Command) -> Command:
             raise
 
     return with_code  # type: ignore[return-value]
+
+
+def _has_failed(result: bytes) -> bool:
+    """Return whether a result is that of a key-value write that was rejected, or whose conditions did not hold."""
+    from txvbcast.wire.kv import decode_result  # imported late: slow to load
+    from txvbcast.wire.kv_operations import decode_outcome
+
+    with suppress(ValueError):
+        return not decode_result(result).ok
+    with suppress(ValueError):
+        outcome = decode_outcome(result)
+        steps = () if outcome.done is None else outcome.done.steps
+        # A step that is no Txn never has ``succeeded`` either, but it has a count if it changed a key.
+        return bool(outcome.failure) or (len(steps) == 1 and not (steps[0].succeeded or steps[0].count))
+    return False
 
 
 @click.command()
@@ -45,7 +61,10 @@ def settle(session: CommandSession, request_id: str, since: int | None, timeout:
     If the request was not applied, this command makes sure that it never will be, and a new try needs a new ID. It is
     safe to repeat, on any node.
 
-    Exit codes: 0 applied; 1 not applied; 2 usage error, or the node cannot settle requests; 4 no answer.
+    For the full result of an applied request, repeat its own command with --request-id.
+
+    Exit codes: 0 applied; 1 not applied, or a key-value write that failed; 2 usage error, or the node cannot settle
+    requests; 4 no answer.
     """
     body = {"request_id": text_argument(request_id, "request ID"), "since": since, "timeout_ms": to_ms(timeout)}
     try:
@@ -57,10 +76,16 @@ def settle(session: CommandSession, request_id: str, since: int | None, timeout:
         raise CommandError("bad-request", detail) from failed
     document = response.to_json()
     if response.field("outcome", str) == "aborted":
-        session.emit(document, "not applied, and it never will be; use a new ID for a new try")
+        doubt = "" if since is not None else ", unless the cluster has forgotten the ID, which --since would rule out"
+        session.emit(
+            document, f"not applied{doubt}; no attempt will be applied from now on, so a new try needs a new ID"
+        )
         return ExitCode.REFUSED
     if "seq" in document:
         text = f"applied as entry {response.field('seq', int)}, index {response.field('index', int)}"
+        if _has_failed(field_bytes(document, "result")):
+            session.emit(document, f"{text}, but its conditions did not hold, or the store rejected it")
+            return ExitCode.REFUSED
         session.emit(document, with_result(text, document))
     else:
         session.emit(document, "applied, but its result is no longer kept")

@@ -103,9 +103,11 @@ def with_request_id(failed: CommandError, request_id: str) -> CommandError:
         return failed
     cause = failed.message.partition("; settle request ")[0]  # the node's advice does not name the command
     quoted, dashes = shlex.quote(request_id), "-- " if request_id.startswith("-") else ""
+    since = failed.document.get("since")
+    option = f"--since {since} " if isinstance(since, int) else ""
     detail = (
         f"{cause}; retry with --request-id {quoted}, which takes effect only once, or learn the final outcome with: "
-        f"vbcast settle {dashes}{quoted}"
+        f"vbcast settle {option}{dashes}{quoted}"
     )
     return failed.with_detail(detail, request_id=request_id)
 

@@ -83,6 +83,7 @@ class Submitter:
         if len(payload) > self.payload_bytes_max:
             limit = self.payload_bytes_max
             raise Problem("too-large", f"{field}: the payload is {len(payload)} bytes, but the limit is {limit}")
+        since = self.node.applied
         try:
             yield
         except SubmissionError as error:
@@ -90,6 +91,8 @@ class Submitter:
             problem = problem_from(unsettled(error, request_id, None) if request_id and is_unknown else error)
             if request_id is not None:
                 problem.extensions["request_id"] = request_id
+                if is_unknown and not error.code:
+                    problem.extensions["since"] = since
             if error.code in (FailureCode.SESSION_FORGOTTEN, FailureCode.ALREADY_APPLIED, FailureCode.SETTLED):
                 problem.extensions.update(code=error.code, applied=self.node.applied)
             raise problem from error
