@@ -10,7 +10,7 @@ from twisted.trial import unittest
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.config.settings import QueueConfig
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
-from txvbcast.node import apply_loop
+from txvbcast.node.apply import loop as apply_loop
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.options import Options
 from txvbcast.sim.outcomes import Outcome

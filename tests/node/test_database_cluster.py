@@ -20,7 +20,7 @@ from txvbcast.core.base import journal
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node.apply_loop import SNAPSHOT_RETRY_S
+from txvbcast.node.apply.loop import SNAPSHOT_RETRY_S
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.database_check import ForeignDatabase
 from txvbcast.node.managers.resource_managers import ResourceManagers

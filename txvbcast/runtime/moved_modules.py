@@ -41,11 +41,19 @@ _MOVES: Final = {
     },
     "node": {
         "node.absence": "absence_records absences deferrable_changes drain",
+        "node.apply": "database_monitor",
         "node.formats": "backup_format restored_log snapshot_format",
         "node.managers": "dedup manager_apply manager_snapshots manager_votes resource_managers row_checksums witness",
         "node.processes": "command_launcher command_process hooks",
         "node.snapshots": "block_checksums snapshot_merge snapshot_storage snapshot_transfer snapshotter",
     },
+}
+
+#: The modules whose own name has changed too.
+_RENAMES: Final = {
+    "cli.subprocesses": "cli.absences.absence_end",
+    "node.apply_backlog": "node.apply.backlog",
+    "node.apply_loop": "node.apply.loop",
 }
 
 #: The current name of each moved module, by its former name.
@@ -54,7 +62,7 @@ MOVED: Final = {
     for source, targets in _MOVES.items()
     for target, names in targets.items()
     for name in names.split()
-} | {"txvbcast.cli.subprocesses": "txvbcast.cli.absences.absence_end"}
+} | {f"txvbcast.{former}": f"txvbcast.{current}" for former, current in _RENAMES.items()}
 
 
 class _Aliases:

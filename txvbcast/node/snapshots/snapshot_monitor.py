@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from txvbcast.node.apply_backlog import ApplyBacklog
+from txvbcast.node.apply.backlog import ApplyBacklog
 from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.runtime.clock import Clock, Timer
 

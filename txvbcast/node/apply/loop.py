@@ -1,7 +1,7 @@
 """Execute the effects that change the resource managers: apply entries, and take and install snapshots.
 
 Such an effect usually ends at once. If a manager works in slices or waits for its database, the loop continues from a
-timer. The effects that depend on it wait in the :class:`~txvbcast.node.apply_backlog.ApplyBacklog`.
+timer. The effects that depend on it wait in the :class:`~txvbcast.node.apply.backlog.ApplyBacklog`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 from txvbcast.core.base import effects, inputs
 from txvbcast.core.base.inputs import Input
 from txvbcast.core.view import ReplicaView
-from txvbcast.node.apply_backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog, Restoration
+from txvbcast.node.apply.backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog, Restoration
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
