@@ -3,6 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from txvbcast.runtime.moved_modules import keep_former_paths
 from txvbcast.runtime.version import VERSION
 
 if TYPE_CHECKING:
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from txvbcast.wire.messages import Mode
 
 __version__ = VERSION
+
+keep_former_paths()
 
 __all__ = [
     "Aborted",

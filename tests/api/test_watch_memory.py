@@ -24,7 +24,7 @@ from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.response_budget import STALL_S, ResponseBudget
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
-from txvbcast.kv import watch_cursor
+from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.runtime import pacer
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame

@@ -18,7 +18,7 @@ from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.kv import watch
 from txvbcast.errors import OutcomeUnknown
-from txvbcast.kv import watch_cursor
+from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.wire.kv import delete_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, RevokeLease, encode_command
 

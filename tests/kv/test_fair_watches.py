@@ -13,10 +13,12 @@ from tests.api.native.test_protocol import FACTS, HELLO, submit
 from tests.kv.test_many_watches import GAP, Sink
 from tests.turns import most_per_turn, turn
 from txvbcast.api.native.registry import ClientConnections
-from txvbcast.kv import history, watch_backlog, watches
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watch_turns import FairQueue
-from txvbcast.kv.watches import Cohort
+from txvbcast.kv import history
+from txvbcast.kv.watches import backlog as watch_backlog
+from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
+from txvbcast.kv.watches.engine import Cohort
+from txvbcast.kv.watches.turns import FairQueue
 from txvbcast.wire.client_messages import Committed
 from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv import put_payload

@@ -11,9 +11,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.fake_node import FakeNode
 from tests.kv.snapshots import install_snapshot
 from tests.turns import most_per_turn, turn
-from txvbcast.kv import history, watch_backlog, watches
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches import Cohort, Watch, Watches
+from txvbcast.kv import history
+from txvbcast.kv.watches import backlog as watch_backlog
+from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
+from txvbcast.kv.watches.engine import Cohort, Watch, Watches
 from txvbcast.runtime import pacer
 from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv_operations import Command, Compact, PutOp, encode_command

@@ -19,9 +19,9 @@ from txvbcast.api.etcd.watch import EtcdWatch
 from txvbcast.api.grpc.dispatch import ServedStream
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
-from txvbcast.kv.watch_cursor import Batch
-from txvbcast.kv.watch_delivery import Delivery
-from txvbcast.kv.watches import Watch, Watches
+from txvbcast.kv.watches.cursor import Batch
+from txvbcast.kv.watches.delivery import Delivery
+from txvbcast.kv.watches.engine import Watch, Watches
 
 ROUNDS = 3
 LONG_RUN = f"{__name__}.ModelTests.test_many_seeds_match_the_model"

@@ -15,9 +15,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kv.test_slices import Node
 from txvbcast.api.etcd import ranges
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse, ResponseHeader
-from txvbcast.kv import event_index, executor, history, key_index, past, past_cache, sorted_keys, watch_cursor
+from txvbcast.kv import event_index, executor, history, key_index, past, past_cache, sorted_keys
 from txvbcast.kv.reader import CommandFailed, KvReader
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Cursor
+from txvbcast.kv.watches import cursor as watch_cursor
+from txvbcast.kv.watches.cursor import ENTRY, REVISION, Cursor
 from txvbcast.runtime.steps import finish
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange

@@ -19,8 +19,8 @@ from tests.tiers import exclusive, thorough
 from txvbcast.interfaces import Run
 from txvbcast.kv import executor, history, key_index, past, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.kv.watch_cursor import REVISION, Cursor
-from txvbcast.kv.watches import Watches
+from txvbcast.kv.watches.cursor import REVISION, Cursor
+from txvbcast.kv.watches.engine import Watches
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.key_range import KeyRange

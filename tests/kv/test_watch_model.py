@@ -23,9 +23,13 @@ from txvbcast.api.grpc.framing import MessageReader, prefix
 from txvbcast.api.listeners import response_budget, send_queue, watch_memory
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.native.kv import KeyQueries
-from txvbcast.kv import event_index, executor, history, watch_backlog, watch_cursor, watch_delivery, watches
+from txvbcast.kv import event_index, executor, history
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.service import KeyValueService
+from txvbcast.kv.watches import backlog as watch_backlog
+from txvbcast.kv.watches import cursor as watch_cursor
+from txvbcast.kv.watches import delivery as watch_delivery
+from txvbcast.kv.watches import engine as watches
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime import pacer
 from txvbcast.wire.client_messages import AskChanges, Changes

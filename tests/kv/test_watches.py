@@ -8,9 +8,10 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.fake_node import FakeNode
 from tests.kv.snapshots import install_snapshot
-from txvbcast.kv import watch_cursor, watches
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches import Watch, Watches
+from txvbcast.kv.watches import cursor as watch_cursor
+from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
+from txvbcast.kv.watches.engine import Watch, Watches
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, encode_command

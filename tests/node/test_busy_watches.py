@@ -13,9 +13,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kv.test_many_watches import GAP, Sink
 from tests.tiers import cpu_bound
 from txvbcast.config import KvConfig
-from txvbcast.kv import retention, watch_backlog, watches
+from txvbcast.kv import retention
 from txvbcast.kv.service import KeyValueService
-from txvbcast.kv.watch_cursor import REVISION, Cursor
+from txvbcast.kv.watches import backlog as watch_backlog
+from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches.cursor import REVISION, Cursor
 from txvbcast.runtime import pacer
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher

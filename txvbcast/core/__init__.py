@@ -4,7 +4,3 @@ The modules here are the entry point, the handlers that pass heartbeats and memb
 views that other code reads. The components are in subpackages, which never import these modules. See 'The core' in
 ``docs/contributing/README.md``.
 """
-
-from txvbcast.runtime.moved_modules import keep_former_paths
-
-keep_former_paths()

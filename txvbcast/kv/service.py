@@ -15,8 +15,8 @@ from txvbcast.kv.executor import compares_many_ranges
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
 from txvbcast.kv.retention import ResultRetention
-from txvbcast.kv.watch_cursor import ENTRY, REVISION
-from txvbcast.kv.watches import Watches
+from txvbcast.kv.watches.cursor import ENTRY, REVISION
+from txvbcast.kv.watches.engine import Watches
 from txvbcast.runtime.steps import Steps, run
 from txvbcast.wire.kv import KvResult, decode_result
 from txvbcast.wire.kv_limits import APPLIED, Alarm, SetAlarm, encode_internal

@@ -52,6 +52,12 @@ _MOVES: Final = {
 #: The modules whose own name has changed too.
 _RENAMES: Final = {
     "cli.subprocesses": "cli.absences.absence_end",
+    "kv.watch_backlog": "kv.watches.backlog",
+    "kv.watch_cursor": "kv.watches.cursor",
+    "kv.watch_delivery": "kv.watches.delivery",
+    "kv.watch_gap": "kv.watches.gap",
+    "kv.watch_subscription": "kv.watches.subscription",
+    "kv.watch_turns": "kv.watches.turns",
     "node.apply_backlog": "node.apply.backlog",
     "node.apply_loop": "node.apply.loop",
 }

@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
 from txvbcast.kv.reader import CommandFailed
 from txvbcast.kv.service import REQUEST_S, KeyValueService
-from txvbcast.kv.watch_cursor import ENTRY, REVISION
+from txvbcast.kv.watches.cursor import ENTRY, REVISION
 from txvbcast.sim.checks.kv_model import ModelResult, Rows
 from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.checks.leases import LeaseCheck

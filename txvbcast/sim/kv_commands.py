@@ -6,7 +6,7 @@ from itertools import count
 from random import Random
 from typing import Final
 
-from txvbcast.kv.watch_cursor import CHANGES_AT_ONCE
+from txvbcast.kv.watches.cursor import CHANGES_AT_ONCE
 from txvbcast.sim.checks.kv_model import KvModel
 from txvbcast.wire.key_names import name_of
 from txvbcast.wire.key_range import KeyRange, with_prefix

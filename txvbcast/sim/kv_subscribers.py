@@ -8,7 +8,7 @@ from itertools import islice, zip_longest
 from typing import Final
 
 from txvbcast.kv.service import KeyValueService
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, Unit
+from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
 from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -24,7 +24,7 @@ STALLED_POLLS_MAX: Final = 8
 class Subscriber:
     """One watch on one node, which compares everything that it receives with the model.
 
-    Implements :class:`txvbcast.kv.watches.WatchSink`.
+    Implements :class:`txvbcast.kv.watches.subscription.WatchSink`.
 
     :ivar next: the revision or seq from which a client would resume, given the events and the progress it has seen.
     :ivar has_ended: whether the watch was cancelled, or has reported a gap.

@@ -18,7 +18,7 @@ from txvbcast.api.grpc import deadlines
 from txvbcast.api.grpc.dispatch import ServedStream
 from txvbcast.api.http2.connection import CONNECTION_WORK
 from txvbcast.config import EtcdConfig
-from txvbcast.kv import watches
+from txvbcast.kv.watches import engine as watches
 from txvbcast.runtime import pacer
 from txvbcast.wire.kv_operations import Command, Compact, TxnCommand, encode_command
 

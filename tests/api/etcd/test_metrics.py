@@ -6,7 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.test_auth import Ours, b64
 from txvbcast.api.etcd.metrics import ETCD_METRICS, EtcdMetrics
-from txvbcast.kv.watch_cursor import REVISION, Cursor
+from txvbcast.kv.watches.cursor import REVISION, Cursor
 from txvbcast.security.access import OPEN
 from txvbcast.wire.key_range import KeyRange
 

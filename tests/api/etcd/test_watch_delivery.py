@@ -21,7 +21,9 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.etcd.watch import EtcdWatch
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.config import EtcdConfig
-from txvbcast.kv import history, watch_cursor, watches
+from txvbcast.kv import history
+from txvbcast.kv.watches import cursor as watch_cursor
+from txvbcast.kv.watches import engine as watches
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, GrantLease, PutOp, TxnCommand, encode_command
 
 OBSERVE = "/v3electionpb.Election/Observe"

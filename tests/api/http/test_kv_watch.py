@@ -18,7 +18,8 @@ from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.errors import NoQuorum
-from txvbcast.kv import history, watch_cursor
+from txvbcast.kv import history
+from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, PutOp, encode_command

@@ -13,8 +13,10 @@ from txvbcast.api.native import kv
 from txvbcast.client import HistoryCompacted
 from txvbcast.client.kv_results import WatchCursor
 from txvbcast.errors import NoQuorum
-from txvbcast.kv import history, watch_cursor, watches
+from txvbcast.kv import history
 from txvbcast.kv.service import KeyValueService
+from txvbcast.kv.watches import cursor as watch_cursor
+from txvbcast.kv.watches import engine as watches
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload

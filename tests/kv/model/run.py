@@ -17,7 +17,9 @@ from tests.kv.model.reference import Mismatch, Reference
 from txvbcast.api.etcd import watch as etcd_watch
 from txvbcast.api.http2 import streams
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.kv import event_index, executor, history, watch_cursor, watches
+from txvbcast.kv import event_index, executor, history
+from txvbcast.kv.watches import cursor as watch_cursor
+from txvbcast.kv.watches import engine as watches
 from txvbcast.runtime import pacer
 from txvbcast.sim.world import World
 from txvbcast.wire.key_names import range_of, range_of_prefix

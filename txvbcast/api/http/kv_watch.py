@@ -21,8 +21,8 @@ from txvbcast.api.listeners.send_queue import SendQueue
 from txvbcast.api.listeners.watch_memory import MemoryGate
 from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.events import Event
-from txvbcast.kv.watch_cursor import ENTRY, Batch, Cursor
-from txvbcast.kv.watches import Watch, Watches
+from txvbcast.kv.watches.cursor import ENTRY, Batch, Cursor
+from txvbcast.kv.watches.engine import Watch, Watches
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
@@ -49,7 +49,7 @@ class KeyWatch(ServerSentEvents):
     Changes are read from the key history, so a slow client misses nothing while the history still covers its position.
     Otherwise it receives a gap event, and continues from the oldest available entry.  A client that starts beyond the
     end of a recovered cluster's log receives the same gap event. If the node loses its quorum, the stream ends with
-    an error event. Implements :class:`txvbcast.kv.watches.WatchSink`.
+    an error event. Implements :class:`txvbcast.kv.watches.subscription.WatchSink`.
 
     :param first: the seq of the first entry to send, 0 for the oldest available entry, or None for the next new one.
     """

@@ -15,7 +15,7 @@ from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.kv.service import KeyValueService
-from txvbcast.kv.watch_cursor import ENTRY
+from txvbcast.kv.watches.cursor import ENTRY
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.requirements import (

@@ -10,12 +10,12 @@ from collections.abc import Callable
 import attrs
 
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget, Share
-from txvbcast.kv.watch_cursor import Batch
+from txvbcast.kv.watches.cursor import Batch
 
 
 @attrs.define(eq=False)
 class MemoryGate:
-    """Makes one watch wait for memory. Implements :class:`txvbcast.kv.watches.WatchGate`.
+    """Makes one watch wait for memory. Implements :class:`txvbcast.kv.watches.subscription.WatchGate`.
 
     :param queue: the gates that need memory, in order, shared between watches that take turns. Only the first has
         asked the budget, so the number of watches affects neither the memory nor the work of the budget.

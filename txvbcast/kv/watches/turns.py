@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 import attrs
 from twisted.internet.defer import Deferred
 
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Unit
+from txvbcast.kv.watches.cursor import ENTRY, REVISION, Unit
 from txvbcast.wire.kv_values import KeyEvent
 
 T = TypeVar("T")

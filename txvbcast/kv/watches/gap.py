@@ -10,7 +10,7 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.kv.store import KvStore
-from txvbcast.kv.watch_cursor import REVISION, Batch, Cursor
+from txvbcast.kv.watches.cursor import REVISION, Batch, Cursor
 from txvbcast.wire.key_names import name_of
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent

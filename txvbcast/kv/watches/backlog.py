@@ -25,7 +25,7 @@ IDLE_INTERVAL_S: Final = 10.0
 class Backlog:
     """A store's key history, with the events that the store has dropped since. The two share their parts.
 
-    Implements :class:`txvbcast.kv.watch_cursor.EventSource`.
+    Implements :class:`txvbcast.kv.watches.cursor.EventSource`.
 
     :param is_awaited: returns whether a reader of dropped events is only waiting for its turn, which keeps them too.
     :param on_expired: called after events were dropped because no reader had needed them.

@@ -35,7 +35,7 @@ SEARCH_EVENTS: Final = 10
 
 
 class EventSource(Protocol):
-    """A store, or a :class:`txvbcast.kv.watch_backlog.Backlog` of its events."""
+    """A store, or a :class:`txvbcast.kv.watches.backlog.Backlog` of its events."""
 
     history: KeyHistory
     revision: int

@@ -1,6 +1,6 @@
 """Pass batches of events to watches: at once, through the feed of a costly group, or from a watch's own cursor.
 
-:mod:`txvbcast.kv.watches` explains the three ways, and decides when each of them runs.
+:mod:`txvbcast.kv.watches.engine` explains the three ways, and decides when each of them runs.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import Final
 import attrs
 from twisted.logger import Logger
 
-from txvbcast.kv import watch_cursor
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.kv.watch_cursor import ENTRY, MARKUP_BYTES, REVISION, Batch, Cursor, EventSource, SharedReads
-from txvbcast.kv.watch_gap import GapCrossing
-from txvbcast.kv.watch_subscription import Watch
-from txvbcast.kv.watch_turns import FairQueue, WriterDebts
+from txvbcast.kv.watches import cursor as watch_cursor
+from txvbcast.kv.watches.cursor import ENTRY, MARKUP_BYTES, REVISION, Batch, Cursor, EventSource, SharedReads
+from txvbcast.kv.watches.gap import GapCrossing
+from txvbcast.kv.watches.subscription import Watch
+from txvbcast.kv.watches.turns import FairQueue, WriterDebts
 from txvbcast.runtime.pacer import SEND_WORK, VISIT_WORK, Job
 from txvbcast.wire.key_range import KeyRange
 

@@ -9,13 +9,13 @@ from typing import Protocol
 import attrs
 from twisted.internet.defer import Deferred
 
-from txvbcast.kv.watch_cursor import Batch, Cursor
-from txvbcast.kv.watch_gap import GapCrossing
+from txvbcast.kv.watches.cursor import Batch, Cursor
+from txvbcast.kv.watches.gap import GapCrossing
 from txvbcast.wire.key_range import KeyRange
 
 
 class WatchOwner(Protocol):
-    """The engine to which a watch belongs; see :class:`txvbcast.kv.watches.Watches`."""
+    """The engine to which a watch belongs; see :class:`txvbcast.kv.watches.engine.Watches`."""
 
     def schedule(self, watch: Watch, /) -> None:
         """Let a watch that is behind read its next batch when it is its turn."""
@@ -91,7 +91,7 @@ class Cohort:
 
 @attrs.define(eq=False)
 class Watch:
-    """A subscription to the events of a key range. :meth:`txvbcast.kv.watches.Watches.add` creates it.
+    """A subscription to the events of a key range. :meth:`txvbcast.kv.watches.engine.Watches.add` creates it.
 
     :ivar cursor: no event before it remains to be delivered. It is not advanced by other keys' events while synced.
     :ivar is_stream: whether it is sent batches without asking for each, so that they may stay unread.

@@ -10,7 +10,7 @@ one key range. The dispatcher never waits for a watch, because there are three w
   has caught up. All other watches are *synced*.
 
 Feeds and watches that are behind take turns in a fair queue, whose work per reactor turn is limited.
-:mod:`txvbcast.kv.watch_delivery` serves that queue. :mod:`txvbcast.kv.watch_backlog` keeps its events. Before
+:mod:`txvbcast.kv.watches.delivery` serves that queue. :mod:`txvbcast.kv.watches.backlog` keeps its events. Before
 the backlog overflows, this node's writers wait for the delivery of their events. Other nodes' writers can outrun it.
 """
 
@@ -25,12 +25,12 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.range_index import STEP_LOOKUPS, RangeIndex
-from txvbcast.kv.watch_backlog import Backlog
-from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, EventSource, Unit
-from txvbcast.kv.watch_delivery import BYTES_PER_WORK, ENCODE_WORK, Delivery, Feed, report, work_to_send
-from txvbcast.kv.watch_gap import may_cross_gap
-from txvbcast.kv.watch_subscription import ChangeWaiter, Cohort, OpenGate, Watch, WatchGate, WatchSink
-from txvbcast.kv.watch_turns import WriterDebts
+from txvbcast.kv.watches.backlog import Backlog
+from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, EventSource, Unit
+from txvbcast.kv.watches.delivery import BYTES_PER_WORK, ENCODE_WORK, Delivery, Feed, report, work_to_send
+from txvbcast.kv.watches.gap import may_cross_gap
+from txvbcast.kv.watches.subscription import ChangeWaiter, Cohort, OpenGate, Watch, WatchGate, WatchSink
+from txvbcast.kv.watches.turns import WriterDebts
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.pacer import SEND_WORK, Job, Pacer
 from txvbcast.wire.key_names import key_of
