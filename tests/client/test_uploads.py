@@ -17,11 +17,11 @@ from tests.client.test_client import ClientCase
 from tests.client.test_single_node import SingleNodeCase
 from tests.patience import WAIT_S
 from tests.tiers import extended
+from txvbcast.builtin.external import upload_monitor
 from txvbcast.client import external_manager
 from txvbcast.config import PluginConfig
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
 from txvbcast.interfaces import Tx
-from txvbcast.managers.external import upload_monitor
 from txvbcast.node.submissions import Submissions
 from txvbcast.wire.external_messages import CHUNK_BYTES, Offer, decode_state_message, state_manager
 from txvbcast.wire.problems import FailureCode

@@ -12,7 +12,7 @@ from tests.docs.pages import DOCS, rows
 from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.native import permissions
-from txvbcast.managers import users
+from txvbcast.builtin import users
 from txvbcast.security import passwords
 from txvbcast.security.permissions import BUILT_IN as BUILT_IN_ROLES
 from txvbcast.security.requirements import Requirement

@@ -14,11 +14,11 @@ from zope.interface.verify import verifyObject
 from tests.core.samples import examples
 from tests.properties import given
 from txvbcast import plugins as finder
+from txvbcast.builtin import loader
 from txvbcast.config import PluginConfig
 from txvbcast.errors import ConfigError
 from txvbcast.interfaces import IBatchResourceManager, IResourceManager, Refused, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers import loader
 from txvbcast.wire.kv import KEY_CHARS_MAX, KvResult, decode_result, delete_payload, put_payload
 from txvbcast.wire.messages import Label, Mode
 

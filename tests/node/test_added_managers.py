@@ -13,11 +13,11 @@ from zope.interface import implementer
 
 from tests.cluster.ledger import flight_with, item
 from tests.node.test_row_checksums import Ledger, finish
+from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.config import KvConfig
 from txvbcast.core.base.compacted_prefix import CompactedPrefix
 from txvbcast.interfaces import ILevelManager, IRevisionedResourceManager
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, End, Frame, pack_rows
 from txvbcast.node.managers.dedup import DEDUP_LIMITS, DedupLimits
 from txvbcast.node.managers.manager_calls import INTERNAL_CALLS_MAX

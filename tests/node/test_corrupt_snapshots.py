@@ -11,6 +11,7 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
+from txvbcast.builtin.users import UsersManager
 from txvbcast.core.base.effects import ReadSnapshot
 from txvbcast.core.base.inputs import (
     SnapshotChunkStored,
@@ -21,7 +22,6 @@ from txvbcast.core.base.inputs import (
 )
 from txvbcast.errors import CorruptStore
 from txvbcast.interfaces import IIncrementalResourceManager
-from txvbcast.managers.users import UsersManager
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.snapshots import merged_rows, snapshot_merge, snapshot_transfer
 from txvbcast.node.snapshots.block_checksums import BLOCK_BYTES, BlockChecksums

@@ -15,11 +15,11 @@ from twisted.trial import unittest
 
 from tests.node.database import Database, Table
 from tests.tiers import THOROUGH, cpu_bound, extended
+from txvbcast.builtin.users import UsersManager
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.base import journal
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers.users import UsersManager
 from txvbcast.node.apply.loop import SNAPSHOT_RETRY_S
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.database_check import ForeignDatabase

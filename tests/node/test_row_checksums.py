@@ -10,11 +10,11 @@ import msgspec
 from twisted.trial import unittest
 from zope.interface import implementer
 
+from txvbcast.builtin.external.manager import ExternalManager
+from txvbcast.builtin.users import UsersManager
 from txvbcast.interfaces import IIncrementalResourceManager, ITable, Tx
 from txvbcast.kv import history, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers.external.manager import ExternalManager
-from txvbcast.managers.users import UsersManager
 from txvbcast.node.managers import row_checksums
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.managers.row_checksums import TrackedTable, checksum_steps

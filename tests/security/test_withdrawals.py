@@ -9,10 +9,10 @@ import msgspec
 from twisted.trial import unittest
 
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
+from txvbcast.builtin import users as manager_module
+from txvbcast.builtin.users import UsersManager
 from txvbcast.errors import Forbidden, NoQuorum
 from txvbcast.interfaces import Tx
-from txvbcast.managers import users as manager_module
-from txvbcast.managers.users import UsersManager
 from txvbcast.security import sessions
 from txvbcast.security.access import NOBODY, Action, AuthContext, Credential, CredentialKind, Trust, Unauthenticated
 from txvbcast.security.allowed_hosts import is_allowed

@@ -12,12 +12,12 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 
+from txvbcast.builtin.external import upload_monitor
+from txvbcast.builtin.external.manager import ExternalManager
+from txvbcast.builtin.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
+from txvbcast.builtin.external.upload_monitor import UPLOAD_CHECK_S, UploadMonitor
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
-from txvbcast.managers.external import upload_monitor
-from txvbcast.managers.external.manager import ExternalManager
-from txvbcast.managers.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
-from txvbcast.managers.external.upload_monitor import UploadMonitor
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.loop_client import SimLoopClient

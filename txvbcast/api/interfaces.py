@@ -13,7 +13,7 @@ from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 
 
 class ExternalManagerView(Protocol):
-    """An external resource manager.  See :class:`txvbcast.managers.external.manager.ExternalManager`."""
+    """An external resource manager.  See :class:`txvbcast.builtin.external.manager.ExternalManager`."""
 
     @property
     def name(self) -> str:

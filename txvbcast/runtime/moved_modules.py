@@ -39,6 +39,8 @@ _MOVES: Final = {
         "core.terms": "claim_backoff master_term mastership pace reads responsiveness roll_call term_state",
         "core.transactions": "admission coordinator flight_machines forward_session forwarding participant slices",
     },
+    "managers": {"builtin": "external loader users"},
+    "managers.external": {"builtin.external": "backlog grace manager registration snapshot votes work"},
     "node": {
         "node.absence": "absence_records absences deferrable_changes drain",
         "node.apply": "database_monitor",
@@ -58,6 +60,7 @@ _RENAMES: Final = {
     "kv.watch_gap": "kv.watches.gap",
     "kv.watch_subscription": "kv.watches.subscription",
     "kv.watch_turns": "kv.watches.turns",
+    "managers": "builtin",
     "node.apply_backlog": "node.apply.backlog",
     "node.apply_loop": "node.apply.loop",
 }
@@ -88,6 +91,9 @@ _ALIASES: Final = _Aliases()
 
 
 def keep_former_paths() -> None:
-    """Make the names in :data:`MOVED` importable. The finder comes last, so it sees only imports that would fail."""
+    """Make the names in :data:`MOVED` importable.
+
+    The finder comes first, because Python would otherwise load a second copy of each module in a moved package.
+    """
     if _ALIASES not in sys.meta_path:
-        sys.meta_path.append(_ALIASES)
+        sys.meta_path.insert(0, _ALIASES)

@@ -14,7 +14,7 @@ import msgspec
 
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, PortInfo
-from txvbcast.managers.external.manager import ExternalManager
+from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.sim.network import CLUSTER_ID
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher

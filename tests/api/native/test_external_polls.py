@@ -3,8 +3,8 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
+from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.interfaces import Tx
-from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.wire.client_messages import AskWork
 from txvbcast.wire.messages import Mode
 

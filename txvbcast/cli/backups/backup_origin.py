@@ -8,9 +8,9 @@ import attrs
 import msgspec
 
 from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
+from txvbcast.builtin.users import AccountRow, etcd_had_auth, kept_etcd_access
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import StoreError
-from txvbcast.managers.users import AccountRow, etcd_had_auth, kept_etcd_access
 from txvbcast.node.formats.backup_format import BackupHeader, Content, unpack
 from txvbcast.node.formats.restored_log import membership_of
 from txvbcast.node.formats.snapshot_format import Rows

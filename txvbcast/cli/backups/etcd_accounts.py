@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from txvbcast.api.etcd.dbfile.accounts import BUILT_IN_ROLES, permissions_of
+from txvbcast.builtin.users import AccountRow, UsersManager
 from txvbcast.interfaces import Tx
-from txvbcast.managers.users import AccountRow, UsersManager
 from txvbcast.security.identity import check_user
 from txvbcast.security.passwords import from_bcrypt
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT

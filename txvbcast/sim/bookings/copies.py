@@ -10,9 +10,9 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from txvbcast.builtin.external.grace import ReturnGrace
+from txvbcast.builtin.external.upload_monitor import UploadMonitor
 from txvbcast.errors import Committed
-from txvbcast.managers.external.grace import ReturnGrace
-from txvbcast.managers.external.upload_monitor import UploadMonitor
 from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import PAYMENTS, SEATS
 from txvbcast.sim.bookings.managers import BookingManager, ExternalSeats, SeatStore

@@ -8,9 +8,9 @@ import msgspec
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.interfaces import IResourceManager, PrepareAnswer, Refused, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import SEATS, Booking, taken_by
 from txvbcast.wire.kv import Put, decode_operation

@@ -7,8 +7,8 @@ from random import Random
 
 import attrs
 
-from txvbcast.managers.external.manager import KEEP_BYTES
-from txvbcast.managers.external.work import WORK_BYTES
+from txvbcast.builtin.external.manager import KEEP_BYTES
+from txvbcast.builtin.external.work import WORK_BYTES
 from txvbcast.node.managers.dedup import DEDUP_LIMITS, DedupLimits
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
-from txvbcast.managers.external.grace import GRACE_S
+from txvbcast.builtin.external.grace import GRACE_S
 from txvbcast.sim.bookings.callers import Callers
 from txvbcast.sim.bookings.checks import BookingCheck, SessionAges
 from txvbcast.sim.bookings.contests import Contests

@@ -16,11 +16,11 @@ from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.api.etcd.dbfile.bolt_writer import BoltWriter, Items
 from txvbcast.api.etcd.dbfile.reader import open_snapshot
 from txvbcast.api.etcd.proto.messages import KeyValue, Lease
+from txvbcast.builtin.users import UsersManager
 from txvbcast.cli.backups.backup_from_etcd import EtcdImport
 from txvbcast.config import Config
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
-from txvbcast.managers.users import UsersManager
 from txvbcast.node.formats.backup_format import BackupHeader, Complete, unpack
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.security.users import Users

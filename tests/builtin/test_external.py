@@ -15,16 +15,16 @@ from zope.interface import implementer
 
 from tests.cluster.ledger import flight_with, item
 from tests.core.samples import entry
+from txvbcast.builtin import loader
+from txvbcast.builtin.external import work as external_work
+from txvbcast.builtin.external.grace import GRACE_S, ReturnGrace
+from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUploader
 from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
 from txvbcast.core.base.states import OwnState
 from txvbcast.errors import Aborted, Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
-from txvbcast.managers import loader
-from txvbcast.managers.external import work as external_work
-from txvbcast.managers.external.grace import GRACE_S, ReturnGrace
-from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work

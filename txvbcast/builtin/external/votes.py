@@ -20,8 +20,8 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 
+from txvbcast.builtin.external.registration import PendingVote, Registration, TxKey
 from txvbcast.interfaces import PrepareAnswer, Refused, Tx
-from txvbcast.managers.external.registration import PendingVote, Registration, TxKey
 from txvbcast.wire.external_messages import ExternalTx
 
 #: Maximum number of transactions that await the clients' votes or the cluster's decision.

@@ -11,11 +11,11 @@ from tests.cluster.ledger import BatchLedger, Item, Ledger, flight_with, item
 from tests.core.samples import entry
 from txvbcast.actions.manager import ActionsManager
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
+from txvbcast.builtin.external.manager import ExternalManager
+from txvbcast.builtin.users import UsersManager
 from txvbcast.client.external_manager import ExternalManagerRunner
 from txvbcast.kv import executor
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers.external.manager import ExternalManager
-from txvbcast.managers.users import UsersManager
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.security.users import Users
 from txvbcast.wire import actions, users

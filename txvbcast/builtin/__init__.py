@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from txvbcast.builtin.external.manager import ExternalManagerFactory
 from txvbcast.interfaces import IResourceManagerFactory
 from txvbcast.kv.manager import KeyValueFactory
-from txvbcast.managers.external.manager import ExternalManagerFactory
 
 #: The factories that are available without installing a plugin.
 BUILT_IN: dict[str, IResourceManagerFactory] = {

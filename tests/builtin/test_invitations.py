@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 from twisted.trial import unittest
 
+from txvbcast.builtin.users import AccountRow, UsersManager
 from txvbcast.interfaces import Tx
-from txvbcast.managers.users import AccountRow, UsersManager
 from txvbcast.node.managers.row_checksums import row_fields
 from txvbcast.security import invitations
 from txvbcast.security.users import Users

@@ -13,6 +13,11 @@ from typing import Final
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from txvbcast.builtin.external.backlog import ExternalBacklog
+from txvbcast.builtin.external.registration import Registration
+from txvbcast.builtin.external.snapshot import ExternalSnapshot
+from txvbcast.builtin.external.votes import ExternalVotes
+from txvbcast.builtin.external.work import snapshot_for, starts_download, work_for
 from txvbcast.config.units import format_size, parse_size
 from txvbcast.interfaces import (
     IBoundedResourceManager,
@@ -25,11 +30,6 @@ from txvbcast.interfaces import (
     Run,
     Tx,
 )
-from txvbcast.managers.external.backlog import ExternalBacklog
-from txvbcast.managers.external.registration import Registration
-from txvbcast.managers.external.snapshot import ExternalSnapshot
-from txvbcast.managers.external.votes import ExternalVotes
-from txvbcast.managers.external.work import snapshot_for, starts_download, work_for
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.external_messages import ExternalTx

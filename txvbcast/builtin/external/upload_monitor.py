@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from txvbcast.managers.external.snapshot import ExternalSnapshot
+from txvbcast.builtin.external.snapshot import ExternalSnapshot
 from txvbcast.runtime.clock import Clock, Timer
 
 #: An upload has stalled if it adds no chunk between two checks. No chunk arrives during the uploader's ``snapshot()``,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from txvbcast.builtin import BUILT_IN
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import IResourceManager, IResourceManagerFactory
-from txvbcast.managers import BUILT_IN
 from txvbcast.plugins import make
 
 

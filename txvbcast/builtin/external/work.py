@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from txvbcast.managers.external.backlog import ExternalBacklog
-from txvbcast.managers.external.registration import Registration
-from txvbcast.managers.external.snapshot import ExternalSnapshot
+from txvbcast.builtin.external.backlog import ExternalBacklog
+from txvbcast.builtin.external.registration import Registration
+from txvbcast.builtin.external.snapshot import ExternalSnapshot
 from txvbcast.wire.client_messages import AskWork, TxName, Work
 
 #: Approximate maximum size of the transactions or snapshot chunks in one response.

@@ -8,8 +8,8 @@ from typing import Final
 import msgspec
 from zope.interface import implementer
 
+from txvbcast.builtin.external.backlog import ExternalBacklog
 from txvbcast.interfaces import IIncrementalResourceManager, IScannableRows, Tx
-from txvbcast.managers.external.backlog import ExternalBacklog
 from txvbcast.wire.external_messages import STATE_BYTES_MAX, Chunk, Offer, decode_state_message, state_manager
 
 #: Another client may take over an upload once the backlog has grown by this multiple of ``keep_bytes``.

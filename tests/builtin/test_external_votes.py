@@ -13,10 +13,10 @@ import msgspec
 from twisted.internet.defer import maybeDeferred
 from twisted.trial import unittest
 
+from txvbcast.builtin.external import work as external_work
+from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.client.external_manager import ExternalManagerRunner
 from txvbcast.interfaces import Refused, Tx
-from txvbcast.managers.external import work as external_work
-from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.wire.client_messages import CastVotes, Work
 from txvbcast.wire.external_messages import Chunk, ExternalTx, Offer, encode_state_message
 from txvbcast.wire.messages import Mode

@@ -10,12 +10,12 @@ from twisted.trial import unittest
 
 from tests.core.samples import entry, examples, flight
 from tests.properties import given
+from txvbcast.builtin import users
+from txvbcast.builtin.users import UsersManager
 from txvbcast.core.base.compacted_prefix import CompactedPrefix
 from txvbcast.core.terms.master_term import accepted_part
 from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers import users
-from txvbcast.managers.users import UsersManager
 from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, End, pack_rows
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.managers.witness import Witness

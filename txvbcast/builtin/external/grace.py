@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from txvbcast.builtin.external.votes import ExternalVotes
 from txvbcast.core.base.states import OwnState
 from txvbcast.events import Event
-from txvbcast.managers.external.votes import ExternalVotes
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
 
