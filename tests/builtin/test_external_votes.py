@@ -129,7 +129,7 @@ class Node:
         self.release(sale)
 
     def compact(self) -> None:
-        """Replace the backlog by an instance's snapshot of two chunks."""
+        """Replace the outbox by an instance's snapshot of two chunks."""
         self.fill(1)
         state, seq = json.dumps(self.sold).encode(), self.applied
         for message in Offer("me", 0), Chunk("me", 0, seq, state[:1], False), Chunk("me", 1, seq, state[1:], True):
@@ -222,7 +222,7 @@ class VotesCase(unittest.SynchronousTestCase):
 
 
 class CatchUpTests(VotesCase):
-    def test_vote_request_follows_every_page_of_the_backlog(self) -> None:
+    def test_vote_request_follows_every_page_of_the_outbox(self) -> None:
         self.node.fill()
         self.node.commit(self.node.sale("a"))
         self.assert_vote(self.node.ask("a"), TAKEN)

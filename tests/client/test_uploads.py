@@ -292,7 +292,7 @@ class AsyncioUploadTests(UploadChecks, UploadCase, SingleNodeCase):
 class BlockingUploadTests(UploadChecks, UploadCase, SingleNodeCase):
     flavour = "blocking"
 
-    async def test_node_lets_another_instance_take_over_an_upload_that_ended_on_a_full_backlog(self) -> None:
+    async def test_node_lets_another_instance_take_over_an_upload_that_ended_on_a_full_outbox(self) -> None:
         self.patch(upload_monitor, "UPLOAD_CHECK_S", 0.05)
         await self.begin()
         self.obstacles[1] = None

@@ -14,10 +14,10 @@ from tests.kv.test_many_watches import GAP, Sink
 from tests.turns import most_per_turn, turn
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.kv import history
-from txvbcast.kv.watches import backlog as watch_backlog
 from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches import event_buffer
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches.engine import Cohort
+from txvbcast.kv.watches.engine import WatchSet
 from txvbcast.kv.watches.turns import FairQueue
 from txvbcast.wire.client_messages import Committed
 from txvbcast.wire.key_range import KeyRange, with_prefix
@@ -34,16 +34,16 @@ BUSY = with_prefix(b"busy/")
 class FairCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.patch(history, "BYTES_MAX", 8 * len(VALUE))
-        self.patch(watch_backlog, "BYTES_MAX", 32 * len(VALUE))
+        self.patch(event_buffer, "BYTES_MAX", 32 * len(VALUE))
         self.node, self.clock = FakeNode(), Clock()
         self.node.begin_revisions()
         self.service = self.node.service(self.clock)
         self.watches = self.service.watches
         self.calls: list[Batch | None] = []
 
-    def watch(self, key_range: KeyRange, unit: Unit = REVISION, cohort: Cohort | None = None) -> Sink:
+    def watch(self, key_range: KeyRange, unit: Unit = REVISION, watch_set: WatchSet | None = None) -> Sink:
         sink = Sink(self.calls)
-        sink.watch = self.watches.add(key_range, Cursor(unit, self.watches.upcoming(unit)), sink, cohort=cohort)
+        sink.watch = self.watches.add(key_range, Cursor(unit, self.watches.upcoming(unit)), sink, watch_set=watch_set)
         return sink
 
     def put(self, key: bytes, value: bytes = b"") -> None:
@@ -89,21 +89,21 @@ class TurnTests(FairCase):
         self.put(b"busy/b")
         self.successResultOf(changed)
 
-    def test_progress_waits_only_for_the_events_of_its_own_cohort(self) -> None:
-        busy, quiet = Cohort(), Cohort()
-        self.watch(with_prefix(b"quiet/"), cohort=quiet)
+    def test_progress_waits_only_for_the_events_of_its_own_watch_set(self) -> None:
+        busy, quiet = WatchSet(), WatchSet()
+        self.watch(with_prefix(b"quiet/"), watch_set=quiet)
         for _ in range(CROWD):
-            self.watch(BUSY, cohort=busy)
+            self.watch(BUSY, watch_set=busy)
         self.put(b"busy/a", VALUE)
         self.assertEqual([self.watches.synced_revision(each) for each in (busy, quiet)], [1, 2])
         self.assertTrue(self.watches.is_current)
 
-    def test_round_that_outlasts_the_idle_interval_of_the_backlog_loses_nothing(self) -> None:
+    def test_round_that_outlasts_the_idle_interval_of_the_buffer_loses_nothing(self) -> None:
         crowd = [self.watch(BUSY) for _ in range(CROWD)]
         for _ in range(15):
             self.put(b"busy/a", VALUE)
         while turn(self.clock):
-            self.clock.rightNow += watch_backlog.IDLE_INTERVAL_S / 2
+            self.clock.rightNow += event_buffer.IDLE_INTERVAL_S / 2
         self.assertEqual({tuple(sink.revisions) for sink in crowd}, {tuple(range(2, 17))})
 
     def test_overflow_ends_only_the_watches_that_cannot_be_served(self) -> None:

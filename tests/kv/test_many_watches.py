@@ -12,10 +12,10 @@ from tests.api.fake_node import FakeNode
 from tests.kv.snapshots import install_snapshot
 from tests.turns import most_per_turn, turn
 from txvbcast.kv import history
-from txvbcast.kv.watches import backlog as watch_backlog
 from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches import event_buffer
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches.engine import Cohort, Watch, Watches
+from txvbcast.kv.watches.engine import Watch, Watches, WatchSet
 from txvbcast.runtime import pacer
 from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv_operations import Command, Compact, PutOp, encode_command
@@ -54,13 +54,13 @@ class CrowdCase(SynchronousTestCase):
             node.kv.store.begin_discarding()
         self.watches = Watches(self.node.kv, self.clock, lambda: succeed(None))
         self.calls: list[Batch | None] = []
-        self.cohort = Cohort()
+        self.watch_set = WatchSet()
         self.sinks: list[Sink] = []
 
     def watch(self, key_range: KeyRange, unit: Unit = REVISION, first: int = 0) -> Sink:
         sink = Sink(self.calls)
         cursor = Cursor(unit, first or self.watches.upcoming(unit))
-        sink.watch = self.watches.add(key_range, cursor, sink, cohort=self.cohort)
+        sink.watch = self.watches.add(key_range, cursor, sink, watch_set=self.watch_set)
         self.watches.start(sink.watch)
         return sink
 
@@ -140,18 +140,20 @@ class PacingTests(CrowdCase):
         self.crowd()
         self.put(2)
         reported: list[int] = []
-        self.watches.when_advanced(self.cohort, lambda: reported.append(self.watches.synced_revision(self.cohort)))
+        self.watches.when_advanced(
+            self.watch_set, lambda: reported.append(self.watches.synced_revision(self.watch_set))
+        )
         for _ in range(4 * WATCHES // PER_TURN):
             turn(self.clock)
             self.put(1)
-            self.assertLess(self.watches.synced_revision(self.cohort), self.node.kv.store.revision)
+            self.assertLess(self.watches.synced_revision(self.watch_set), self.node.kv.store.revision)
             delivered = [self.watches.delivered_revision(sink.watch) for sink in self.sinks]
             self.assertEqual(delivered, [1 + len(sink.revisions) for sink in self.sinks])
         [revision] = reported
         self.assertGreaterEqual(revision, 3)
 
 
-class BacklogTests(CrowdCase):
+class EventBufferTests(CrowdCase):
     def test_compaction_ends_only_a_watch_that_is_added_after_it(self) -> None:
         self.crowd()
         self.crowd(ENTRY)
@@ -190,9 +192,9 @@ class BacklogTests(CrowdCase):
         self.assert_paced()
         self.assertEqual({tuple(sink.revisions) for sink in self.sinks}, {(2, GAP)})
 
-    def test_writes_pay_for_their_delivery_before_the_backlog_overflows(self) -> None:
+    def test_writes_pay_for_their_delivery_before_the_buffer_overflows(self) -> None:
         self.patch(history, "CHANGES", 10)
-        self.patch(watch_backlog, "EVENTS_MAX", 100)
+        self.patch(event_buffer, "EVENTS_MAX", 100)
         self.crowd()
         self.put(400)
         self.clock.advance(0)
@@ -217,18 +219,18 @@ class BacklogTests(CrowdCase):
 
     def test_events_are_kept_for_a_full_stream_but_not_for_a_stalled_one(self) -> None:
         slow, stalled = self.stall()
-        self.clock.advance(watch_backlog.IDLE_INTERVAL_S)
+        self.clock.advance(event_buffer.IDLE_INTERVAL_S)
         self.assertEqual(self.read(slow), [*range(2, 32)])
-        self.clock.pump([watch_backlog.IDLE_INTERVAL_S] * 2)
+        self.clock.pump([event_buffer.IDLE_INTERVAL_S] * 2)
         self.assertEqual((self.read(stalled), self.clock.getDelayedCalls()), ([GAP], []))
 
-    def test_stalled_watches_keep_no_backlog_once_it_has_dropped_their_events(self) -> None:
+    def test_stalled_watches_keep_no_buffer_once_it_has_dropped_their_events(self) -> None:
         self.stall()
-        self.clock.pump([watch_backlog.IDLE_INTERVAL_S] * 2)
+        self.clock.pump([event_buffer.IDLE_INTERVAL_S] * 2)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def check_limit(self, name: str, value: int) -> None:
-        self.patch(watch_backlog, name, value)
+        self.patch(event_buffer, name, value)
         _, stalled = self.stall()
         for _ in range(5):
             self.put(30)

@@ -26,10 +26,10 @@ from txvbcast.api.native.kv import KeyQueries
 from txvbcast.kv import event_index, executor, history
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.service import KeyValueService
-from txvbcast.kv.watches import backlog as watch_backlog
 from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.kv.watches import delivery as watch_delivery
 from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches import event_buffer
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime import pacer
 from txvbcast.wire.client_messages import AskChanges, Changes
@@ -54,7 +54,7 @@ LIMITS = (
     (watch_cursor, "UNSORTED_EVENTS", (2,)),
     (event_index, "SEGMENT_EVENTS", (8,)),
     (history, "PART_CHANGES", (2, 3, 8)),
-    (watch_backlog, "EVENTS_MAX", (10, 50)),
+    (event_buffer, "EVENTS_MAX", (10, 50)),
     (executor, "STEP_KEYS", (1, 2, 3)),
     (response_budget, "BUDGET_BYTES", (400,)),
     (send_queue, "SMALL_BYTES", (100,)),

@@ -1,4 +1,4 @@
-"""The watch engine: large backlogs, large revisions, fairness, and reads that are held back."""
+"""The watch engine: many waiting events, large revisions, fairness, and reads that are held back."""
 
 from __future__ import annotations
 

@@ -15,8 +15,8 @@ from tests.tiers import cpu_bound
 from txvbcast.config import KvConfig
 from txvbcast.kv import retention
 from txvbcast.kv.service import KeyValueService
-from txvbcast.kv.watches import backlog as watch_backlog
 from txvbcast.kv.watches import engine as watches
+from txvbcast.kv.watches import event_buffer
 from txvbcast.kv.watches.cursor import REVISION, Cursor
 from txvbcast.runtime import pacer
 from txvbcast.sim.node import SimNode
@@ -42,10 +42,10 @@ class ShortHistory(Watcher):
 
 @cpu_bound
 class BusyWatchTests(SynchronousTestCase):
-    """The key history holds 40 overwrites, and so does the watch backlog."""
+    """The key history holds 40 overwrites, and so does the watch buffer."""
 
     def setUp(self) -> None:
-        self.patch(watch_backlog, "BYTES_MAX", 0)
+        self.patch(event_buffer, "BYTES_MAX", 0)
         for module, name in (pacer, "WORK_PER_TURN"), (watches, "EVENTS_PER_TURN"), (watches, "HURRY_WORK_MAX"):
             self.patch(module, name, 400)
         self.world = World(1, 3, watchers=[ShortHistory()])
@@ -122,7 +122,7 @@ class BusyWatchTests(SynchronousTestCase):
         self.check_outrun_watches(self.follower, self.master)
 
     def check_compaction(self, node: int) -> None:
-        """Move the events that a crowd is waiting for to the end of the backlog."""
+        """Move the events that a crowd is waiting for to the end of the buffer."""
         self.patch(retention, "GRACE_POLLS", 0)
         crowd, writes = self.watch(node, count=3 * CROWD), 36
         self.run_job(self.other, writes)

@@ -12,8 +12,8 @@ from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.kv import staging
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.formats.snapshot_format import Loaded
-from txvbcast.node.pacer import Pacer
 from txvbcast.node.snapshots.snapshot_merge import DeltaMerger
+from txvbcast.node.task_runner import TaskRunner
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.watch import Watcher
@@ -96,7 +96,7 @@ class InstallTests(SnapshotCase):
 
     def setUp(self) -> None:
         self.stagings = 0
-        pause, stage_rows = Pacer.pause, KeyValueManager.stage_rows
+        pause, stage_rows = TaskRunner.pause, KeyValueManager.stage_rows
 
         def counted(*given: Any) -> Steps[Any]:
             self.is_staging, self.stagings = True, self.stagings + 1
@@ -107,7 +107,7 @@ class InstallTests(SnapshotCase):
         self.is_staging = False
         self.patch(staging, "STEP_KEYS", 1)
         self.patch(KeyValueManager, "stage_rows", counted)
-        self.patch(Pacer, "pause", lambda pacer, pause_s=0.001: pause(pacer, pause_s or 0.02))
+        self.patch(TaskRunner, "pause", lambda tasks, pause_s=0.001: pause(tasks, pause_s or 0.02))
 
     def behind(self, **options: Any) -> World:
         world = World(config=small(queue=QueueConfig(max_bytes=50_000)), watchers=(Stores(),), **options)

@@ -97,10 +97,10 @@ class OverloadTests(unittest.SynchronousTestCase):
         self.results[kind] += 1
         self.world.clock.post(0.1 if kind == "Overloaded" else 0.0, self.call)
 
-    def test_instance_votes_while_its_offer_finds_no_room_and_the_full_backlog_recovers(self) -> None:
+    def test_instance_votes_while_its_offer_finds_no_room_and_the_full_outbox_recovers(self) -> None:
         _, tally = self.start_instance(1)
         self.start_callers()
-        self.world.run_until(lambda: self.state.is_full, TIMEOUT_S, "a full backlog")
+        self.world.run_until(lambda: self.state.is_full, TIMEOUT_S, "a full outbox")
         self.assertEqual(tally.snapshots, 0)
         self.world.run_until(lambda: tally.snapshots == 3, 4 * TIMEOUT_S, "further snapshots")
         self.assertGreater(self.state.seq, 0)
@@ -112,7 +112,7 @@ class OverloadTests(unittest.SynchronousTestCase):
         self.world.run_until(lambda: tally.snapshots, 60.0, "an accepted offer")
         client.kill()
 
-    def test_full_backlog_recovers_after_its_uploader_has_died(self) -> None:
+    def test_full_outbox_recovers_after_its_uploader_has_died(self) -> None:
         self.start_callers()
         self.abandon_upload(1)
         self.assertTrue(self.state.is_full)
@@ -121,7 +121,7 @@ class OverloadTests(unittest.SynchronousTestCase):
         committed = self.results["Committed"]
         self.world.run_until(lambda: self.results["Committed"] > committed, 60.0, "a commit")
 
-    def test_backlog_recovers_again_after_each_completed_upload(self) -> None:
+    def test_outbox_recovers_again_after_each_completed_upload(self) -> None:
         self.start_callers()
         for number in range(STALLED_UPLOADS_MAX + 1):
             self.abandon_upload(2 * number)
@@ -129,7 +129,7 @@ class OverloadTests(unittest.SynchronousTestCase):
             self.world.run_until(lambda before=self.state.seq: self.state.seq > before, 60.0, "a snapshot")
             client.kill()
 
-    def test_backlog_stays_bounded_if_every_uploader_dies(self) -> None:
+    def test_outbox_stays_bounded_if_every_uploader_dies(self) -> None:
         self.start_callers()
         for number in range(STALLED_UPLOADS_MAX + 1):
             self.abandon_upload(number)
@@ -147,7 +147,7 @@ class OverloadTests(unittest.SynchronousTestCase):
         self.world.run(120.0)
         self.assertTrue(self.state.is_full)
 
-    def test_backlog_stays_full_while_a_slow_upload_makes_progress(self) -> None:
+    def test_outbox_stays_full_while_a_slow_upload_makes_progress(self) -> None:
         self.start_callers()
         client, tally = self.start_instance(1)
         self.world.run_until(lambda: tally.snapshots, 60.0, "an accepted offer")

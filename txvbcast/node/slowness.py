@@ -45,7 +45,7 @@ LOSS_FRACTION_MAX, PACKET_BYTES = 0.01, 1448
 QUIET_PACKETS: Final = 4
 #: If the process seems to have computed for this part of an interval, its own work may have delayed the timer. A
 #: guest's CPU clock also counts the time that its hypervisor withholds, so the sleeper is sampled instead.
-BUSY_FRACTION: Final = 0.35
+COMPUTING_FRACTION: Final = 0.35
 #: The time after a pause in which a node catches up, and takes no samples. A pause is a timer that is this late.
 RECOVERY_S: Final = 2.0
 
@@ -278,7 +278,7 @@ class SlownessMonitor:
     def _on_tick(self, set_s: float, delay_s: float, cpu_when_set_s: float) -> None:
         now_s = self._clock.seconds()
         elapsed_s = now_s - set_s
-        was_busy = self._cpu_s() - cpu_when_set_s >= BUSY_FRACTION * elapsed_s
+        was_busy = self._cpu_s() - cpu_when_set_s >= COMPUTING_FRACTION * elapsed_s
         self._schedule()
         sync_s = self._take_mean_sync_s()
         overdue_s = elapsed_s - delay_s

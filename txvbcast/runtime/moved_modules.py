@@ -40,7 +40,7 @@ _MOVES: Final = {
         "core.transactions": "admission coordinator flight_machines forward_session forwarding participant slices",
     },
     "managers": {"builtin": "external loader users"},
-    "managers.external": {"builtin.external": "backlog grace manager registration snapshot votes work"},
+    "managers.external": {"builtin.external": "grace manager registration snapshot votes work"},
     "node": {
         "node.absence": "absence_records absences deferrable_changes drain",
         "node.apply": "database_monitor",
@@ -54,15 +54,17 @@ _MOVES: Final = {
 #: The modules whose own name has changed too.
 _RENAMES: Final = {
     "cli.subprocesses": "cli.absences.absence_end",
-    "kv.watch_backlog": "kv.watches.backlog",
+    "kv.watch_backlog": "kv.watches.event_buffer",
     "kv.watch_cursor": "kv.watches.cursor",
     "kv.watch_delivery": "kv.watches.delivery",
     "kv.watch_gap": "kv.watches.gap",
     "kv.watch_subscription": "kv.watches.subscription",
     "kv.watch_turns": "kv.watches.turns",
     "managers": "builtin",
+    "managers.external.backlog": "builtin.external.outbox",
     "node.apply_backlog": "node.apply.backlog",
     "node.apply_loop": "node.apply.loop",
+    "node.pacer": "node.task_runner",
 }
 
 #: The current name of each moved module, by its former name.

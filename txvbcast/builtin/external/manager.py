@@ -1,6 +1,6 @@
 """The node's side of an external resource manager, whose clients vote and apply over the native port.
 
-A client may be disconnected for any length of time. The node continues without it, and keeps a backlog of the
+A client may be disconnected for any length of time. The node continues without it, and keeps an outbox of the
 transactions that it misses, together with a snapshot that another client has uploaded. Both are the same on every node,
 because snapshots are also replicated through the log.
 """
@@ -13,7 +13,7 @@ from typing import Final
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from txvbcast.builtin.external.backlog import ExternalBacklog
+from txvbcast.builtin.external.outbox import ExternalOutbox
 from txvbcast.builtin.external.registration import Registration
 from txvbcast.builtin.external.snapshot import ExternalSnapshot
 from txvbcast.builtin.external.votes import ExternalVotes
@@ -35,7 +35,7 @@ from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.external_messages import ExternalTx
 from txvbcast.wire.status import ExternalManagerStatus
 
-#: Default and minimum for the backlog size above which clients are asked for a snapshot.
+#: Default and minimum for the outbox size above which clients are asked for a snapshot.
 KEEP_BYTES: Final = 64 << 20
 KEEP_BYTES_MIN: Final = 1 << 20
 
@@ -44,7 +44,7 @@ KEEP_BYTES_MIN: Final = 1 << 20
 class ExternalManager:
     """Represents an external resource manager on a node, and stores its transactions until clients apply them.
 
-    :param keep_bytes: the backlog size above which a client is asked to upload a snapshot.
+    :param keep_bytes: the outbox size above which a client is asked to upload a snapshot.
     :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
     :param guests_vote: whether clients whose home is another node are also asked to vote.
     :ivar state: the companion resource manager through which clients upload their snapshots.
@@ -58,8 +58,8 @@ class ExternalManager:
     def __init__(self, name: str, keep_bytes: int = KEEP_BYTES, waits: bool = False, guests_vote: bool = False) -> None:
         self.name = name
         self.applied_seq = 0
-        self._backlog = ExternalBacklog()
-        self.state = ExternalSnapshot(name, keep_bytes, self._backlog)
+        self._outbox = ExternalOutbox()
+        self.state = ExternalSnapshot(name, keep_bytes, self._outbox)
         self.votes = ExternalVotes(name, waits, self._notify, guests_vote)
         self._listeners: list[Callable[[], None]] = []
 
@@ -83,10 +83,10 @@ class ExternalManager:
         """
         if registration.needs_renewal:
             self.votes.renew(registration)
-        if query.applied >= self.state.seq or self._backlog.reaches(query.applied):
+        if query.applied >= self.state.seq or self._outbox.reaches(query.applied):
             if query.life == registration.life and not registration.acknowledged <= query.heard <= registration.sent:
                 self.votes.renew(registration)  # the client or this node was reverted to a VM snapshot
-            return work_for(registration, query, applied, self._backlog, self.state, self.work_bytes)
+            return work_for(registration, query, applied, self._outbox, self.state, self.work_bytes)
         if starts_download(query, self.state) or query.heard:
             self.votes.renew(registration)  # the client would miss the outcomes of transactions that it has prepared
         return snapshot_for(registration, query, self.state)
@@ -127,9 +127,9 @@ class ExternalManager:
         return self.votes.ask(tx)
 
     def commit(self, tx: Tx) -> bytes:
-        """Add ``tx`` to the backlog. The result is empty, because the commit does not wait for the clients."""
-        self._backlog.add(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id, tx.seq))
-        self._backlog.drop(self.state.seq)
+        """Add ``tx`` to the outbox. The result is empty, because the commit does not wait for the clients."""
+        self._outbox.add(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id, tx.seq))
+        self._outbox.drop(self.state.seq)
         self.votes.on_committed(tx)
         self._notify()
         return b""
@@ -169,16 +169,16 @@ class ExternalManager:
     # --- IIncrementalResourceManager ---
 
     def changed_rows(self) -> dict[str, ExternalTx | None]:
-        """Return the backlog rows that were added or dropped since the last call."""
-        return self._backlog.changed_rows()
+        """Return the outbox rows that were added or dropped since the last call."""
+        return self._outbox.changed_rows()
 
     def all_rows(self) -> Iterator[tuple[str, ExternalTx]]:
-        """Return all transactions in the backlog as rows, for a full snapshot."""
-        return self._backlog.all_rows()
+        """Return all transactions in the outbox as rows, for a full snapshot."""
+        return self._outbox.all_rows()
 
     def restore_rows(self, rows: dict[str, ExternalTx], seq: int) -> None:
-        """Replace the backlog with ``rows``."""
-        self._backlog.restore_rows(rows)
+        """Replace the outbox with ``rows``."""
+        self._outbox.restore_rows(rows)
         self.applied_seq = seq
         self.votes.on_restored(seq)
         self._notify()

@@ -8,15 +8,15 @@ from typing import Final
 import msgspec
 from zope.interface import implementer
 
-from txvbcast.builtin.external.backlog import ExternalBacklog
+from txvbcast.builtin.external.outbox import ExternalOutbox
 from txvbcast.interfaces import IIncrementalResourceManager, IScannableRows, Tx
 from txvbcast.wire.external_messages import STATE_BYTES_MAX, Chunk, Offer, decode_state_message, state_manager
 
-#: Another client may take over an upload once the backlog has grown by this multiple of ``keep_bytes``.
+#: Another client may take over an upload once the outbox has grown by this multiple of ``keep_bytes``.
 UPLOAD_GRACE_FACTOR: Final = 1
-#: New transactions are rejected once the backlog exceeds this multiple of ``keep_bytes``.
+#: New transactions are rejected once the outbox exceeds this multiple of ``keep_bytes``.
 FULL_FACTOR: Final = 4
-#: The number of stalled uploads in a row for which a full backlog may grow on. Without a limit, clients that always die
+#: The number of stalled uploads in a row for which a full outbox may grow on. Without a limit, clients that always die
 #: during their upload would exhaust the nodes' memory. The value is a rough choice.
 STALLED_UPLOADS_MAX: Final = 3
 
@@ -30,7 +30,7 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     A row holds either a chunk or the state of an upload in progress. For a chunk, ``data`` is the content and
     ``number`` is the last seq that the uploaded snapshot covers. For an upload in progress, ``data`` is the uploader's
-    ID and ``number`` is the backlog size when the upload began.
+    ID and ``number`` is the outbox size when the upload began.
     """
 
     number: int
@@ -41,22 +41,22 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ExternalSnapshot:
     """Stores the snapshot that an external resource manager's client uploads, one chunk per transaction.
 
-    Once a snapshot is complete, the transactions that it covers can be dropped from the backlog.
+    Once a snapshot is complete, the transactions that it covers can be dropped from the outbox.
 
-    :param keep_bytes: the backlog size above which this node asks for a snapshot.
+    :param keep_bytes: the outbox size above which this node asks for a snapshot.
     :ivar seq: the last log entry that the snapshot covers, or 0 if there is no snapshot.
     :ivar chunks: the snapshot's data.
     """
 
     row_type = SnapshotRow
 
-    def __init__(self, rm: str, keep_bytes: int, backlog: ExternalBacklog) -> None:
+    def __init__(self, rm: str, keep_bytes: int, outbox: ExternalOutbox) -> None:
         self.name = state_manager(rm)
         self.applied_seq = 0
         self.seq = 0
         self.chunks: list[bytes] = []
         self.keep_bytes = keep_bytes
-        self._backlog = backlog
+        self._outbox = outbox
         self._uploader = ""
         self._begun_at_bytes = 0
         self._incoming_seq = 0
@@ -64,15 +64,15 @@ class ExternalSnapshot:
         self._changed: dict[str, SnapshotRow | None] = {}
         # These two are local to this node, so they must not affect what is applied.
         self._checked_progress = ("", 0)
-        self._stalled: set[str] = set()  # the uploads that have stalled on a full backlog since the last snapshot
+        self._stalled: set[str] = set()  # the uploads that have stalled on a full outbox since the last snapshot
 
     @property
     def kept_bytes(self) -> int:
-        """The total size of the backlog's transactions that are newer than the snapshot."""
-        return self._backlog.bytes_after(self.seq)
+        """The total size of the outbox's transactions that are newer than the snapshot."""
+        return self._outbox.bytes_after(self.seq)
 
     def is_wanted(self, keep_bytes: int) -> bool:
-        """Return whether a client should upload a new snapshot, given a backlog limit of ``keep_bytes``."""
+        """Return whether a client should upload a new snapshot, given an outbox limit of ``keep_bytes``."""
         kept_bytes = self.kept_bytes
         is_late = kept_bytes > self._begun_at_bytes + UPLOAD_GRACE_FACTOR * keep_bytes
         return kept_bytes > keep_bytes and (not self._uploader or is_late)
@@ -87,7 +87,7 @@ class ExternalSnapshot:
 
     @property
     def is_full(self) -> bool:
-        """Whether the backlog is so large that new transactions should be rejected.
+        """Whether the outbox is so large that new transactions should be rejected.
 
         Only new transactions can make an upload late, so a stalled one admits them until another client may take over.
         """
@@ -95,7 +95,7 @@ class ExternalSnapshot:
         return is_over_limit and (self._uploader not in self._stalled or self.is_wanted(self.keep_bytes))
 
     def check_progress(self) -> None:
-        """Mark the current upload as stalled if it keeps the backlog full, and has not grown since the last call."""
+        """Mark the current upload as stalled if it keeps the outbox full, and has not grown since the last call."""
         before, self._checked_progress = self._checked_progress, (self._uploader, len(self._incoming))
         is_blocking = self.is_full and not self.is_wanted(self.keep_bytes)
         if is_blocking and before == self._checked_progress and len(self._stalled) < STALLED_UPLOADS_MAX:

@@ -1,4 +1,4 @@
-"""Detect stalled snapshot uploads, which could otherwise keep an external resource manager's backlog full for ever."""
+"""Detect stalled snapshot uploads, which could otherwise keep an external resource manager's outbox full for ever."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from txvbcast.builtin.external.backlog import ExternalBacklog
+from txvbcast.builtin.external.outbox import ExternalOutbox
 from txvbcast.builtin.external.registration import Registration
 from txvbcast.builtin.external.snapshot import ExternalSnapshot
 from txvbcast.wire.client_messages import AskWork, TxName, Work
@@ -14,7 +14,7 @@ WORK_BYTES: Final = 4 << 20
 
 
 def snapshot_for(registration: Registration, query: AskWork, snapshot: ExternalSnapshot) -> Work:
-    """Return the next snapshot chunks for a client that is too far behind to catch up from the backlog."""
+    """Return the next snapshot chunks for a client that is too far behind to catch up from the outbox."""
     begin = end = _begin(query, snapshot)
     size_bytes = 0
     while end < len(snapshot.chunks) and size_bytes < WORK_BYTES:
@@ -43,7 +43,7 @@ def work_for(
     registration: Registration,
     query: AskWork,
     applied: int,
-    backlog: ExternalBacklog,
+    outbox: ExternalOutbox,
     snapshot: ExternalSnapshot,
     bytes_max: int | None = None,
 ) -> Work | None:
@@ -55,7 +55,7 @@ def work_for(
     registration.acknowledge(query.heard if registration.life == query.life else 0)
     if registration.is_preparing_decided:
         return None  # the decision would overtake an asynchronous prepare, whose reservation would then outlast it
-    transactions, covered = backlog.since(query.applied, applied, bytes_max or WORK_BYTES)
+    transactions, covered = outbox.since(query.applied, applied, bytes_max or WORK_BYTES)
     instructions, newest = registration.sendable(covered)
     wants_snapshot = snapshot.is_wanted(snapshot.keep_bytes) and registration.round != snapshot.round
     is_behind = registration.life != query.life or query.applied < snapshot.seq

@@ -104,7 +104,7 @@ class Health:
             _reported(flags)
             | Concern.FAILED_TAKEOVER * self.failed.must_wait(node_id)
             | Concern.REPEATED_PAUSES * self.pauses.get(node_id, PauseBackoff()).is_recurring(now_s)
-            | Concern.LAGGING * (term.store_delays.is_slow(node_id, now_s) or node_id in self.context.backlogged)
+            | Concern.LAGGING * (term.store_delays.is_slow(node_id, now_s) or node_id in self.context.saturated)
             | Concern.DISTANT * (node_id in self.own.slow_links)
         )
 
@@ -152,7 +152,7 @@ class Health:
         only while the member lacks a committed entry.
         """
         is_current = term.stored.get(node_id, -1) >= min(self.journal.committed, term.pace.tail_before)
-        is_excused = is_current and node_id not in self.context.backlogged
+        is_excused = is_current and node_id not in self.context.saturated
         return self.concerns(term, node_id) & ~Concern(Concern.LAGGING * is_excused)
 
 

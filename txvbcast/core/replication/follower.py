@@ -108,7 +108,7 @@ class Follower:
         return self.adopted and (self.transfer is None or not self.transfer.adopting)
 
     @property
-    def is_backlogged(self) -> bool:
+    def is_saturated(self) -> bool:
         """Whether this node is fetching, and can buffer no more of the new entries that arrive meanwhile."""
         return self.transfer is not None and (self.participant.is_full or len(self.ahead) >= AHEAD_MAX)
 
@@ -125,7 +125,7 @@ class Follower:
         self.risen = False
         self.ahead.clear()
         self.transit.cancel()
-        self.context.backlogged.clear()
+        self.context.saturated.clear()
         self.sources.avoided = set(self.sources.unusable)
         self._interrupt()
 

@@ -195,7 +195,7 @@ class MasterTerm:
         if self.journal.is_full:
             self.filled_s = self.context.now_s
         for node_id in self.context.others:
-            self.context.send(node_id, self._committed() if node_id in self.context.backlogged else order)
+            self.context.send(node_id, self._committed() if node_id in self.context.saturated else order)
 
     def _watermarks(self) -> tuple[int, int]:
         self.sent_committed, self.sent_everywhere = self.journal.committed, self.everywhere

@@ -146,7 +146,7 @@ class CoordinatorCore:
             self.sent_to_all = True
             context, proposal = self.context, Propose(self.flight)
             for node_id in context.others:
-                if node_id not in context.backlogged or node_id in self.waiting or node_id == self.master:
+                if node_id not in context.saturated or node_id in self.waiting or node_id == self.master:
                     context.send(node_id, proposal)
             context.send(context.me, proposal)
         else:

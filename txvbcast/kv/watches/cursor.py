@@ -35,7 +35,7 @@ SEARCH_EVENTS: Final = 10
 
 
 class EventSource(Protocol):
-    """A store, or a :class:`txvbcast.kv.watches.backlog.Backlog` of its events."""
+    """A store, or a :class:`txvbcast.kv.watches.event_buffer.EventBuffer` of its events."""
 
     history: KeyHistory
     revision: int

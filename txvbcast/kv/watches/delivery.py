@@ -55,11 +55,11 @@ class Delivery:
     """The feeds and the watches that are behind, and the fair queue in which they take turns.
 
     :param watches: the watches that have not ended.
-    :param source: returns the store or the backlog, whichever has the events at a cursor.
-    :param keep_events: makes the backlog keep the events that leave the key history from now on.
+    :param source: returns the store or the buffer, whichever has the events at a cursor.
+    :param keep_events: makes the buffer keep the events that leave the key history from now on.
     :param arm: arranges for :meth:`take_turns` to be called in a later reactor turn.
     :ivar feeds: the feeds, by the ID of their group.
-    :ivar behind: the watches that are behind, without those whose events the backlog has dropped.
+    :ivar behind: the watches that are behind, without those whose events the buffer has dropped.
     :ivar unfinished: while an entry is being applied, the watches that must wait for its end.
     """
 
@@ -183,7 +183,7 @@ class Delivery:
     def set_behind(self, watch: Watch, is_behind: bool) -> None:
         """Record whether a watch reads the key history itself."""
         watch.is_behind = is_behind
-        for watches in (self.behind,) if watch.cohort is None else (self.behind, watch.cohort.behind):
+        for watches in (self.behind,) if watch.watch_set is None else (self.behind, watch.watch_set.behind):
             (watches.add if is_behind else watches.discard)(watch)
 
     def fall_behind(self, watch: Watch, first: int, work: int = 0) -> None:

@@ -10,8 +10,8 @@ one key range. The dispatcher never waits for a watch, because there are three w
   has caught up. All other watches are *synced*.
 
 Feeds and watches that are behind take turns in a fair queue, whose work per reactor turn is limited.
-:mod:`txvbcast.kv.watches.delivery` serves that queue. :mod:`txvbcast.kv.watches.backlog` keeps its events. Before
-the backlog overflows, this node's writers wait for the delivery of their events. Other nodes' writers can outrun it.
+:mod:`txvbcast.kv.watches.delivery` serves that queue. :mod:`txvbcast.kv.watches.event_buffer` keeps its events. Before
+the buffer overflows, this node's writers wait for the delivery of their events. Other nodes' writers can outrun it.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.range_index import STEP_LOOKUPS, RangeIndex
-from txvbcast.kv.watches.backlog import Backlog
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, EventSource, Unit
 from txvbcast.kv.watches.delivery import BYTES_PER_WORK, ENCODE_WORK, Delivery, Feed, report, work_to_send
+from txvbcast.kv.watches.event_buffer import EventBuffer
 from txvbcast.kv.watches.gap import may_cross_gap
-from txvbcast.kv.watches.subscription import ChangeWaiter, Cohort, OpenGate, Watch, WatchGate, WatchSink
+from txvbcast.kv.watches.subscription import ChangeWaiter, OpenGate, Watch, WatchGate, WatchSet, WatchSink
 from txvbcast.kv.watches.turns import WriterDebts
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.pacer import SEND_WORK, Job, Pacer
@@ -37,7 +37,7 @@ from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
 
-__all__ = ["BYTES_PER_WORK", "ENCODE_WORK", "Cohort", "Watch", "WatchGate", "WatchSink", "Watches"]
+__all__ = ["BYTES_PER_WORK", "ENCODE_WORK", "WatchSet", "Watch", "WatchGate", "WatchSink", "Watches"]
 
 #: The dispatcher yields to the reactor after examining this many events, and the queue after as much work.
 EVENTS_PER_TURN: Final = 10_000
@@ -48,7 +48,7 @@ BATCHES_PER_TURN: Final = 64
 QUIET_CHANGES: Final = 10_000
 #: The dispatcher serves a group that takes at most this much work even if that delays the next events.
 CHEAP_WORK: Final = 4 * SEND_WORK
-#: When the backlog fills up, each new event pays for this much work at once. It does not depend on the event's size or
+#: When the buffer fills up, each new event pays for this much work at once. It does not depend on the event's size or
 #: on the number of its watches, which must not decide how fast the node follows the log.
 HURRY_WORK: Final = 8 * SEND_WORK
 #: The most work that writes pay at once in one reactor turn. It takes about a quarter of the default heartbeat timeout.
@@ -82,8 +82,8 @@ class Watches:
         self._waiter_count = 0
         self._delivery = Delivery(kv, self._watches, self.debts, self._source, self._keep_events, self._arm)
         self._starting, self._routing = Pacer(clock), Pacer(clock)
-        self._backlog: Backlog | None = None
-        self._costs: list[_Cost] = []  # since the last entry, while the backlog is half full
+        self._buffer: EventBuffer | None = None
+        self._costs: list[_Cost] = []  # since the last entry, while the buffer is half full
         self._hurried = 0  # in this reactor turn
         self._cursor = Cursor(REVISION, 0)  # after the batch that is being dispatched
         self._dispatched = 0  # the last revision before that batch
@@ -125,7 +125,7 @@ class Watches:
         cursor: Cursor,
         sink: WatchSink,
         gate: WatchGate | None = None,
-        cohort: Cohort | None = None,
+        watch_set: WatchSet | None = None,
         is_stream: bool = True,
     ) -> Watch:
         """Add a watch that starts at ``cursor``. Past events are delivered once :meth:`start` is called."""
@@ -133,7 +133,7 @@ class Watches:
             self._cursor, self._last_seq = Cursor(REVISION, self.upcoming(REVISION)), 0
             self._dispatched, self._quiet_changes, self._hurried = self._kv.store.revision, 0, 0
             self._unsubscribe = self._kv.subscribe(self._on_applied)
-        watch = Watch(self, key_range, cursor, sink, gate or OpenGate(), cohort, is_stream)
+        watch = Watch(self, key_range, cursor, sink, gate or OpenGate(), watch_set, is_stream)
         if cursor.next < self.upcoming(cursor.unit):
             watch.starts_in_gap = cursor.next < self.oldest(cursor.unit)
             self._delivery.set_behind(watch, True)
@@ -141,8 +141,8 @@ class Watches:
         is_waiter = type(sink) is ChangeWaiter
         self._waiter_count += is_waiter
         watch.group = id((self._waiters if is_waiter else self._index).add(key_range, watch))
-        if cohort is not None:
-            cohort.groups[watch.group] += 1
+        if watch_set is not None:
+            watch_set.groups[watch.group] += 1
         return watch
 
     def start(self, watch: Watch) -> None:
@@ -174,11 +174,11 @@ class Watches:
         self._delivery.behind.discard(watch)
         if watch in self._delivery.queue.waiting:
             self._delivery.queue.remove(watch)
-        if (cohort := watch.cohort) is not None:
-            cohort.behind.discard(watch)
-            cohort.groups[watch.group] -= 1
-            if not cohort.groups[watch.group]:
-                del cohort.groups[watch.group]
+        if (watch_set := watch.watch_set) is not None:
+            watch_set.behind.discard(watch)
+            watch_set.groups[watch.group] -= 1
+            if not watch_set.groups[watch.group]:
+                del watch_set.groups[watch.group]
         if not self._watches:
             self._unsubscribe()
             self._is_postponed = False
@@ -210,15 +210,15 @@ class Watches:
         revision = self._kv.store.revision
         return min(self._dispatched, revision) if self._watches else revision
 
-    def synced_revision(self, cohort: Cohort) -> int:
-        """Return the revision up to which a cohort's synced watches have their events. Some may have later ones."""
-        feed = self._slowest_feed(cohort) if self._delivery.feeds else None
+    def synced_revision(self, watch_set: WatchSet) -> int:
+        """Return the revision up to which a watch set's synced watches have their events. Some may have later ones."""
+        feed = self._slowest_feed(watch_set) if self._delivery.feeds else None
         return self.dispatched_revision if feed is None else feed.delivered
 
-    def _slowest_feed(self, cohort: Cohort) -> Feed | None:
-        """Return the feed of a cohort that lags the dispatcher the most, or None if no feed lags it."""
+    def _slowest_feed(self, watch_set: WatchSet) -> Feed | None:
+        """Return the feed of a watch set that lags the dispatcher the most, or None if no feed lags it."""
         feeds = self._delivery.feeds
-        groups = feeds.keys() & cohort.groups.keys()
+        groups = feeds.keys() & watch_set.groups.keys()
         feed = min([feeds[group] for group in groups], key=attrgetter("delivered", "number"), default=None)
         return feed if feed is not None and feed.delivered < self.dispatched_revision else None
 
@@ -231,9 +231,9 @@ class Watches:
         if not self._is_dispatching:
             self._postpone()
 
-    def when_advanced(self, cohort: Cohort, call: Callable[[], None]) -> None:
+    def when_advanced(self, watch_set: WatchSet, call: Callable[[], None]) -> None:
         """Call ``call`` once, when the feed or the dispatcher that limits :meth:`synced_revision` has advanced."""
-        if (feed := self._slowest_feed(cohort)) is not None:
+        if (feed := self._slowest_feed(watch_set)) is not None:
             feed.waiting.append(call)
         else:
             self.when_current(call)
@@ -255,17 +255,17 @@ class Watches:
         while waiting and next(iter(waiting.values())) <= self.dispatched_revision:
             yield report(waiting.popitem(last=False)[0])
 
-    # --- the backlog ---
+    # --- the buffer ---
 
     def _keep_events(self) -> None:
-        if self._backlog is None and self._watches:
-            self._backlog = Backlog(self._kv.store, self._clock, self._is_late, self._on_expired)
+        if self._buffer is None and self._watches:
+            self._buffer = EventBuffer(self._kv.store, self._clock, self._is_late, self._on_expired)
 
     def _release_events(self) -> None:
         is_needed = self._is_postponed or self._delivery.behind or self._delivery.feeds
-        if self._backlog is not None and not is_needed and self.is_current:
-            self._backlog.close()
-            self._backlog, self._costs = None, []
+        if self._buffer is not None and not is_needed and self.is_current:
+            self._buffer.close()
+            self._buffer, self._costs = None, []
 
     def _is_late(self) -> bool:
         """Return whether a feed or watch in the queue is waiting for events that have left the key history."""
@@ -273,30 +273,30 @@ class Watches:
         return any(each.cursor.next < oldest[each.cursor.unit] for each in self._delivery.queue.waiting)
 
     def _on_expired(self) -> None:
-        """Keep no further events for the watches that have stalled until the backlog dropped their position."""
-        assert self._backlog is not None
-        oldest = {unit: unit.oldest(self._backlog) for unit in (REVISION, ENTRY)}
+        """Keep no further events for the watches that have stalled until the buffer dropped their position."""
+        assert self._buffer is not None
+        oldest = {unit: unit.oldest(self._buffer) for unit in (REVISION, ENTRY)}
         delivery = self._delivery
         delivery.behind = {watch for watch in delivery.behind if watch.cursor.next >= oldest[watch.cursor.unit]}
         self._release_events()
 
     def _source(self, cursor: Cursor) -> EventSource:
-        """Return the backlog if the store may have dropped the events at ``cursor``, or their previous values."""
-        backlog = self._backlog
-        if backlog is not None and cursor.next <= self.oldest(cursor.unit):
-            backlog.update()
-            if cursor.next >= cursor.unit.oldest(backlog):
-                backlog.is_needed = True
-                return backlog
+        """Return the buffer if the store may have dropped the events at ``cursor``, or their previous values."""
+        buffer = self._buffer
+        if buffer is not None and cursor.next <= self.oldest(cursor.unit):
+            buffer.update()
+            if cursor.next >= cursor.unit.oldest(buffer):
+                buffer.is_needed = True
+                return buffer
         return self._kv.store
 
     # --- new entries ---
 
     def _on_applied(self) -> None:
         work_max = 0
-        if self._backlog is not None:
-            work_max = min(self._hurried + HURRY_WORK * self._backlog.update(), HURRY_WORK_MAX)
-            if self._backlog.is_half_full and self._dispatched < self._kv.store.history.dropped:
+        if self._buffer is not None:
+            work_max = min(self._hurried + HURRY_WORK * self._buffer.update(), HURRY_WORK_MAX)
+            if self._buffer.is_half_full and self._dispatched < self._kv.store.history.dropped:
                 work = max(0, work_max - self._hurried)
                 self._hurried += work
                 self._routing.hurry(work)
@@ -308,7 +308,7 @@ class Watches:
             self._charge_writers(work_max)
 
     def _charge_writers(self, work_max: int) -> None:
-        """Make the latest writes pay for their delivery, if the queue has to serve events that only the backlog has.
+        """Make the latest writes pay for their delivery, if the queue has to serve events that only the buffer has.
 
         They pay at once until this reactor turn's payments reach ``work_max``, and their responses wait for the rest.
         A watch whose client does not read is not in the queue, so it costs them nothing.
@@ -385,7 +385,7 @@ class Watches:
                 own.measure()
                 send_work = work_to_send(own, True)
                 work = send_work * len(group)
-                if work > CHEAP_WORK and self._backlog is not None and self._backlog.is_half_full:
+                if work > CHEAP_WORK and self._buffer is not None and self._buffer.is_half_full:
                     self._costs.append(_Cost(own.events, work))
                 if id(group) not in self._delivery.feeds:
                     if work <= CHEAP_WORK or work <= self._routing.spare_work:

@@ -78,7 +78,7 @@ class OpenGate:
 
 
 @attrs.define(eq=False)
-class Cohort:
+class WatchSet:
     """The watches whose progress is reported together, such as those of one stream.
 
     :ivar behind: the watches that are behind.
@@ -107,7 +107,7 @@ class Watch:
     cursor: Cursor
     sink: WatchSink
     gate: WatchGate
-    cohort: Cohort | None
+    watch_set: WatchSet | None
     is_stream: bool
     group: int = 0
     is_behind: bool = False

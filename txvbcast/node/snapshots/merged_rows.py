@@ -20,7 +20,7 @@ from txvbcast.node.formats.snapshot_format import (
     Rows,
     Unpacker,
 )
-from txvbcast.node.pacer import Pacer
+from txvbcast.node.task_runner import TaskRunner
 from txvbcast.runtime.sharded_set import ShardedSet
 
 #: Bytes read per step.
@@ -47,9 +47,9 @@ class MergedRows:
     :param read: reads a range of a snapshot file, given its name, the offset and the length.
     """
 
-    def __init__(self, read: Callable[[str, int, int], Awaitable[bytes]], pacer: Pacer) -> None:
+    def __init__(self, read: Callable[[str, int, int], Awaitable[bytes]], tasks: TaskRunner) -> None:
         self._read = read
-        self._pacer = pacer
+        self._tasks = tasks
         self._seen: defaultdict[str, ShardedSet] = defaultdict(ShardedSet)  # the keys of each part in later deltas
         self._complete: set[str] = set()  # the parts that a later delta holds in full
 
@@ -66,7 +66,7 @@ class MergedRows:
             self._complete.update(delta.header.whole)
             async for frame in self._rows_of(delta):
                 self._seen[frame.part].add(chain(frame.rows, frame.gone))
-                await self._pacer.pause(0.0)
+                await self._tasks.pause(0.0)
         held, held_bytes = PackedRows("", {}), 0
         async for frame in self._remaining(deltas, is_newest=not later):
             size = sum(map(len, chain(frame.rows, frame.rows.values(), frame.gone)))
@@ -77,7 +77,7 @@ class MergedRows:
             else:
                 held = PackedRows(frame.part, held.rows | frame.rows, held.gone + frame.gone)
                 held_bytes += size
-                await self._pacer.pause(0.0)
+                await self._tasks.pause(0.0)
         if _count(held):
             yield held
 
@@ -86,7 +86,7 @@ class MergedRows:
         for known in self._seen.values():
             while known.shards:
                 known.free_some()
-                await self._pacer.pause()
+                await self._tasks.pause()
 
     async def _remaining(self, deltas: Sequence[Delta | UnwrittenDelta], is_newest: bool) -> AsyncIterator[PackedRows]:
         """Yield each frame without the rows that a later delta overrides. A frame may become empty."""

@@ -30,9 +30,9 @@ from txvbcast.node.formats.snapshot_format import (
     Unpacker,
     add_frame_range,
 )
-from txvbcast.node.pacer import Pacer
 from txvbcast.node.snapshots.block_checksums import BlockChecksums
 from txvbcast.node.snapshots.free_space import FreeSpace
+from txvbcast.node.task_runner import TaskRunner
 
 #: Bytes written per step.
 WRITE_BYTES: Final = 256 << 10
@@ -145,7 +145,7 @@ class SnapshotStorage:
         self,
         files: SnapshotFileStore,
         persist: Callable[[Persist, Callable[[int], None]], None],
-        pacer: Pacer,
+        tasks: TaskRunner,
         wall_s: Callable[[], float],
         start: int | None,
         in_transfer: Callable[[], Iterable[str]],
@@ -154,7 +154,7 @@ class SnapshotStorage:
         self.files = files
         self.latest = StoredSnapshot()
         self._persist = persist
-        self._pacer = pacer
+        self._tasks = tasks
         self._wall_s = wall_s
         self._in_transfer = in_transfer
         self._on_corrupt = on_corrupt
@@ -195,7 +195,7 @@ class SnapshotStorage:
         read: Deferred[bytes] = Deferred()
         checksums = self._checksums[name]
         self.files.read(name, *checksums.blocks(offset, count), read.callback)
-        return checksums.verified(offset, count, await self._pacer.wait(read))
+        return checksums.verified(offset, count, await self._tasks.wait(read))
 
     def pin(self) -> StoredSnapshot:
         """Return the latest snapshot, and protect its files from deletion until :meth:`unpin`.
@@ -220,7 +220,7 @@ class SnapshotStorage:
         """Measure the disk's free space."""
         measured: Deferred[FreeSpace] = Deferred()
         self.files.measure(measured.callback)
-        return await self._pacer.wait(measured)
+        return await self._tasks.wait(measured)
 
     async def check_space(self, size: int, reserve: int) -> None:
         """Check that optional work may write another ``size`` bytes, given the ``reserve`` with which it began.
@@ -285,7 +285,7 @@ class SnapshotStorage:
                 rest, waiting[count:] = waiting[count:], b""
                 size, waiting = await self.append(name, size, waiting, ends=False), rest
             else:
-                await self._pacer.pause()
+                await self._tasks.pause()
         return Delta(header, name, 0, await self.append(name, size, waiting + packer.end(), ends=True), frame_ranges)
 
     async def append(self, name: str, size: int, data: bytes | bytearray, ends: bool) -> int:
@@ -293,7 +293,7 @@ class SnapshotStorage:
 
         :param ends: see :meth:`SnapshotFileStore.write`.
         """
-        await self._pacer.wait(self.start_append(name, size, data, ends, syncs=True))
+        await self._tasks.wait(self.start_append(name, size, data, ends, syncs=True))
         return size + len(data)
 
     def start_append(self, name: str, size: int, data: bytes | bytearray, ends: bool, syncs: bool) -> Deferred[None]:
@@ -355,7 +355,7 @@ class SnapshotStorage:
     async def _record(self, files: Iterable[str]) -> None:
         kept: Deferred[int] = Deferred()
         self._persist(Persist(0, state=" ".join(files)), kept.callback)
-        await self._pacer.wait(kept)
+        await self._tasks.wait(kept)
 
     def _stored(self, deltas: Sequence[Delta], live: LiveSize) -> StoredSnapshot:
         return StoredSnapshot(tuple(deltas), {delta.file: self._checksums[delta.file] for delta in deltas}, live)

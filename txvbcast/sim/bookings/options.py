@@ -30,7 +30,7 @@ class BookingOptions:
     :ivar away_waits: whether an external manager has the option ``away: wait``.
     :ivar guests_vote: whether it has ``guests: vote``.
     :ivar work_bytes: the size of one response to an instance.
-    :ivar keep_bytes: the backlog at which an instance uploads a snapshot.
+    :ivar keep_bytes: the outbox at which an instance uploads a snapshot.
     :ivar payment_rate: the number of payments per second. They never conflict, and fill the deduplication table.
     """
 

@@ -15,14 +15,14 @@ from txvbcast.kv.history import HistoryPart, KeyHistory
 from txvbcast.kv.store import KvStore
 from txvbcast.runtime.clock import Clock
 
-#: The limits on the events that only the backlog holds. Larger limits of the key history replace them.
+#: The limits on the events that only the buffer holds. Larger limits of the key history replace them.
 EVENTS_MAX: Final = 100_000
 BYTES_MAX: Final = 64 << 20
-#: The backlog's events are dropped after a whole interval in which none of them was needed.
+#: The buffer's events are dropped after a whole interval in which none of them was needed.
 IDLE_INTERVAL_S: Final = 10.0
 
 
-class Backlog:
+class EventBuffer:
     """A store's key history, with the events that the store has dropped since. The two share their parts.
 
     Implements :class:`txvbcast.kv.watches.cursor.EventSource`.
@@ -52,7 +52,7 @@ class Backlog:
         self._store_begin, self._end = store.history.begin, store.history.end
 
     def close(self) -> None:
-        """Cancel the backlog's timer."""
+        """Cancel the buffer's timer."""
         self._timer.cancel()
 
     def update(self) -> int:

@@ -20,7 +20,7 @@ EMPTY_MIN: Final = 10_000
 _seq_of = attrgetter("seq")
 
 
-class ExternalBacklog:
+class ExternalOutbox:
     """The committed transactions that an external resource manager's clients may not have applied yet.
 
     Its content depends only on the log, so it is the same on every node.
@@ -43,7 +43,7 @@ class ExternalBacklog:
 
         The result covers whole log entries, and at least one entry if any exists.
 
-        :param applied: the last entry to return. The backlog may already hold a part of the next one.
+        :param applied: the last entry to return. The outbox may already hold a part of the next one.
         """
         begin = self._offset_after(seq)
         end = bisect_right(self._ends, self._ends[begin] + bytes_max) - 1
@@ -55,7 +55,7 @@ class ExternalBacklog:
         return self._kept[begin:complete], max(seq, applied)
 
     def reaches(self, seq: int) -> bool:
-        """Return whether the backlog is known to hold every transaction after log entry ``seq``."""
+        """Return whether the outbox is known to hold every transaction after log entry ``seq``."""
         return self._first < len(self._kept) and bool(self._kept[self._first].seq <= seq)
 
     def bytes_after(self, seq: int) -> int:
@@ -82,11 +82,11 @@ class ExternalBacklog:
         return changed
 
     def all_rows(self) -> Iterator[tuple[str, ExternalTx]]:
-        """Return all transactions in the backlog as rows, for a full snapshot."""
+        """Return all transactions in the outbox as rows, for a full snapshot."""
         return ((_key(tx), tx) for tx in self._kept[self._first :])
 
     def restore_rows(self, rows: dict[str, ExternalTx]) -> None:
-        """Replace the backlog with ``rows``."""
+        """Replace the outbox with ``rows``."""
         self._kept = [rows[key] for key in sorted(rows)]
         self._ends = list(accumulate(map(_size, self._kept), initial=0))
         self._first = 0

@@ -18,7 +18,7 @@ T = TypeVar("T")
 PAUSE_S: Final = 0.001
 
 
-class Pacer:
+class TaskRunner:
     """Runs background coroutines, and measures how long each step blocks the reactor.
 
     :param failed: called with the exception if a coroutine fails.
