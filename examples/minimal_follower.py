@@ -370,7 +370,7 @@ class Follower:
         self.granted = (0, 0)  # the last granted epoch, and the `start` of its claimant
         self.announced: dict[int, tuple[int, int]] = {}  # the highest key in each peer's INACTIVE
         row = {"standing": "normal", "voter": True, "level": 1, "disk_id": "", "since": 0} | dict.fromkeys(KEY, 0)
-        self.table = dict.fromkeys(sorted([*config.peers, self.id]), row)  # the applied table
+        self.table = dict.fromkeys(sorted([*config.peers, self.id]), row)  # the dispatched table
         self.applied = 0  # also `committed`, because committed entries are applied at once
         self.flights, self.withdrawn = Buffer(), collections.deque[tuple[int, int, int]](maxlen=4096)
         self.voted: dict[tuple[int, int, int], float] = {}  # when the node last voted on or asked about a flight

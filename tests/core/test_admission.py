@@ -43,7 +43,7 @@ class AdmissionCase(unittest.SynchronousTestCase):
         flight = next(iter(self.coordinator.in_progress.values())).core
         self.worst_s = max(self.worst_s, self.context.now_s - (flight.deadline_s - TIMEOUT_S))
         count = flight.waiting_clients
-        self.coordinator.on_applied(flight.flight, 1)
+        self.coordinator.on_dispatched(flight.flight, 1)
         self.coordinator.dispatch()
         effects(self.context)
         return count

@@ -123,8 +123,8 @@ class FormerMemberTests(CatchupCase):
             entry(3, flight(3), FIRST),
         )
         self.begin(stored(log_epoch=FIRST, last_seq=3, committed=3), entries)
-        self.assertEqual(self.journal.applied, 3)
-        self.assertEqual([member.node_id for member in self.journal.applied_table.members], [1, 2, 3])
+        self.assertEqual(self.journal.dispatched, 3)
+        self.assertEqual([member.node_id for member in self.journal.dispatched_table.members], [1, 2, 3])
 
 
 class FollowerTests(CatchupCase):
@@ -194,7 +194,7 @@ class FollowerTests(CatchupCase):
         self.take(3, Committed(SECOND, 7, 0))
         self.take(3, Entries(SECOND, SECOND, self.entries(1, 6)))
         self.take(3, Order(SECOND, 7, 7, 0, flight=FlightId(3, 1, 1)))
-        self.assertEqual((self.journal.applied, proposals.held_bytes), (7, 3 * len(item)))
+        self.assertEqual((self.journal.dispatched, proposals.held_bytes), (7, 3 * len(item)))
 
     def test_restart_resumes_the_fetch_and_keeps_the_promise(self) -> None:
         self.take(3, Start(SECOND, 0, (Run(1, FIRST),), 6))
@@ -261,7 +261,7 @@ class SnapshotTests(CatchupCase):
         self.assertEqual(only(Install, out), [Install(6)])
         (write,) = only(Persist, out)
         self.assertEqual((write.begin, write.state, write.committed, write.log_epoch), (6, "file", 6, None))
-        self.assertEqual((self.journal.applied, self.journal.tail, self.journal.begin), (6, 6, 6))
+        self.assertEqual((self.journal.dispatched, self.journal.tail, self.journal.begin), (6, 6, 6))
         self.assertEqual(self.sent(self.sync(out), Fetch), [Fetch(THIRD, THIRD, 7, 9)])
         out = self.take(1, Entries(THIRD, THIRD, self.entries(7, 9, SECOND)))
         self.assertEqual(self.sent(out, Stored), [Stored(THIRD, 9, "disk")])

@@ -33,11 +33,11 @@ class CohortCase(unittest.SynchronousTestCase):
         seq = self.journal.tail + 1
         self.journal.append((Entry(seq, E1_1, members=what) if isinstance(what, MembersEntry) else entry(seq, what),))
         self.journal.commit(seq)
-        ((_, skipped),) = self.journal.take_applicable()
+        ((_, skipped),) = self.journal.take_committed()
         return skipped
 
     def voted(self, number=1, origin=1):
-        seq, labels = self.journal.applied, (Label(1, "kv", f"order-{number}"),)
+        seq, labels = self.journal.dispatched, (Label(1, "kv", f"order-{number}"),)
         return replace(flight(number, origin, mode=Mode.TWO_PHASE, born=seq), seen=seq, labels=labels)
 
     def asked(self):

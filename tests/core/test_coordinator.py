@@ -24,7 +24,7 @@ class AppliedFlightTests(unittest.SynchronousTestCase):
         coordinator.submit(Submitted(ticket=1, items=(b"new",), labels=labels, mode=mode, timeout_s=5.0))
         coordinator.dispatch()
         shared.take_effects()
-        self.assertFalse(coordinator.on_applied(replace(coordinator.in_progress[1].core.flight, **changes), 1))
+        self.assertFalse(coordinator.on_dispatched(replace(coordinator.in_progress[1].core.flight, **changes), 1))
         coordinator.on_rolled_back()
         return [type(effect) for effect in shared.take_effects() if not isinstance(effect, Send | ForgetResults)]
 
@@ -50,7 +50,7 @@ class RollbackTests(unittest.SynchronousTestCase):
         flights = [flight.core for flight in coordinator.in_progress.values()]
         for peer in (1, 2, 3):
             coordinator.on_vote(peer, Vote(flights[2].flight.id, ()))
-        coordinator.on_applied(flights[2].flight, 1)
+        coordinator.on_dispatched(flights[2].flight, 1)
         self.assertEqual([flight.phase.value for flight in flights], ["voting", "decided", "applied"])
         shared.take_effects()
         coordinator.on_rolled_back()

@@ -310,7 +310,7 @@ class WitnessCopyTests(DisksCase):
         copies = WitnessSnapshots(self.context, self.journal, cast(Any, adopted), is_wanted=True, source=2)
         for _ in range(9):
             self.append()
-        self.journal.begin, self.journal.applied = 5, 9
+        self.journal.begin, self.journal.dispatched = 5, 9
         taken = []
         for seq in (4, 5, 9, 10):
             copies.name, copies.offset = "", 0
@@ -431,7 +431,7 @@ class OwnDiskTests(DisksCase):
         self.assertEqual(acts(self.context), [])
         self.append(MembersEntry((row,)))
         self.journal.commit(self.journal.tail)
-        self.assertEqual(len(list(self.journal.take_applicable())), 3)
+        self.assertEqual(len(list(self.journal.take_committed())), 3)
         effects(self.context)
         self.disks.on_row(row)
         (persist,) = acts(self.context)

@@ -565,7 +565,7 @@ class CoordinatorQueueTests(unittest.SynchronousTestCase):
         connection.on_vote(3, Vote(first.id, (Refusal(1, "no"),)))
         connection.journal.append((entry(1, standing(2, Standing.NORMAL)),))
         connection.journal.commit(1)
-        list(connection.journal.take_applicable())
+        list(connection.journal.take_committed())
         connection.requeue_fenced()
         effects(shared)
         connection.dispatch()

@@ -22,7 +22,7 @@ class ChainTests(unittest.SynchronousTestCase):
 
     def apply_all(self, log):
         log.commit(log.tail)
-        return [each for each, _ in log.take_applicable()]
+        return [each for each, _ in log.take_committed()]
 
     def test_hash_function_never_changes(self):
         """Snapshots and entries store hashes, and nodes of different versions compare them."""

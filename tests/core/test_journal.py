@@ -48,7 +48,7 @@ class AppendTests(unittest.TestCase):
     def apply(self, upto: int) -> list[tuple[int, bool]]:
         """Commit and apply up to ``upto``, and return each entry's seq and fenced flag."""
         self.journal.commit(upto)
-        return [(each.seq, skipped) for each, skipped in self.journal.take_applicable()]
+        return [(each.seq, skipped) for each, skipped in self.journal.take_committed()]
 
     def test_append_is_one_write_that_carries_the_commit_watermark(self) -> None:
         self.journal.append((entry(1), entry(2)))
@@ -80,15 +80,15 @@ class AppendTests(unittest.TestCase):
         self.assertEqual(self.apply(2), [(1, False), (2, False)])
         self.assertEqual(self.apply(2), [])
         self.assertEqual(self.apply(3), [(3, False)])
-        self.assertEqual(self.journal.applied, 3)
+        self.assertEqual(self.journal.dispatched, 3)
 
     def test_applied_seq_and_table_advance_with_each_yielded_entry(self) -> None:
         self.journal.append((entry(1), entry(2, AWAY)))
         self.journal.commit(2)
-        for each, _ in self.journal.take_applicable():
-            self.assertEqual(self.journal.applied, each.seq)
+        for each, _ in self.journal.take_committed():
+            self.assertEqual(self.journal.dispatched, each.seq)
             expected = Standing.NORMAL if each.seq == 1 else Standing.INACTIVE
-            self.assertIs(self.journal.applied_table[3].standing, expected)
+            self.assertIs(self.journal.dispatched_table[3].standing, expected)
 
     def test_flight_is_located_until_applied_and_finished_afterwards(self) -> None:
         self.journal.append((entry(1, flight(7, origin=2)),))
@@ -125,7 +125,7 @@ class AppendTests(unittest.TestCase):
         self.journal.commit(1)
 
         def standings() -> list[Standing]:
-            tables = (self.journal.applied_table, self.journal.committed_table, self.journal.table)
+            tables = (self.journal.dispatched_table, self.journal.committed_table, self.journal.table)
             return [each[3].standing for each in tables]
 
         self.assertEqual(standings(), [Standing.NORMAL, Standing.INACTIVE, Standing.CATCHING_UP])
@@ -147,7 +147,7 @@ class AppendTests(unittest.TestCase):
         log.restore((entry(1), entry(2)))
         self.assertEqual((log.tail, log.stored, log.committed), (2, 2, 2))
         log.restore((entry(3), entry(4, epoch=E2_2)))
-        self.assertEqual((log.tail, log.stored, log.committed, log.applied), (4, 4, 3, 0))
+        self.assertEqual((log.tail, log.stored, log.committed, log.dispatched), (4, 4, 3, 0))
         self.assertEqual((log.promised, log.log_epoch, log.epoch_at(4)), (E3_3, E2_2, E2_2))
         self.assertEqual(effects(self.context), [], "restored entries must not be written again")
 
@@ -471,7 +471,7 @@ class JournalMachine(RuleBasedStateMachine):
     @rule(upto=st.integers(0, 20))
     def commit_and_apply(self, upto: int) -> None:
         self.journal.commit(upto)
-        for each, _ in self.journal.take_applicable():
+        for each, _ in self.journal.take_committed():
             assert each == self.model.log[each.seq - 1]
 
     @invariant()
@@ -491,8 +491,8 @@ class JournalMachine(RuleBasedStateMachine):
         assert [log.bytes_above(seq) for seq in range(tail + 1)] == [sum(sizes[seq:]) for seq in range(tail + 1)]
         assert log.table == model.table(tail)
         assert log.committed_table == model.table(log.committed)
-        assert log.applied_table == model.table(log.applied)
-        waiting = {each.flight.id: each.seq for each in model.log[log.applied :] if each.flight}
+        assert log.dispatched_table == model.table(log.dispatched)
+        waiting = {each.flight.id: each.seq for each in model.log[log.dispatched :] if each.flight}
         names = [FlightId(1, 1, number) for number in range(1, self.number + 1)]
         assert list(map(log.where, names)) == list(map(waiting.get, names))
 

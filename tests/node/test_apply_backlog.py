@@ -145,7 +145,7 @@ class ApplyBacklogTests(unittest.SynchronousTestCase):
         member = self.master % 3 + 1
         self.world.nodes[member].driver.absences.begin("migrate_out", expected_s=1.0)
         self.world.run(0.5)
-        self.assertIs(self.driver.replica.journal.applied_table[member].standing, Standing.INACTIVE)
+        self.assertIs(self.driver.replica.journal.dispatched_table[member].standing, Standing.INACTIVE)
         self.assertTrue(self.driver.backlog.is_active)
 
     def test_shutdown_does_not_wait_for_the_whole_entry(self) -> None:

@@ -143,5 +143,5 @@ class SlowReadTests(unittest.SynchronousTestCase):
         self.assertEqual(self.assertRaises(ForeignDatabase, self.check.screen, []).applied, {"far": 9})
 
     def test_own_write_that_a_manager_would_skip_is_not_acknowledged(self) -> None:
-        self.view.applied = 9
+        self.view.dispatched = 9
         self.assertRaises(ForeignDatabase, self.check.screen, [effects.ReplyCommitted((), (), flight(1).id, 9)])

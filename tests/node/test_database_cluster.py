@@ -146,7 +146,7 @@ class PendingCallTests(DatabaseCase):
         self.world.disks[3] = Disk("new")
         database = self.databases[3] = Database(held={"commit"})
         self.world.restart(3)
-        self.until(lambda: self.driver(3).view.has_applied_admission)
+        self.until(lambda: self.driver(3).view.has_dispatched_admission)
         self.assertFalse(self.driver(3).serves_local_reads)
         self.write(1, 1, Mode.BROADCAST)
         self.world.run(0.5)
@@ -235,7 +235,7 @@ class SnapshotTests(DatabaseCase):
         self.until(lambda: self.driver(1).view.log_begin > self.driver(3).view.tail)
         self.world.run(5.0)
         self.world.network.heal()
-        self.until(lambda: self.driver(3).view.applied == self.driver(1).applied)
+        self.until(lambda: self.driver(3).view.dispatched == self.driver(1).applied)
 
     def test_installations_wait_for_a_pending_call(self) -> None:
         for method in ("commit", "snapshot", "restore"):

@@ -30,7 +30,9 @@ class SmallTableTests(unittest.SynchronousTestCase):
         world.run_until(world.quiet, 30.0, "the cluster is idle")
         master, absent = world.nodes[1].driver, world.nodes[3].driver
         absent.absences.begin("migrate_out", 600.0)
-        world.run_until(lambda: absent.view.applied_table[3].standing is Standing.INACTIVE, 5.0, "node 3 is inactive")
+        world.run_until(
+            lambda: absent.view.dispatched_table[3].standing is Standing.INACTIVE, 5.0, "node 3 is inactive"
+        )
         world.network.clogged[1, 3] = world.clock.seconds() + 0.3
         outcome = world.submit(3, b"a", request_id="a")
         world.run_until(lambda: bool(master.outcome("a")), 5.0, "the first attempt is applied")

@@ -45,14 +45,14 @@ def levels(log: Journal, entries: Sequence[Entry]) -> dict[int, int]:
     """Apply ``entries`` and return the feature level at which each flight is applied, by seq."""
     log.restore(entries)
     log.commit(log.tail)
-    return {each.seq: log.applied_table.level for each, _ in log.take_applicable() if each.flight}
+    return {each.seq: log.dispatched_table.level for each, _ in log.take_committed() if each.flight}
 
 
 def applied(log: Journal, entries: Sequence[Entry]) -> dict[int, tuple[bytes, ...]]:
     """Apply ``entries`` and return the payloads that take effect, by seq."""
     log.restore(entries)
     log.commit(log.tail)
-    return {each.seq: each.flight.items for each, skipped in log.take_applicable() if each.flight and not skipped}
+    return {each.seq: each.flight.items for each, skipped in log.take_committed() if each.flight and not skipped}
 
 
 class RestoredLogTests(unittest.TestCase):
@@ -100,7 +100,7 @@ class RestoredLogTests(unittest.TestCase):
         """Its configuration lists a member that the restored log does not know."""
         joiner = journal(context(3, 3))
         self.assertEqual(levels(joiner, (*self.restored(UPGRADED, 2), self.last)), LEVELS)
-        self.assertEqual(joiner.applied_table.level, LEVEL)
+        self.assertEqual(joiner.dispatched_table.level, LEVEL)
 
     def test_level_rises_at_the_original_entry_after_a_snapshot(self) -> None:
         old = journal(context())

@@ -305,7 +305,7 @@ class SingleSnapshotTests(ReturnCase):
     def test_defragmentation_and_handover(self) -> None:
         self.outrun()
         for node_id in (1, 2):
-            self.world.nodes[node_id].driver.snapshotter.rewrite(self.replica(node_id).journal.applied)
+            self.world.nodes[node_id].driver.snapshotter.rewrite(self.replica(node_id).journal.dispatched)
         moved = self.world.nodes[2].driver.move_master(2)
         self.assert_one_transfer()
         self.successResultOf(moved)

@@ -134,7 +134,7 @@ class ResubmissionTests(SeatsCase):
         self.until(lambda: self.cluster.manager(1).reserved)
         participant = self.replica(1).participant
         [fid] = participant.voted_ids.values()
-        participant.on_withdraw(Withdraw(fid, self.replica(3).journal.applied))
+        participant.on_withdraw(Withdraw(fid, self.replica(3).journal.dispatched))
         self.assertEqual(list(participant.attempts.ended), [fid])
 
     def test_final_veto_in_a_flight_that_commits_leaves_no_doubt_if_its_coordinator_is_then_paused(self):
@@ -189,7 +189,7 @@ class ResubmissionTests(SeatsCase):
         self.attempt(3, timeout=20)
         cluster.advance(0.05)
         self.announce(3)
-        self.until(lambda: 3 not in self.replica(1).journal.applied_table.normal, 0.00001)
+        self.until(lambda: 3 not in self.replica(1).journal.dispatched_table.normal, 0.00001)
         cluster.pause(3)
         second = self.vetoed_attempt(2, slow)
         self.hold_vote(2)

@@ -63,7 +63,7 @@ class RevertCase(unittest.SynchronousTestCase):
 
         def votes():
             view = world.nodes[node_id].driver.view
-            member = view.applied_table[node_id]
+            member = view.dispatched_table[node_id]
             return member.voter and member.disk_id == view.disk_id != f"new-{node_id}"
 
         world.run_until(votes, 10, "the re-admission", 0.01)

@@ -84,7 +84,7 @@ class SettlementTests(SeatsCase):
     def test_attempt_in_a_forward_is_excluded(self):
         self.start()
         self.announce(3)
-        self.until(lambda: 3 not in self.replica(3).journal.applied_table.normal)
+        self.until(lambda: 3 not in self.replica(3).journal.dispatched_table.normal)
         send, forwards = self.world.network.send, []
         self.patch(self.world.network, "send", lambda *a: forwards.append(a) if type(a[2]) is Forward else send(*a))
         first = self.attempt(3, timeout=20)
@@ -99,7 +99,7 @@ class SettlementTests(SeatsCase):
             self.start()
             committed = self.result(self.attempt(1)) if is_applied else None
             self.announce(3)
-            self.until(lambda: 3 not in self.replica(3).journal.applied_table.normal)
+            self.until(lambda: 3 not in self.replica(3).journal.dispatched_table.normal)
             self.assertEqual(self.settle(3), Settlement(is_applied, committed))
 
     def test_node_that_has_received_a_snapshot_excludes_the_attempt(self):
@@ -139,5 +139,5 @@ class RefusalTests(SynchronousTestCase):
 
     def test_node_that_has_not_seen_the_level_yet_catches_up_before_it_decides(self):
         world = World(1, 3)
-        self.assertLess(world.nodes[2].driver.view.applied_table.level, SETTLEMENTS_LEVEL)
+        self.assertLess(world.nodes[2].driver.view.dispatched_table.level, SETTLEMENTS_LEVEL)
         self.assertEqual(settle(world, 2), NOT_APPLIED)

@@ -13,7 +13,7 @@ from txvbcast.wire.messages import Role, Standing
 
 def all_hosts(driver: Driver) -> dict[int, Member]:
     """Return the members other than witnesses, by node ID, according to the applied log."""
-    members = driver.view.applied_table.members
+    members = driver.view.dispatched_table.members
     return {member.node_id: member for member in members if member.role is not Role.WITNESS}
 
 
@@ -28,7 +28,7 @@ def former_alarms(driver: Driver, alarms: Iterable[HostAlarm]) -> list[HostAlarm
     A restore or a forced quorum removes hosts that are still in use, whereas an operator's removal ends the report.
     The membership table cannot tell the two apart once it has the record of a forced quorum, so then all are reported.
     """
-    table, hosts = driver.view.applied_table, all_hosts(driver)
+    table, hosts = driver.view.dispatched_table, all_hosts(driver)
     retired = () if table.records else (*table.removed, *(member.node_id for member in table.members))
     former = (alarm for alarm in alarms if alarm.node_id not in hosts)
     return [alarm for alarm in former if released_text.is_lost_result(alarm.problem) or alarm.node_id not in retired]

@@ -104,7 +104,7 @@ class CorruptionCheck:
         :return: fires with the results once every normal member has reported, or with those so far after
             ``timeout_s``. Fails with a :class:`~txvbcast.errors.SubmissionError` if the check cannot be started.
         """
-        if not self._host.view.applied:  # a new node does not know the cluster's feature level yet
+        if not self._host.view.dispatched:  # a new node does not know the cluster's feature level yet
             return self._host.read_barrier(min(timeout_s, SUBMIT_S)).addCallback(lambda _: self._run(timeout_s))
         return self._run(timeout_s)
 

@@ -159,7 +159,7 @@ class Enrolment:
         """Return ``open``, ``joining``, ``used``, ``revoked`` or ``expired``."""
         view, node_id = self._node.view, invitation.node_id
         is_taken = node_id in view.member_ids and (view.table[node_id].has_joined or not invitation.key)
-        if is_taken or node_id in view.applied_table.removed:
+        if is_taken or node_id in view.dispatched_table.removed:
             return "used"
         if not invitation.is_live(self._wall_s()):
             return "revoked" if invitation.is_revoked else "expired"
@@ -172,7 +172,7 @@ class Enrolment:
 
     def _taken_ids(self) -> set[int]:
         view = self._node.view
-        return {*view.applied_table.removed, *view.member_ids}
+        return {*view.dispatched_table.removed, *view.member_ids}
 
     # --- the signer ----------------------------------------------------------------------
 

@@ -372,7 +372,7 @@ class Cluster:
         if not self.master():
             found.append("the nodes do not agree on a master")
         found += [f"node {node.node_id} has an apply backlog" for node in self.alive if node.driver.backlog.is_active]
-        applied = {replica.journal.applied for replica in replicas.values()}
+        applied = {replica.journal.dispatched for replica in replicas.values()}
         if len(applied) > 1:
             found.append(f"the nodes have applied different lengths of the log: {sorted(applied)}")
         for node_id, replica in replicas.items():
@@ -381,7 +381,7 @@ class Cluster:
                 found.append(f"node {node_id} is {replica.own.state.value}")
             if node_id in journal.table.removed:
                 found.append(f"node {node_id} was removed and is still running")
-            if not journal.applied == journal.tail == journal.stored:
+            if not journal.dispatched == journal.tail == journal.stored:
                 found.append(f"node {node_id} has entries that are not stored, committed and applied")
             for peer, seen in replica.peers.items():
                 if seen.core.standing.value != "normal":
@@ -429,7 +429,7 @@ class Cluster:
                 f"node {node.node_id}{'' if node.running else ' dead'}{' frozen' if node.frozen else ''}: "
                 f"{replica.own.state.value}/{replica.mastership.role.value} master {replica.master} epoch "
                 f"{journal.log_epoch}/{journal.promised} tail {journal.tail} stored {journal.stored} "
-                f"committed {journal.committed} applied {journal.applied} "
+                f"committed {journal.committed} applied {journal.dispatched} "
                 f"sees {[(k, p.core.standing.value) for k, p in replica.peers.items()]}"
             )
         return "\n".join(lines)

@@ -120,7 +120,7 @@ class FaultInjector:
 
         Start newly added members. If a missing disk blocks an election, declare that disk lost.
         """
-        known = self.newest.driver.replica.journal.applied_table
+        known = self.newest.driver.replica.journal.dispatched_table
         for node_id in {member.node_id for member in known.members} - self.world.nodes.keys():
             self.world.begin_member(self.newest.node_id, node_id)
         strangers = self.newest.driver.replica.disks.strangers

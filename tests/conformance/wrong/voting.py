@@ -7,7 +7,7 @@ WRONG = (
         name="votes_before_it_has_applied_what_the_coordinator_saw",
         case="test_node_votes_on_voted_flights_once_it_has_applied_what_the_coordinator_saw",
         module="txvbcast.core.transactions.participant",
-        old="if self.journal.applied < flight.seen or ",
+        old="if self.journal.dispatched < flight.seen or ",
         new="if ",
     ),
     WrongNode(
@@ -21,7 +21,7 @@ WRONG = (
         name="aborts_before_it_has_applied_what_a_member_has",
         case="test_request_is_aborted_only_on_current_reports_without_another_attempt",
         module="txvbcast.core.transactions.pending_aborts",
-        old=" and report.seq <= journal.applied",
+        old=" and report.seq <= journal.dispatched",
         new="",
     ),
     WrongNode(
@@ -42,7 +42,7 @@ WRONG = (
         name="keeps_a_withdrawn_flight_prepared",
         case="test_withdrawn_or_fenced_flight_no_longer_blocks_its_key",
         module="txvbcast.core.transactions.participant",
-        old="if withdraw.seq > self.journal.applied:",
+        old="if withdraw.seq > self.journal.dispatched:",
         new="if True:",
     ),
 )

@@ -382,7 +382,7 @@ class AbsenceProtocol:
         self.own.core.announced_number = 0
         if self.changes and self.own.core.announced:
             self._announce()
-        self.on_own_entry(self.journal.applied_table[self.context.me].entry)
+        self.on_own_entry(self.journal.dispatched_table[self.context.me].entry)
 
     def on_own_entry(self, entry: StandingEntry) -> None:
         """Update this node's state from a log entry that sets its standing (normal, inactive, catching up or failed).

@@ -315,7 +315,7 @@ class ProxyAnnouncements:
         for announcement in self.announcements.values():
             self._answer(announcement)
 
-    def on_applied(self, entry: StandingEntry) -> None:
+    def on_dispatched(self, entry: StandingEntry) -> None:
         """Confirm or end the absences that this node announced for a member, after applying a log entry about it."""
         for announcement in tuple(self.announcements.values()):
             if announcement.member != entry.node_id or (entry.incarnation, entry.change_id) < announcement.key:

@@ -1,7 +1,7 @@
-"""The in-memory view of the log: watermarks, unapplied entries and the promised epoch.
+"""The in-memory view of the log: watermarks, undispatched entries and the promised epoch.
 
-The journal decides what to persist, and holds back replies until the writes they depend on are durable. Applied entries
-are not kept in memory; they are read back from the store. A seq is what Raft calls a log index.
+The journal decides what to persist, and holds back replies until the writes they depend on are durable. Dispatched
+entries are not kept in memory; they are read back from the store. A seq is what Raft calls a log index.
 """
 
 from __future__ import annotations
@@ -131,8 +131,8 @@ class Journal:
     :ivar log_epoch: the epoch whose log this node has adopted.
     :ivar tail: the last seq.
     :ivar stored: the last seq that is durable under ``log_epoch``, or -1 until the adoption itself is durable.
-    :ivar committed: the commit watermark; ``applied <= committed <= tail``.
-    :ivar applied: the last seq that was applied.
+    :ivar committed: the commit watermark; ``dispatched <= committed <= tail``.
+    :ivar dispatched: the last seq that the core has passed to the node.
     :ivar begin: entries up to this seq have been compacted.
     :ivar snapshot_seq: the last entry that the snapshot on disk covers; 0 without a snapshot.
     :ivar marks: the compaction points, in ascending order.
@@ -146,14 +146,14 @@ class Journal:
         self.tail = 0
         self.stored = 0
         self.committed = 0
-        self.applied = 0
+        self.dispatched = 0
         self.begin = stored.begin
         self.snapshot_seq = 0
         self.marks: deque[CompactionPoint] = deque()
         self.chain = Chain()
         self._first = 0  # the seq of the first element of ``_bytes``
         self._bytes = array("Q", [0])
-        self.applied_table = table
+        self.dispatched_table = table
         self._tables: list[tuple[int, MembershipTable]] = []
         self._bootstrap_seqs: list[int] = []
         self._runs: list[Run] = []
@@ -172,12 +172,12 @@ class Journal:
     @property
     def table(self) -> MembershipTable:
         """The membership table as of the last entry, committed or not."""
-        return self._tables[-1][1] if self._tables else self.applied_table
+        return self._tables[-1][1] if self._tables else self.dispatched_table
 
     @property
     def committed_table(self) -> MembershipTable:
         """The membership table as of the last committed entry."""
-        at = self.applied_table
+        at = self.dispatched_table
         for seq, table in self._tables:
             if seq <= self.committed:
                 at = table
@@ -185,7 +185,7 @@ class Journal:
 
     def table_after(self, match: int, entries: Sequence[Entry], snapshot: SnapshotInfo | None) -> MembershipTable:
         """Return the membership table that :meth:`replace` would leave, without changing the log."""
-        table = next((table for seq, table in reversed(self._tables) if seq <= match), self.applied_table)
+        table = next((table for seq, table in reversed(self._tables) if seq <= match), self.dispatched_table)
         if snapshot is not None:
             table = self._table_of(snapshot.prefix)
         for entry in entries:
@@ -219,12 +219,12 @@ class Journal:
         return self.epoch_at(self._bootstrap_seqs[-1]) if self._bootstrap_seqs else 0
 
     @property
-    def has_applied_admission(self) -> bool:
-        """Whether the applied log registers this node's disk, under its current ID or a former one."""
+    def has_dispatched_admission(self) -> bool:
+        """Whether the dispatched log registers this node's disk, under its current ID or a former one."""
         context = self._context
-        registered = self.applied_table[context.me].disk_id
+        registered = self.dispatched_table[context.me].disk_id
         own_ids = (context.disk_id, *context.was.split())
-        return self.applied > 0 and any(is_same_disk(registered, each) for each in own_ids)
+        return self.dispatched > 0 and any(is_same_disk(registered, each) for each in own_ids)
 
     @property
     def founding(self) -> MembersEntry | None:
@@ -318,12 +318,12 @@ class Journal:
         if value and self.chain.at(seq) not in (None, value):
             raise LogDiverged(peer, f"they differ at or before entry {seq}")
 
-    def unapplied(self, seq: int) -> Entry:
+    def undispatched(self, seq: int) -> Entry:
         """Return the entry at ``seq``, which must be in the log but not applied yet."""
         return self._entries[seq]
 
     def where(self, flight: FlightId) -> int | None:
-        """Return the seq of a flight among the unapplied entries, or None."""
+        """Return the seq of a flight among the undispatched entries, or None."""
         return self._flights.get(flight)
 
     def finished(self, flight: FlightId) -> bool:
@@ -345,10 +345,10 @@ class Journal:
 
     def _has_outlived_stand_in(self, flight: Flight) -> bool:
         """Return whether only its proposer's managers vote on a flight, and another term's entry has been applied."""
-        table = self.applied_table
-        if table.has_normal_replica or not table.cohort_since or self.applied <= flight.seen:
+        table = self.dispatched_table
+        if table.has_normal_replica or not table.cohort_since or self.dispatched <= flight.seen:
             return False
-        epoch = self.epoch_at(self.applied)
+        epoch = self.epoch_at(self.dispatched)
         return epochs.master_of(epoch) != flight.id.origin or self.epoch_at(flight.seen + 1) != epoch
 
     def bytes_above(self, seq: int) -> int:
@@ -364,24 +364,24 @@ class Journal:
     @property
     def payload_bytes(self) -> int:
         """The total payload size of all applied entries."""
-        return self._bytes[self.applied - self._first]
+        return self._bytes[self.dispatched - self._first]
 
     def prefix(self) -> CompactedPrefix:
         """Return the snapshot metadata for the log up to the last applied entry."""
-        runs = [run for run in self._runs if run.first <= self.applied]
+        runs = [run for run in self._runs if run.first <= self.dispatched]
         now_s = self._context.now_s
         return CompactedPrefix(
-            seq=self.applied,
+            seq=self.dispatched,
             payload_bytes=self.payload_bytes,
             runs=tuple(runs[-RUNS_MAX:]),
-            members=self.applied_table.members,
+            members=self.dispatched_table.members,
             seen=tuple(seen.seen(origin) for origin, seen in sorted(self._seen.items())),
             marks=tuple(CompactionPoint(mark.seq, mark.payload_bytes, mark.at_s - now_s) for mark in self.marks),
-            removed=self.applied_table.removed,
-            records=self.applied_table.records,
-            given_up=self.applied_table.given_up or UNSET,
-            chain=self.chain.head_at(self.applied) or UNSET,
-            cohort_since=self.applied_table.cohort_since or UNSET,
+            removed=self.dispatched_table.removed,
+            records=self.dispatched_table.records,
+            given_up=self.dispatched_table.given_up or UNSET,
+            chain=self.chain.head_at(self.dispatched) or UNSET,
+            cohort_since=self.dispatched_table.cohort_since or UNSET,
         )
 
     # --- changing it ---------------------------------------------------------------
@@ -391,8 +391,8 @@ class Journal:
 
         :param as_of_s: when the snapshot was taken.
         """
-        self.applied_table = self._table_of(prefix)
-        self.tail = self.committed = self.applied = self._first = prefix.seq
+        self.dispatched_table = self._table_of(prefix)
+        self.tail = self.committed = self.dispatched = self._first = prefix.seq
         self._bytes = array("Q", [prefix.payload_bytes])
         self.chain.reset(prefix.seq, prefix.chain or None)
         self._runs = list(prefix.runs)
@@ -412,7 +412,7 @@ class Journal:
 
     def _update_members(self) -> None:
         """Publish the member list from the log. A removed member stays on it until its removal is applied."""
-        found = {member.node_id: member for table in (self.applied_table, self.table) for member in table.members}
+        found = {member.node_id: member for table in (self.dispatched_table, self.table) for member in table.members}
         known = {member.id: member for member in self._context.config.members}
         lines = []
         for node_id, member in sorted(found.items()):
@@ -513,9 +513,9 @@ class Journal:
         """Replace the whole log with a snapshot."""
         self._truncate(self.committed + 1)  # the snapshot includes everything that is committed here
         self.begin = prefix.seq
-        before = self.applied_table.level
+        before = self.dispatched_table.level
         self.begin_with(prefix, self._context.now_s)
-        level = self.applied_table.level
+        level = self.dispatched_table.level
         self._context.out.append(Install(prefix.seq, level if level > before else 0))
         self._context.signal(SnapshotInstalled())
 
@@ -543,13 +543,13 @@ class Journal:
         self.when_durable(signals=(IncarnationKept(incarnation),))
 
     def mark(self) -> None:
-        """Record the last applied entry as a position up to which the log may later be compacted."""
+        """Record the last dispatched entry as a position up to which the log may later be compacted."""
         before = self.marks[-1].seq if self.marks else 0
         if before > self._first:
             del self._bytes[: before - self._first]
             self.chain.forget_before(before, self.epoch_ends)
             self._first = before
-        self.marks.append(CompactionPoint(self.applied, self.payload_bytes, self._context.now_s))
+        self.marks.append(CompactionPoint(self.dispatched, self.payload_bytes, self._context.now_s))
 
     def drop(self, upto: int, is_recovery: bool = False) -> None:
         """Compact the log by dropping the entries up to ``upto``, which a snapshot on disk must cover."""
@@ -566,21 +566,21 @@ class Journal:
         self.committed = upto
         return True
 
-    def take_applicable(self) -> Iterator[tuple[Entry, bool]]:
-        """Yield each committed, unapplied entry in order, with a flag that marks stale or duplicate entries."""
-        while self.applied < self.committed:
-            seq = self.applied = self.applied + 1
+    def take_committed(self) -> Iterator[tuple[Entry, bool]]:
+        """Yield each committed, undispatched entry in order, with a flag that marks stale or duplicate entries."""
+        while self.dispatched < self.committed:
+            seq = self.dispatched = self.dispatched + 1
             entry = self._entries.pop(seq)
             skipped = False
             if entry.flight is not None:
-                skipped = self.is_fenced(entry.flight, self.applied_table) or self.finished(entry.flight.id)
+                skipped = self.is_fenced(entry.flight, self.dispatched_table) or self.finished(entry.flight.id)
                 if self._flights.get(entry.flight.id) == seq:
                     del self._flights[entry.flight.id]
                 if entry.flight.id.origin not in self._seen:
                     self._seen[entry.flight.id.origin] = SeenFlights()
                 self._seen[entry.flight.id.origin].add(entry.flight)
             else:
-                self.applied_table = self._tables.pop(0)[1]
+                self.dispatched_table = self._tables.pop(0)[1]
                 if entry.members:
                     self._update_members()
             yield entry, skipped

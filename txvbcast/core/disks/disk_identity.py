@@ -99,7 +99,7 @@ class DiskRegistry:
     @property
     def is_self_registered(self) -> bool:
         """Whether the applied log registers this node's disk, and the node has adopted its assigned incarnation."""
-        member = self.journal.applied_table[self.context.me]
+        member = self.journal.dispatched_table[self.context.me]
         return is_same_disk(member.disk_id, self.context.disk_id) and self.context.incarnation >= member.incarnation
 
     @property
@@ -294,7 +294,7 @@ class DiskRegistry:
 
     def removal_notice(self, peer: int) -> str | None:
         """Return the message that tells a removed member's process to exit, or None if ``peer`` was not removed."""
-        if peer not in self.journal.applied_table.removed:
+        if peer not in self.journal.dispatched_table.removed:
             return None
         return (
             f"node {peer} was removed from this cluster, and its id cannot be reused: to rejoin, set up that machine "
@@ -335,7 +335,7 @@ class DiskRegistry:
         """
         context = self.context
         incarnation, number = self.journal.last_flight(context.me)
-        highest = max(incarnation, self.journal.applied_table[context.me].incarnation)
+        highest = max(incarnation, self.journal.dispatched_table[context.me].incarnation)
         if highest >> INCARNATION_BITS != context.incarnation >> INCARNATION_BITS:
             return ""  # a re-admission has assigned that incarnation
         if highest > context.incarnation:
@@ -375,7 +375,7 @@ class DiskRegistry:
         Return False if it is stale.
         """
         context = self.context
-        row = self.journal.applied_table[context.me]
+        row = self.journal.dispatched_table[context.me]
         if not is_same_disk(row.disk_id, context.disk_id) or incarnation <= context.incarnation:
             return False
         context.reach(CoverageProbe.INCARNATION_ASSIGNED)

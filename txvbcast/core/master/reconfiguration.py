@@ -69,7 +69,7 @@ class Reconfiguration:
         change = event.change
         if not master:
             self.context.out.append(MoveAnswered(event.ticket, "this node knows of no master", no_quorum=True))
-        elif is_fulfilled(change, self.journal.applied_table):
+        elif is_fulfilled(change, self.journal.dispatched_table):
             self.context.out.append(MoveAnswered(event.ticket))
         else:
             until_s = self.context.now_s + CHANGE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
@@ -82,10 +82,10 @@ class Reconfiguration:
             if change == message.change:
                 self._answer(ticket, message.reason)
 
-    def on_applied(self) -> None:
+    def on_dispatched(self) -> None:
         """Complete the requests that the applied membership table now fulfils."""
         for ticket, (change, _) in tuple(self.requests.items()):
-            if is_fulfilled(change, self.journal.applied_table):
+            if is_fulfilled(change, self.journal.dispatched_table):
                 self._answer(ticket, "")
 
     def on_tick(self, master: int) -> None:

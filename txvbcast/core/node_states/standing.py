@@ -541,7 +541,7 @@ class OwnStanding:
         if not self.is_returning or not disks.is_self_registered:
             return
         context = self.core.context
-        member = journal.applied_table[context.me]
+        member = journal.dispatched_table[context.me]
         if journal.table[context.me] != member:
             return  # entries still to be applied change this node's standing
         if member.standing is Standing.NORMAL and member.absence >= (context.incarnation, self.core.announced_number):

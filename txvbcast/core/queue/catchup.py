@@ -346,7 +346,7 @@ class FetchServer:
         journal = self.journal
         if isinstance(fetch, Fetch) and fetch.first > journal.committed:
             last = min(fetch.last, journal.tail, fetch.first + self.window - 1)
-            entries = map(journal.unapplied, range(fetch.first, last + 1))
+            entries = map(journal.undispatched, range(fetch.first, last + 1))
             self._cancel_read(peer)
             self._send_entries(peer, fetch, first_entries(entries, WINDOW_BYTES))
 
@@ -485,8 +485,8 @@ class FetchServer:
         assert isinstance(fetch, Fetch)
         if fetch.first <= self.journal.begin:
             self._read_again(peer, fetch)
-        elif fetch.first > self.journal.applied:
-            self._send_entries(peer, fetch, (self.journal.unapplied(fetch.first),))
+        elif fetch.first > self.journal.dispatched:
+            self._send_entries(peer, fetch, (self.journal.undispatched(fetch.first),))
         else:
             reason = f"the log of node {self.context.me} is corrupt"
             self._send_refusal(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))

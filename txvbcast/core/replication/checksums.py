@@ -121,7 +121,7 @@ class CheckResults:
     def _merge(self, sums: Mapping[int, SnapshotChecksum]) -> None:
         # Ignore checksums for entries that this node has not applied yet: after a recovery that loses writes, the same
         # seq could be reused for a different entry.
-        applied = [(node, each) for node, each in sums.items() if each.seq <= self.journal.applied]
+        applied = [(node, each) for node, each in sums.items() if each.seq <= self.journal.dispatched]
         known = [*self.published.items(), *applied]
         if not known:
             return

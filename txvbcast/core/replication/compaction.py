@@ -45,15 +45,15 @@ class Compaction:
 
     def on_loaded(self) -> None:
         """Record that the log now continues from a snapshot on disk."""
-        self.journal.snapshot_seq = self.journal.applied
+        self.journal.snapshot_seq = self.journal.dispatched
         self.passed = self._times
 
     def on_started(self) -> None:
         """Take a snapshot if one became due while the stored log was replayed."""
         if self.journal.is_bootstrapped:
-            self.on_applied()
+            self.on_dispatched()
 
-    def on_applied(self) -> None:
+    def on_dispatched(self) -> None:
         """Request a snapshot if enough of the log has been applied since the last snapshot."""
         if self.context.started and self._times > self.passed:
             self.passed = self._times
@@ -73,7 +73,7 @@ class Compaction:
 
     @property
     def _times(self) -> int:
-        size = self.journal.payload_bytes + ENTRY_BYTES * self.journal.applied
+        size = self.journal.payload_bytes + ENTRY_BYTES * self.journal.dispatched
         return size // self.context.config.state_bytes
 
     def on_retained(self, seq: int) -> None:

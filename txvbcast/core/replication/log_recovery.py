@@ -57,7 +57,7 @@ class LogRecovery:
             journal.drop(journal.snapshot_seq, is_recovery=True)
         elif not may_compact or context.config.witness:
             self.on_snapshot_impossible()
-        elif journal.applied > journal.begin and context.now_s - self.asked_s >= context.config.heartbeat.timeout_s:
+        elif journal.dispatched > journal.begin and context.now_s - self.asked_s >= context.config.heartbeat.timeout_s:
             self.asked_s = context.now_s  # the request is ignored while another snapshot is being written
             context.out.append(TakeSnapshot(journal.prefix()))
 

@@ -72,7 +72,7 @@ class WitnessSnapshots:
 
     def _is_usable(self, seq: int) -> bool:
         # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
-        return max(self.journal.begin, self.journal.snapshot_seq) <= seq <= self.journal.applied
+        return max(self.journal.begin, self.journal.snapshot_seq) <= seq <= self.journal.dispatched
 
     def _ask(self, stored_bytes: int = 0) -> None:
         self.asked_s = self.context.now_s

@@ -219,19 +219,19 @@ class Reads:
         batch = self.batches.get(answer.nonce)
         if batch is not None and batch.seq is None:
             batch.seq = answer.seq
-            if answer.seq > self.journal.applied:
+            if answer.seq > self.journal.dispatched:
                 self.context.reach(CoverageProbe.READ_WAITS_FOR_LOG)
-            self.on_applied()
+            self.on_dispatched()
         else:
             self.context.reach(CoverageProbe.READ_ANSWERED_TWICE)
 
-    def on_applied(self) -> None:
+    def on_dispatched(self) -> None:
         """Serve the reads whose seq this node has applied."""
         for nonce, batch in tuple(self.batches.items()):
-            if batch.seq is not None and batch.seq <= self.journal.applied:
+            if batch.seq is not None and batch.seq <= self.journal.dispatched:
                 del self.batches[nonce]
                 for ticket in batch.tickets:
-                    self.context.out.append(ReadReady(ticket, self.journal.applied))
+                    self.context.out.append(ReadReady(ticket, self.journal.dispatched))
 
     def on_tick(self, hears_master: bool) -> None:
         """Fail reads that have timed out, early enough for the reason to reach the client."""
@@ -251,4 +251,4 @@ class Reads:
     def _why_late(self, batch: ReadBatch) -> str:
         if batch.seq is None:
             return "timed out waiting for the master"
-        return f"this node is lagging: it has applied seq {self.journal.applied}, but the read needs seq {batch.seq}"
+        return f"this node is lagging: it has applied seq {self.journal.dispatched}, but the read needs seq {batch.seq}"

@@ -67,7 +67,7 @@ class AbandonedVotes:
         its = _transactions(flight) if earlier else ()
         return frozenset(offset for offset, each in enumerate(its) if each in earlier)
 
-    def on_applied(self, flight: Flight) -> None:
+    def on_dispatched(self, flight: Flight) -> None:
         """Forget the payloads of an applied flight, because an equal payload is another transaction from now on."""
         for vote in self._shared_with(flight):
             vote.transactions = vote.transactions.difference(flight.items)

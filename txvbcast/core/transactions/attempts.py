@@ -78,7 +78,7 @@ class KnownAttempts:
                 for at in shared:
                     found[at, each.id.origin] = found.get((at, each.id.origin), False) or at in prepared
         others = tuple([OtherAttempt(at, node, is_prepared) for (at, node), is_prepared in sorted(found.items())])
-        seq = max(journal.applied, journal.table.cohort_since)
+        seq = max(journal.dispatched, journal.table.cohort_since)
         return Attempts(fid, self.context.incarnation, journal.promised, seq, others, query.round)
 
     def on_ended(self, flight: Flight, decided: Collection[int] = ()) -> None:
@@ -103,7 +103,7 @@ class KnownAttempts:
         """Forget an ended flight if its coordinator has no attempt left, and this node has applied what it has."""
         if report.flight.origin != peer or report.flight not in self.ended:
             return
-        if report.seq <= self.journal.applied and all(other.node_id != peer for other in report.others):
+        if report.seq <= self.journal.dispatched and all(other.node_id != peer for other in report.others):
             del self.ended[report.flight]
         else:
             self.ended[report.flight].ask_s = self._next_query_s

@@ -205,10 +205,12 @@ class Coordinator:
         to = self.forwarding.choose(self.absent_s, master, self.journal.table.level)
         if not to or not self._next_queue():
             return
-        is_numbered = self.journal.applied_table.level >= PROGRESS_LEVEL
+        is_numbered = self.journal.dispatched_table.level >= PROGRESS_LEVEL
         if is_numbered:
             self.forwarding.session.prepare(max(committed, self.journal.committed), self.pending_tickets())
-        since = max(committed, self.journal.committed) if self.journal.applied_table.level >= FINALITY_LEVEL else None
+        since = (
+            max(committed, self.journal.committed) if self.journal.dispatched_table.level >= FINALITY_LEVEL else None
+        )
         while key := self._next_queue():
             self.forwarding.forward(to, self._next_id(), self._next_batch(key, is_numbered), since)
 
@@ -249,7 +251,7 @@ class Coordinator:
     def _next_id(self) -> FlightId:
         number = self.next_number
         self.next_number += 1
-        nonce = self.context.random() % NONCE_MAX if self.journal.applied_table.level >= REVERTS_LEVEL else 0
+        nonce = self.context.random() % NONCE_MAX if self.journal.dispatched_table.level >= REVERTS_LEVEL else 0
         return FlightId(self.context.me, self.context.incarnation, number, nonce)
 
     def _next_batch(self, key: tuple[Mode, float], is_numbered: bool = False) -> PendingFlight:
@@ -289,10 +291,10 @@ class Coordinator:
         flight = Flight(
             id=flight_id,
             mode=batch.mode,
-            born=self.journal.applied_table[self.context.me].since,
+            born=self.journal.dispatched_table[self.context.me].since,
             oldest=min(self.in_progress, default=flight_id.number),
             items=batch.items,
-            seen=self.journal.applied,
+            seen=self.journal.dispatched,
             labels=batch.labels,
         )
         core = CoordinatorCore(
@@ -375,7 +377,7 @@ class Coordinator:
     @property
     def _cohort(self) -> frozenset[int]:
         """The members that only the log can excuse from voting, so that all coordinators wait for the same ones."""
-        table = self.journal.applied_table
+        table = self.journal.dispatched_table
         return table.normal if table.cohort_since else frozenset()
 
     def _waited(self) -> frozenset[int]:
@@ -385,7 +387,7 @@ class Coordinator:
         ``response_timeout.inactive`` is set.
         """
         are_waited_for = self.context.config.response_timeout.inactive_s > 0
-        me, table = self.context.me, self.journal.applied_table
+        me, table = self.context.me, self.journal.dispatched_table
         members = (member.id for member in self.context.members if member.id != me or table.may_vote(me, me))
         return self._cohort.union(
             member
@@ -447,7 +449,7 @@ class Coordinator:
             if flight.core.awaits_commit and self.journal.where(flight.core.flight.id) is None
         ]
 
-    def on_applied(self, flight: Flight, seq: int) -> bool:
+    def on_dispatched(self, flight: Flight, seq: int) -> bool:
         """Reply to the waiting clients after a flight (transaction batch) that this node proposed has been applied.
 
         The clients of a 3PC flight keep waiting until every normal member has stored the entry.
@@ -489,12 +491,12 @@ class Coordinator:
         """Propose the transactions of the flights that the applied log fences again. Their clients keep waiting."""
         journal = self.journal
         for flight in self.in_progress.values():
-            if flight.core.awaits_commit and journal.is_fenced(flight.core.flight, journal.applied_table):
+            if flight.core.awaits_commit and journal.is_fenced(flight.core.flight, journal.dispatched_table):
                 flight.machine.fenced()
                 if flight.core.flight.mode.voted:
-                    self.forwarding.fenced_seq = journal.applied
+                    self.forwarding.fenced_seq = journal.dispatched
         self._sweep()
-        if journal.applied == journal.applied_table.cohort_since:
+        if journal.dispatched == journal.dispatched_table.cohort_since:
             self.aborts.ask_again()
             self.aborts.awaiting_log.update(self.aborts.inquiries)
 
@@ -507,7 +509,7 @@ class Coordinator:
         known = self._find(flight) is not None or self.journal.where(flight) is not None
         if not known and self.context.is_own(flight):
             self.context.reach(CoverageProbe.ASKED_ABOUT_FLIGHT_GIVEN_UP)
-            self.context.send(peer, Withdraw(flight, self.journal.applied))
+            self.context.send(peer, Withdraw(flight, self.journal.dispatched))
 
     def on_tick(self) -> None:
         """Enforce the vote timeouts and the clients' deadlines."""

@@ -57,7 +57,7 @@ class Participant:
         :returns: False if the proposal is stale or exceeds a limit.
         """
         if self._is_past(flight):
-            if self.journal.is_fenced(flight, self.journal.applied_table):
+            if self.journal.is_fenced(flight, self.journal.dispatched_table):
                 self.context.reach(CoverageProbe.PROPOSAL_OF_FENCED_FLIGHT)
                 self.attempts.on_ended(flight)
             return False
@@ -95,11 +95,11 @@ class Participant:
         if held.core.phase is ParticipantPhase.PREPARING:
             self.context.reach(CoverageProbe.ASKED_WHILE_PREPARING)
         flight = held.core.flight
-        if self.journal.applied < flight.seen or self._is_restart_unrecorded:
+        if self.journal.dispatched < flight.seen or self._is_restart_unrecorded:
             self.context.reach(CoverageProbe.VOTE_WAITS_FOR_LOG)
             return
         if held.core.phase is ParticipantPhase.HELD:
-            may_vote = self.journal.applied_table.may_vote(self.context.me, flight.id.origin)
+            may_vote = self.journal.dispatched_table.may_vote(self.context.me, flight.id.origin)
             if not may_vote or self.unreserved or self.abandoned_votes.delays(flight):
                 return
             held.core.contested = self.abandoned_votes.offsets_in(flight)
@@ -110,7 +110,7 @@ class Participant:
     @property
     def _is_restart_unrecorded(self) -> bool:
         """Whether flights can still commit whose reservations were lost with this node's previous process."""
-        table = self.journal.applied_table
+        table = self.journal.dispatched_table
         return bool(table.cohort_since) and table[self.context.me].incarnation != self.context.incarnation
 
     def _voted_flights(self) -> Iterator[HeldFlight]:
@@ -131,7 +131,7 @@ class Participant:
             journal.where(flight.id) is not None
             or journal.finished(flight.id)
             # The entry that adds the proposer may be stored, but not applied yet.
-            or (journal.is_fenced(flight, journal.applied_table) and journal.is_fenced(flight, journal.table))
+            or (journal.is_fenced(flight, journal.dispatched_table) and journal.is_fenced(flight, journal.table))
             or flight.id in self.withdrawn.get(flight.id.origin, ())
         )
 
@@ -200,7 +200,7 @@ class Participant:
     def on_withdraw(self, withdraw: Withdraw) -> None:
         """Abort a withdrawn proposal, unless it may still appear in log entries that are not applied yet."""
         fid = withdraw.flight
-        if withdraw.seq > self.journal.applied:
+        if withdraw.seq > self.journal.dispatched:
             self.context.reach(CoverageProbe.WITHDRAWN_BEYOND_OWN_LOG)
             return
         if fid not in self.held:
@@ -218,15 +218,15 @@ class Participant:
             self.attempts.on_ended(held.core.flight)
         self._release(fid, "withdrawn by its coordinator", bool(withdraw.retry))
 
-    def before_apply(self, flight: Flight, skipped: bool) -> None:
+    def before_dispatch(self, flight: Flight, skipped: bool) -> None:
         """Abort a proposal that has the same number as the flight that is about to be applied, but is another one."""
         fid = flight.id
         if self.abandoned_votes.pending and not skipped:
-            self.abandoned_votes.on_applied(flight)
+            self.abandoned_votes.on_dispatched(flight)
         if self.voted_ids and (other := self.voted_ids.get(_without_nonce(fid), fid)) != fid:
             self._release(other, f"its coordinator, node {fid.origin}, was reverted")
 
-    def on_applied(self, flight: Flight) -> None:
+    def on_dispatched(self, flight: Flight) -> None:
         """Discard the stored proposal of a flight whose log entry has been applied or skipped.
 
         The transactions that the entry omits may be retried, unless this node has refused them for good.
@@ -259,10 +259,10 @@ class Participant:
         journal = self.journal
         for fid, held in tuple(self.held.items()):
             flight = held.core.flight
-            if flight.born < journal.applied and journal.is_fenced(flight, journal.applied_table):
+            if flight.born < journal.dispatched and journal.is_fenced(flight, journal.dispatched_table):
                 self.context.reach(CoverageProbe.PROPOSAL_FENCED)
                 self.attempts.on_ended(flight)
-                self._release(fid, f"fenced as of seq {journal.applied}", is_retried=True)
+                self._release(fid, f"fenced as of seq {journal.dispatched}", is_retried=True)
 
     def _release(self, fid: FlightId, reason: str, is_retried: bool = False) -> None:
         held = self.held.get(fid)

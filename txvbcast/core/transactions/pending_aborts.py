@@ -83,7 +83,7 @@ class PendingAborts:
     def add(self, core: CoordinatorCore) -> None:
         """Take over the aborts of a flight whose vote has ended."""
         replies, core.aborts = core.aborts, []
-        table, heartbeat, now_s = self.journal.applied_table, self.context.config.heartbeat, self.context.now_s
+        table, heartbeat, now_s = self.journal.dispatched_table, self.context.config.heartbeat, self.context.now_s
         if table.level < FINALITY_LEVEL:  # the members may not know the messages
             self.context.out.extend(reply for _, reply in replies)
             return
@@ -132,7 +132,7 @@ class PendingAborts:
         may_wait = now_s < inquiry.deadline_s and len(self.inquiries) <= limit
         if doubted and not holders and not missing:
             inquiry.begin_round()
-            holders = {self.context.me, *self.journal.applied_table.normal}
+            holders = {self.context.me, *self.journal.dispatched_table.normal}
         replies, inquiry.replies, wanted = inquiry.replies, [], set[int]()
         for at, reply in replies:
             nodes = missing.union(holders if at in doubted else by_label.get(at, ()))
@@ -145,7 +145,7 @@ class PendingAborts:
         self.awaiting_log.discard(fid)
         if not wanted:
             del self.inquiries[fid]
-        elif max([inquiry.seq, *(each.seq for each in inquiry.reports.values())]) > self.journal.applied:
+        elif max([inquiry.seq, *(each.seq for each in inquiry.reports.values())]) > self.journal.dispatched:
             self.awaiting_log.add(fid)
         for node_id in sorted(wanted):
             self._ask(fid, inquiry, node_id)
@@ -159,9 +159,9 @@ class PendingAborts:
 
     def _missing(self, inquiry: Inquiry) -> tuple[set[int], dict[int, set[int]]]:
         """Return the members that all aborts wait for, and by label, the further ones that may have an attempt."""
-        table, me = self.journal.applied_table, self.context.me
+        table, me = self.journal.dispatched_table, self.context.me
         current = {node_id for node_id, report in inquiry.reports.items() if self._is_current(node_id, report)}
-        if inquiry.seq > self.journal.applied:
+        if inquiry.seq > self.journal.dispatched:
             current.discard(me)
         missing = {me, *table.normal} - current
         if not missing and not is_quorum(table.voters, current):  # the cohort or the stand-in may have been replaced
@@ -179,8 +179,8 @@ class PendingAborts:
     def _is_current(self, node_id: int, report: Attempts) -> bool:
         """Return whether this node knows as much of the log as a report's sender, which has not restarted unnoticed."""
         journal = self.journal
-        is_recorded = report.incarnation == journal.applied_table[node_id].incarnation
-        return is_recorded and report.seq <= journal.applied and report.promised <= journal.log_epoch
+        is_recorded = report.incarnation == journal.dispatched_table[node_id].incarnation
+        return is_recorded and report.seq <= journal.dispatched and report.promised <= journal.log_epoch
 
     def abandon(self, reason: str) -> None:
         """Report an unknown outcome for all waiting transactions."""

@@ -56,7 +56,7 @@ def came_before(view: ReplicaView, member: int, notice: Notice, unsafe: str) -> 
 def has_turn(view: ReplicaView, member: int, notice: Notice) -> bool:
     """Return whether an announced change that was reported as unsafe, and need not be withdrawn, may proceed."""
     is_recorded = view.is_absence_applied(member) and (
-        notice.policy.copying or not view.applied_table[member].is_copying
+        notice.policy.copying or not view.dispatched_table[member].is_copying
     )
     return is_recorded and _is_usable_master(view, notice) and _others_can_commit(view, member, notice)
 

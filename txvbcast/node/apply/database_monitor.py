@@ -71,7 +71,7 @@ class DatabaseMonitor:
 
     def _on_event(self, event: Event) -> None:
         if event["kind"] == "node_normal" and event["node_id"] == self._driver.view.node_id:
-            self._returned_seq = self._driver.view.applied
+            self._returned_seq = self._driver.view.dispatched
             self._on_change()
 
     def _poll(self) -> None:
@@ -107,7 +107,7 @@ class DatabaseMonitor:
         has_reached = driver.applied >= self._awaited
         has_caught_up = not driver.backlog.is_active or (has_reached and not self._lag_polls)
         if has_reached:
-            self._awaited, self._lag_polls = driver.view.applied, 0
+            self._awaited, self._lag_polls = driver.view.dispatched, 0
         else:
             self._lag_polls += 1
         is_returning = not driver.view.is_normal or driver.applied < self._returned_seq

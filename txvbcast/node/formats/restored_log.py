@@ -55,7 +55,7 @@ class RestoredLog:
     @property
     def old_table(self) -> MembershipTable:
         """The old cluster's membership table, as of the last converted entry."""
-        return self._old.applied_table
+        return self._old.dispatched_table
 
     def begin_with(self, prefix: CompactedPrefix) -> CompactedPrefix:
         """Continue from the backup's snapshot, and return that snapshot's metadata converted for the new cluster."""
@@ -66,11 +66,11 @@ class RestoredLog:
 
     def follow(self, entry: Entry) -> Entry:
         """Convert the next log entry of the backup to an entry for the new cluster."""
-        level_before = self._old.applied_table.level
+        level_before = self._old.dispatched_table.level
         self._old.restore((entry,))
         self._old.commit(entry.seq)
-        ((_, skipped),) = self._old.take_applicable()
-        level = self._old.applied_table.level
+        ((_, skipped),) = self._old.take_committed()
+        level = self._old.dispatched_table.level
         if entry.flight is None or skipped:
             kept = MembersEntry(
                 (),

@@ -94,7 +94,7 @@ class DatabaseCheck:
         if limit is not None and (ahead := {name: seq for name, seq in self._held.items() if seq > limit}):
             raise ForeignDatabase(ahead, limit)
         allowed = self._postpone_votes(produced)
-        if limit is not None or view.applied >= max(self._held.values()):
+        if limit is not None or view.dispatched >= max(self._held.values()):
             allowed += self._postponed.values()
             self.is_pending, self._postponed = False, {}
         elif self._needs_read:

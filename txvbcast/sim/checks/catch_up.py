@@ -47,7 +47,7 @@ class NormalIsCurrent(Watcher):
 
     def _check(self, master: SimNode, member: int) -> None:
         replica = master.driver.replica
-        if replica.term is None or master.driver.view.applied_table[member].standing is Standing.NORMAL:
+        if replica.term is None or master.driver.view.dispatched_table[member].standing is Standing.NORMAL:
             return
         if self.world.applied and self.world.applied[-1].epoch > replica.term.epoch:
             return  # this master was deposed in a pause, so its entry cannot commit

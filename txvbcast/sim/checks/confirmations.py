@@ -214,7 +214,7 @@ class Confirmations(Check):
         """Return the members whose announcement a master has yet to commit, each with the step at which it began."""
         replica = node.driver.replica
         keys = {peer: replica.peers[peer].core.absence for peer in replica.context.others}
-        table = replica.journal.applied_table
+        table = replica.journal.dispatched_table
         leaving = {k: self._announced.get((k, *key), 0) for k, key in keys.items() if key > table[k].absence}
         if replica.own.is_away:
             leaving[node.node_id] = self._exchanges[node.node_id].change_began

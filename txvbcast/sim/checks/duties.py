@@ -86,7 +86,7 @@ class Duties(Check):
     def _check_ordered(self, node: SimNode) -> None:
         replica = node.driver.replica
         term, journal = replica.term, replica.journal
-        if term is None or term.blocked_reason or journal.table is not journal.applied_table:
+        if term is None or term.blocked_reason or journal.table is not journal.dispatched_table:
             return  # a flight may be waiting for an entry about its proposer to commit
         for fid, held in replica.participant.held.items():
             flight = held.core.flight

@@ -41,8 +41,10 @@ class RetainedForAbsent(Check):
         lacking = sorted(k for k in absent & self.world.disks.keys() if len(self.world.disks[k].entries) < begin)
         if not lacking or self.world.clock.seconds() > queue.max_age_s:
             return
-        unapplied = map(journal.unapplied, range(journal.applied + 1, journal.tail + 1))
-        size = sum(payload_bytes(each) + ROW_BYTES for each in (*self.facts.log[begin : journal.applied], *unapplied))
+        undispatched = map(journal.undispatched, range(journal.dispatched + 1, journal.tail + 1))
+        size = sum(
+            payload_bytes(each) + ROW_BYTES for each in (*self.facts.log[begin : journal.dispatched], *undispatched)
+        )
         if size <= queue.max_bytes:
             raise Violation(
                 f"invariant 13: node {node.node_id} compacts its log up to seq {begin}, which the absent nodes "

@@ -70,7 +70,7 @@ class Votes(Check):
             peers, context = node.driver.replica.peers, node.driver.replica.context
             members = [context.me, *context.others]
             normal = {peer for peer in members if peers[peer].core.standing is Standing.NORMAL}
-            table = node.driver.replica.journal.applied_table
+            table = node.driver.replica.journal.dispatched_table
             cohort = table.normal if 0 < table.cohort_since <= flight.seen else frozenset()
             own = {context.me} if context.me in cohort or not table.can_lead(cohort) else set()
             self._ballots[flight.id] = ObservedBallot(normal - {context.me} | own, self.facts.step)
@@ -141,7 +141,9 @@ class Votes(Check):
         if ballot is None:
             return  # already applied: this master does not yet know that it was replaced
         silent = ballot.needed - ballot.refused.keys()
-        if node.driver.replica.journal.applied_table.cohort_since:  # the log, and not the coordinator, names the voters
+        if (
+            node.driver.replica.journal.dispatched_table.cohort_since
+        ):  # the log, and not the coordinator, names the voters
             members = self.facts.views[node.node_id].members
             silent |= set(filter(members.normal, members.standings)) - ballot.voted
         if silent:

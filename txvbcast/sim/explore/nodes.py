@@ -540,7 +540,7 @@ def facts_of(replica: Replica, durable: Durable, pending: tuple[Persist | ReadLo
         promised=journal.promised,
         log_epoch=journal.log_epoch,
         committed=journal.committed,
-        applied=journal.applied,
+        applied=journal.dispatched,
         voters=journal.table.voters,
         open_standings=tuple(map(members_of, journal.open_standings)),
         log=durable.entries,
