@@ -123,7 +123,7 @@ class ExternalClient:
         self.votes.clear()
         self.upload = iter(())
         self.journal.prepared.clear()
-        self.journal.applied_seq = self.journal.dispatched[-1][0] if self.journal.dispatched else 0
+        self.journal.applied_seq = self.journal.applied[-1][0] if self.journal.applied else 0
         self.serving = ExternalManagerRunner(self.journal)
         self.uploader = SnapshotUploader(self.serving, lambda: 200)
 
@@ -256,7 +256,7 @@ class World:
                 client.answer()
                 client.vote()
         for client in self.clients:
-            assert client.journal.dispatched == self.positions
+            assert client.journal.applied == self.positions
             assert not client.journal.prepared
             assert not client.journal.asked_twice
 
@@ -281,7 +281,7 @@ class UploaderTests(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.journal = Journal()
-        self.journal.applied_seq, self.journal.dispatched = 2, [[1, 0], [2, 0]]
+        self.journal.applied_seq, self.journal.applied = 2, [[1, 0], [2, 0]]
         self.runner = ExternalManagerRunner(self.journal)
         self.upload = SnapshotUploader(self.runner, lambda: 1).on_work(Work(1, "life", 2, state_above=KEEP_BYTES))
         next(self.upload)

@@ -9,8 +9,8 @@ from twisted.trial import unittest
 
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.config.settings import QueueConfig
+from txvbcast.core.base import apply_progress
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
-from txvbcast.node.apply import loop as apply_loop
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.options import Options
 from txvbcast.sim.outcomes import Outcome
@@ -85,7 +85,7 @@ class ApplyBacklogTests(unittest.SynchronousTestCase):
         self.settle()
 
     def test_half_full_backlog_rejects_transactions_and_full_backlog_is_worked_off(self) -> None:
-        self.driver.backlog.bytes_max = 10_000
+        self.driver.view.apply_progress.bytes_max = 10_000
         long = self.begin_long()
         self.world.submit(self.master, b"a" * 6000)
         self.world.run(0.1)
@@ -126,7 +126,7 @@ class ApplyBacklogTests(unittest.SynchronousTestCase):
         self.assertEqual(lagging.recorder.registers, {b"k": b"39"})
 
     def test_node_with_a_large_backlog_fetches_no_more_entries_until_it_has_shrunk(self) -> None:
-        self.patch(apply_loop, "FETCH_BYTES_MAX", 50_000)
+        self.patch(apply_progress, "FETCH_BYTES_MAX", 50_000)
         lagging = self.world.nodes[self.master % 3 + 1]
         self.begin_long()
         lagging.driver.slice_pause_s = 0.1

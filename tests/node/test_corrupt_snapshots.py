@@ -25,6 +25,7 @@ from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.snapshots import merged_rows, snapshot_merge, snapshot_transfer
 from txvbcast.node.snapshots.block_checksums import BLOCK_BYTES, BlockChecksums
+from txvbcast.runtime.steps import finish
 from txvbcast.security.users import Users
 from txvbcast.store.snapshot_files import read_verified
 from txvbcast.wire.kv import delete_payload, put_payload
@@ -234,5 +235,5 @@ class CorruptSnapshotTests(SnapshotCase):
         for node in (receiver, receiver, restarted):
             node.snapshotter._storage._wall_s = lambda: 1000.0
             names.add(self.receive(node, "same", self.intact).snapshot.files)
-            node.snapshotter.install(40)
+            finish(node.snapshotter.install(40))
         self.assertEqual(len(names), 3)

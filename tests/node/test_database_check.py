@@ -123,7 +123,7 @@ class SlowReadTests(unittest.SynchronousTestCase):
     """A follower takes part in the protocol before its read is complete."""
 
     def setUp(self) -> None:
-        self.view = SimpleNamespace(is_bootstrapping=False, term=None, read_indices=[], applied=3)
+        self.view = SimpleNamespace(is_bootstrapping=False, term=None, read_indices=[], dispatched=3)
         stored = StoredState(1, "disk", 0, 0, 0, 0)
         self.dropped = []
         self.check = DatabaseCheck(

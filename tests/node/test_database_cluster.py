@@ -11,13 +11,14 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.trial import unittest
 
 from tests.node.database import Database, Table
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.builtin.users import UsersManager
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.core.base import journal
+from txvbcast.core.elections.health import Concern
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.apply.loop import SNAPSHOT_RETRY_S
@@ -124,10 +125,9 @@ class PendingCallTests(DatabaseCase):
         self.settle()
 
     def test_node_stops_following_the_log_at_the_limit(self) -> None:
-        self.patch(journal, "WRITES_MAX", 10)
         for node, other in ((3, 1), (1, 2)):
             driver = self.driver(node)
-            driver.backlog.bytes_max = 20_000
+            driver.view.apply_progress.bytes_max = 20_000
             self.databases[node].held.add("commit")
             self.write(other, 100, Mode.BROADCAST)
             before = driver.backlog.size_bytes, driver.view.tail
@@ -160,6 +160,106 @@ class PendingCallTests(DatabaseCase):
         error = self.assertRaises(OSError, self.write, 1, 2)
         self.assertIn("resource manager table raised this OSError", error.__notes__[0])
         self.assertEqual(len(self.flushLoggedErrors(OSError)), 1)
+
+
+class LagTests(DatabaseCase):
+    def hang(self, *nodes: int) -> None:
+        """Let these nodes' databases hang without reporting an outage, while the log grows."""
+        for node in nodes:
+            self.databases[node].held.add("commit")
+        self.driver(1).submit("table", b"hangs").addErrback(lambda _: None)
+        self.world.run(2.0)
+
+    def successor(self) -> int:
+        self.driver(1).absences.begin("migrate_out", expected_s=60.0)
+        self.until(lambda: self.world.master() in (2, 3), 1.0)
+        return self.world.master()
+
+    def test_statuses_give_the_position_of_the_managers(self) -> None:
+        applied = self.driver(2).applied
+        self.hang(2)
+        self.put(1)
+        self.world.run(0.5)
+        own, masters = self.driver(2).status(), self.driver(1).status()
+        reported = own["applied"], own["members"][1]["applied"], masters["members"][1]["applied"]
+        self.assertEqual((reported, own["committed"]), ((applied,) * 3, applied + 2))
+
+    def test_master_hands_over_to_a_member_whose_managers_keep_up(self) -> None:
+        self.hang(2)
+        self.assertEqual(self.successor(), 3)
+
+    def test_member_whose_snapshot_hangs_is_passed_over_although_it_has_applied_every_entry(self) -> None:
+        self.databases[2].held.add("snapshot")
+        self.driver(2).rewrite_snapshot()
+        self.world.run(2.0)
+        self.assertEqual(self.driver(2).applied, self.driver(1).applied)
+        self.assertEqual(self.successor(), 3)
+
+    def test_lag_that_the_master_shares_changes_no_successor(self) -> None:
+        self.hang(1, 2)
+        self.assertEqual(self.successor(), 2)
+
+    def test_ordinary_lag_under_load_changes_no_successor(self) -> None:
+        self.patch(self.databases[2], "delay", lambda: deferLater(self.world.nodes[2].clock, 0.02))
+        for _ in range(10):
+            for _ in range(20):
+                self.driver(1).submit("table", b"load")
+            self.world.run(0.4)
+        self.assertLess(self.driver(2).applied, self.driver(1).applied)
+        self.assertEqual(self.successor(), 2)
+
+    def test_pause_during_a_call_is_no_lag(self) -> None:
+        self.databases[2].held.add("commit")
+        self.write(1, 1, Mode.BROADCAST)
+        self.until(lambda: self.databases[2].waiting)
+        self.world.nodes[2].freeze(True)
+        self.world.run(5.0)
+        self.world.nodes[2].thaw()
+        self.world.run(0.3)
+        self.assertLess(self.driver(2).view.apply_lag_s, 0.5)
+
+    def test_handback_waits_until_the_managers_have_caught_up(self) -> None:
+        self.outcome(self.driver(1).move_master(2))
+        self.hang(1)
+        term = self.driver(2).replica.term
+        self.assertEqual(self.driver(2).replica.health.against_handback(term, 1), Concern.MANAGERS_BEHIND)
+        self.databases[1].release()
+        self.until(lambda: not self.driver(2).replica.health.against_handback(term, 1), 0.5)
+
+
+class FullBacklogTests(DatabaseCase):
+    def fill(self, node: int, through: int) -> None:
+        """Fill a node's backlog at once, so that it cannot announce an absence before."""
+        self.driver(node).view.apply_progress.bytes_max = 20_000
+        self.databases[node].held.add("commit")
+        self.driver(through).submit("table", b"hangs")
+        self.world.run(0.1)
+        self.driver(through).submit("table", b"x" * 30_000)
+        self.until(lambda: self.driver(node).view.apply_progress.is_full, 0.1)
+
+    def test_master_makes_way_for_the_others(self) -> None:
+        self.fill(1, 2)
+        self.write(2, 3)
+        self.assertNotEqual(self.world.master(), 1)
+        self.databases[1].release()
+        self.settle()
+
+    def test_member_stays_absent_without_growing(self) -> None:
+        self.fill(3, 1)
+        tail = self.driver(3).view.tail
+        for _ in range(30):
+            self.write(1)
+            self.world.run(1.0)
+            self.assertTrue(self.driver(1).absences.is_announced(3))
+        self.assertEqual((self.driver(3).view.tail, self.driver(3).replica.journal.writing), (tail, False))
+        self.databases[3].release()
+        self.settle()
+
+    def test_read_fails_with_the_true_position_and_does_not_queue(self) -> None:
+        self.fill(3, 1)
+        size_bytes = self.driver(3).backlog.size_bytes
+        self.assertIn(f"applied seq {self.driver(3).applied},", str(self.outcome(self.driver(3).read_barrier(1.0))))
+        self.assertEqual(self.driver(3).backlog.size_bytes, size_bytes)
 
 
 class OutageTests(DatabaseCase):
@@ -326,7 +426,7 @@ class OutdatedUsersTests(DatabaseCase):
         self.until(lambda: not self.checks[-1], 1.0)
 
     def test_users_are_outdated_while_the_node_may_have_stopped_following_the_log(self) -> None:
-        self.driver(3).backlog.bytes_max = 2000
+        self.driver(3).view.apply_progress.bytes_max = 2000
         self.databases[3].held.add("commit")
         self.write(1, 5, Mode.BROADCAST)
         self.until(lambda: self.checks and self.checks[-1], 0.5)

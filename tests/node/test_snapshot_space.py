@@ -17,6 +17,7 @@ from txvbcast.kv import history
 from txvbcast.node.formats import row_sample
 from txvbcast.node.formats.snapshot_format import FRAME_ROWS, PACKED_FRAMES, Unpacker, pack_rows
 from txvbcast.node.snapshots import early_snapshots, snapshot_merge, snapshot_transfer
+from txvbcast.runtime.steps import finish
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, encode_command
 from txvbcast.wire.messages import LEVEL, SnapshotChunk
@@ -272,7 +273,7 @@ class IdleTests(SpaceCase):
         self.poll()
         self.assertGreater(self.used(), DATA)  # the transfer may still need the old files
         self.clock.advance(snapshot_transfer.SERVED_S + 1)
-        receiver.snapshotter.install(self.seq)
+        finish(receiver.snapshotter.install(self.seq))
         for self.node in (sender, receiver):
             self.poll()
             self.assertLess(self.used(), SLACK)

@@ -9,6 +9,7 @@ from tests.node.test_snapshotter import Node, SnapshotCase, prefix
 from txvbcast.errors import LocalProtocolError
 from txvbcast.kv import history, staging, store
 from txvbcast.runtime import steps
+from txvbcast.runtime.steps import finish
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
 from txvbcast.wire.messages import LEVEL, SnapshotChunk
 
@@ -56,7 +57,7 @@ class StagingTests(SnapshotCase):
         self.node.settle()
         self.assertGreater(len(self.node.inputs), 20)
         self.assertEqual(self.state(self.node), before)
-        self.node.snapshotter.install(100)
+        finish(self.node.snapshotter.install(100))
         self.assertEqual(self.state(self.node), self.state(source))
         self.assertEqual(len(old), 48 - steps.FREED_ROWS)
         self.node.settle()
@@ -66,7 +67,7 @@ class StagingTests(SnapshotCase):
         listing, before = self.node.kv.store.between(b"", None), self.state(self.node)[0]
         self.send(self.filled(100))
         self.node.settle()
-        self.node.snapshotter.install(100)
+        finish(self.node.snapshotter.install(100))
         self.node.settle()
         self.assertEqual([*listing], before)
 
@@ -81,7 +82,7 @@ class StagingTests(SnapshotCase):
             self.send(second)
             self.node.settle()
             self.assertEqual([each.snapshot.prefix.seq for each in self.node.inputs if each.snapshot], [120])
-            self.node.snapshotter.install(120)
+            finish(self.node.snapshotter.install(120))
             self.assertEqual((self.state(self.node), discarded, self.node.failures), (self.state(second), {}, []))
 
     def receive(self, source: Node) -> None:
@@ -99,7 +100,7 @@ class StagingTests(SnapshotCase):
         self.receive(first)
         self.node.snapshotter.retain_received(100)
         self.receive(second)
-        self.node.snapshotter.install(120)
+        finish(self.node.snapshotter.install(120))
         self.assertEqual((self.state(self.node), self.node.failures), (self.state(second), []))
 
     def test_retentions_that_wait_for_the_disk_do_not_replace_an_installed_snapshot(self) -> None:
@@ -109,7 +110,7 @@ class StagingTests(SnapshotCase):
             self.receive(self.filled(seq))
             snapshotter.retain_received(seq)
         self.receive(self.filled(120))
-        snapshotter.install(120)
+        finish(snapshotter.install(120))
         for done in writes:
             done(0)
         self.assertEqual((snapshotter.to_json()["seq"], self.node.failures), (120, []))

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, TypeVar
 
+from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 log = Logger()
+
+T = TypeVar("T")
 
 
 def call_all(calls: Iterable[Callable[[], object]]) -> None:
@@ -59,3 +63,19 @@ def periodic(clock: Any, call: Callable[..., object], *args: object) -> LoopingC
     loop = LoopingCall(run)
     loop.clock = clock
     return loop
+
+
+def raise_if_failed(deferred: Deferred[T]) -> Deferred[T]:
+    """Raise the error of a Deferred that has already failed, and otherwise return that Deferred."""
+    failures: list[Failure] = []
+    has_returned = False
+
+    def take(failure: Failure) -> Failure | None:
+        failures.append(failure)
+        return failure if has_returned else None
+
+    deferred.addErrback(take)
+    if failures:
+        failures[0].raiseException()
+    has_returned = True
+    return deferred

@@ -84,26 +84,18 @@ class RunningNode:
         """
         return self.driver.read_snapshot(self.store.state())
 
-    def start(self, snapshot: Loaded | None) -> None:
-        """Restore ``snapshot``, replay the log after it, and start the timers.  The network is started separately."""
-        self._before_replay()
-        self.assembled.start(snapshot, self.components.config.kv)
-        self._after_replay()
+    async def start(self, snapshot: Loaded | None) -> None:
+        """Restore ``snapshot``, replay the log after it, and start the timers. The network is started separately.
 
-    async def start_with_databases(self, snapshot: Loaded | None) -> None:
-        """Like :meth:`start`, but wait for the managers with a database. This ends early if the node halts."""
-        self._before_replay()
-        await self.assembled.start_with_databases(snapshot, self.components.config.kv)
-        if not self.driver.halted:
-            self._after_replay()
-
-    def _before_replay(self) -> None:
-        trace_flights(self.driver, self.components.config)
+        This waits only for managers with a database, and ends early if the node halts.
+        """
+        config = self.components.config
+        trace_flights(self.driver, config)
         self.components.hooks.start(self.driver.events)
         self._use_up_permit()
-
-    def _after_replay(self) -> None:
-        config = self.components.config
+        await self.assembled.start(snapshot, config.kv)
+        if self.driver.halted:
+            return
         self.session_keys.start()
         self.actions.start()
         warn_about_actions(action_problems(config.actions))

@@ -110,7 +110,7 @@ class SlowApplies(Watcher):
     def on_life(self, node: SimNode) -> None:
         node.driver.slice_pause_s = self._longest_s / PAUSES_MAX
         if self._bytes_max is not None:
-            node.driver.backlog.bytes_max = self._bytes_max
+            node.driver.view.apply_progress.bytes_max = self._bytes_max
 
     def _pauses(self) -> Iterator[int]:
         """Yield the number of pauses before each transaction of one node."""

@@ -140,7 +140,7 @@ ETCD_METRICS: Final = (
     _of_node("etcd_server_proposals_committed_total", "counter", "Log entries that this node knows to be committed",
              lambda node: node.driver.view.committed),
     _of_node("etcd_server_proposals_applied_total", "counter", "Log entries applied by this node",
-             lambda node: node.driver.view.dispatched),
+             lambda node: node.driver.applied),
     _of_node("etcd_server_proposals_failed_total", "counter",
              "Transactions that failed for lack of a quorum, were rejected as overload, or have an unknown outcome",
              _failed_proposals),

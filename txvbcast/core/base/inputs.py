@@ -239,6 +239,17 @@ class SnapshotChunkStored(msgspec.Struct, frozen=True):
     unusable: str = ""
 
 
+class ApplyProgressed(msgspec.Struct, frozen=True):
+    """The node's backlog has begun, changed or ended. This precedes every other input after such a change.
+
+    :ivar applied: the last seq that the resource managers have applied, or None if the backlog has ended.
+    :ivar waiting_bytes: the size of the backlog.
+    """
+
+    applied: int | None
+    waiting_bytes: int = 0
+
+
 class SnapshotWanted(msgspec.Struct, frozen=True):
     """The node needs a new snapshot, because the one on its disk is corrupt or is to be rewritten."""
 
@@ -465,7 +476,7 @@ Input = Union[
     SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
-    Arriving, Delivered,
+    Arriving, Delivered, ApplyProgressed,
     WasBusy, Listening, MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 

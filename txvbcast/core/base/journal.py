@@ -16,6 +16,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from txvbcast.core.base import epochs
+from txvbcast.core.base.apply_progress import ApplyProgress
 from txvbcast.core.base.compacted_prefix import CompactedPrefix, CompactionPoint, OriginFlights, SnapshotInfo
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
@@ -131,8 +132,9 @@ class Journal:
     :ivar log_epoch: the epoch whose log this node has adopted.
     :ivar tail: the last seq.
     :ivar stored: the last seq that is durable under ``log_epoch``, or -1 until the adoption itself is durable.
-    :ivar committed: the commit watermark; ``dispatched <= committed <= tail``.
+    :ivar committed: the commit watermark; ``applied <= dispatched <= committed <= tail``.
     :ivar dispatched: the last seq that the core has passed to the node.
+    :ivar progress: how far the node's resource managers lag behind that seq.
     :ivar begin: entries up to this seq have been compacted.
     :ivar snapshot_seq: the last entry that the snapshot on disk covers; 0 without a snapshot.
     :ivar marks: the compaction points, in ascending order.
@@ -147,6 +149,7 @@ class Journal:
         self.stored = 0
         self.committed = 0
         self.dispatched = 0
+        self.progress = ApplyProgress()
         self.begin = stored.begin
         self.snapshot_seq = 0
         self.marks: deque[CompactionPoint] = deque()
@@ -168,6 +171,11 @@ class Journal:
         self._ordered_after: int | None = None  # set while the log is that of a term of this process
 
     # --- queries --------- ---------------------------------------------------------
+
+    @property
+    def applied(self) -> int:
+        """The last seq that the node's resource managers have applied."""
+        return self.dispatched if self.progress.applied is None else self.progress.applied
 
     @property
     def table(self) -> MembershipTable:
@@ -660,6 +668,11 @@ class Journal:
     def is_full(self) -> bool:
         """Whether the pending writes are at their limit, so that no entries are ordered, appended or requested."""
         return len(self._writes) >= WRITES_MAX or self._unwritten_bytes >= UNWRITTEN_BYTES_MAX
+
+    @property
+    def may_grow(self) -> bool:
+        """Whether the disk and the resource managers leave room for more entries."""
+        return not (self.progress.is_full or self.is_full)
 
     def keeps_up(self, unwritten_bytes_max: int) -> bool:
         """Return whether the pending writes are below this size, and no message waits for them."""

@@ -245,6 +245,8 @@ class Election:
             return Reason.HAS_MASTER
         if self.journal.is_full:
             return Reason.DISK_BUSY
+        if self.journal.progress.is_full:
+            return Reason.BACKLOG_FULL
         if self.own.is_away and not self._may_stand_in:
             return Reason.ABSENT
         if not self.disks.may_lead:
@@ -644,8 +646,8 @@ class Election:
             self.context.reach(CoverageProbe.MASTER_HEARS_NO_QUORUM)
             self.mastership.machine.stand_down(self._why_no_quorum())
             return
-        if term.is_stuck_on_disk:
-            self.mastership.machine.stand_down("too many writes are waiting for this node's stalled disk")
+        if reason := term.stuck_reason:
+            self.mastership.machine.stand_down(reason)
             return
         for peer in term.missing_bootstrap_members & self.context.links.keys():
             if not self.disks.is_registered(peer):

@@ -11,6 +11,7 @@ from math import inf
 import attrs
 from msgspec import UNSET, UnsetType
 
+from txvbcast.core.base.apply_progress import BEHIND_S
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.inputs import Slowness
 from txvbcast.core.base.journal import Journal
@@ -23,11 +24,16 @@ from txvbcast.core.terms.master_term import MasterTerm
 from txvbcast.core.terms.pace import REMEMBERED_TIMEOUTS
 from txvbcast.wire.messages import SLOW_CPU, SLOW_DISK, SLOW_LINK, STARVATION_LEVEL, StandingEntry
 
+#: A member shares the lag of the master's resource managers unless its own exceeds this multiple of it by ``BEHIND_S``.
+#: Equal databases differ by less under the same load. The value is a rough choice.
+SHARED_LAG_FACTOR = 2
+
 
 class Concern(enum.IntFlag):
     """The evidence against a member as the next master. A higher value is worse.
 
-    A member's own machine comes first, because a starved member also makes the links of healthy ones look slow.
+    A master whose resource managers are behind renews no lease. A member's own machine comes before its links, because
+    a starved member also makes the links of healthy ones look slow.
     """
 
     POOR_LINKS = enum.auto()
@@ -37,6 +43,7 @@ class Concern(enum.IntFlag):
     FAILED_TAKEOVER = enum.auto()
     SLOW_DISK = enum.auto()
     SHORT_OF_CPU = enum.auto()
+    MANAGERS_BEHIND = enum.auto()
 
     @property
     def reason(self) -> Reason | None:
@@ -100,8 +107,10 @@ class Health:
         """Return all evidence against a member. A missing report is no evidence."""
         now_s = self.context.now_s
         flags, _ = term.reports.slow.get(node_id, (0, -inf))
+        shared_lag_s = SHARED_LAG_FACTOR * self.journal.progress.lag_s(now_s)
         return Concern(
             _reported(flags)
+            | Concern.MANAGERS_BEHIND * (term.reports.apply_lag_s.get(node_id, 0.0) >= shared_lag_s + BEHIND_S)
             | Concern.FAILED_TAKEOVER * self.failed.must_wait(node_id)
             | Concern.REPEATED_PAUSES * self.pauses.get(node_id, PauseBackoff()).is_recurring(now_s)
             | Concern.LAGGING * (term.store_delays.is_slow(node_id, now_s) or node_id in self.context.saturated)

@@ -15,6 +15,7 @@ class Reason(enum.Enum):
     # A node does not campaign.
     HAS_MASTER = "node {node} is the master"
     DISK_BUSY = "too many writes are waiting for its disk"
+    BACKLOG_FULL = "too many entries are waiting for its resource managers"
     ABSENT = "it has announced an absence"
     NOT_VOTER = "it is a witness, a learner, or a member without a vote"
     ELECTION_IN_PROGRESS = "an election is still in progress"
@@ -37,6 +38,7 @@ class Reason(enum.Enum):
     NO_REPORT = "node {node} has not reported its health recently"
 
     # The master has a concern about a member's health.
+    MANAGERS_BEHIND = "the resource managers of node {node} are behind the log"
     SHORT_OF_CPU = "node {node} is short of CPU"
     SLOW_DISK = "node {node} has a slow disk"
     FAILED_TAKEOVER = "node {node} has recently failed to take over"

@@ -105,6 +105,7 @@ class Transfer:
     silent_s: float = 0.0
     is_tied: bool = False
     was_refused: bool = False
+    is_postponed: bool = False
 
     @property
     def next_seq(self) -> int:
@@ -139,10 +140,14 @@ class Transfer:
         :param queued_bytes: the received bytes of the snapshot that are not stored yet, and so not acknowledged.
         """
         self.asked_s, self.was_refused = math.inf if queued_bytes else context.now_s, False
-        window_bytes = window_for(context, self.source)
+        self.is_postponed, window_bytes = False, window_for(context, self.source)
         if self.name:
             return FetchSnapshot(self.epoch, self.log_epoch, self.name, self.offset - queued_bytes, window_bytes)
         return Fetch(self.epoch, self.log_epoch, self.next_seq, self.last, window_bytes)
+
+    def postpone(self) -> None:
+        """Record that the next request for entries waits for the node's backlog, so that no response is overdue."""
+        self.is_postponed, self.asked_s = True, math.inf
 
     def take(self, answer: Entries) -> bool:
         """Buffer the next entries from a response. Return False if the response contains none."""
@@ -200,6 +205,7 @@ class Transfer:
             return False
         self.name, self.offset, self.size = chunk.name, chunk.offset + len(chunk.data), chunk.size
         self.asked_s = math.inf  # a slow disk is no reason to start over with another source
+        self.is_postponed = False
         return True
 
     def accept_snapshot(self, snapshot: SnapshotInfo) -> None:
@@ -207,10 +213,11 @@ class Transfer:
         self.snapshot, self.match, self.received = snapshot, snapshot.prefix.seq, []
         self.name, self.offset = "", 0
 
-    def advance(self, context: ReplicaContext, journal: Journal, committed: int) -> bool:
+    def advance(self, context: ReplicaContext, journal: Journal, committed: int, may_fetch: bool = True) -> bool:
         """Write the received entries to the log, and request the next batch.
 
         :param committed: the source's commit watermark, which also holds for the matching part of this node's log.
+        :param may_fetch: whether the node's backlog leaves room for more entries. If not, their request is postponed.
         :returns: True if the transfer is complete. The caller must then write the entries left in ``received``.
         :raises LogDiverged: the entries do not continue this node's log.
         """
@@ -235,6 +242,9 @@ class Transfer:
         # Until a snapshot is installed, the log still has the entries that it replaces, which may differ.
         if self.snapshot is None and journal.commit(min(committed, self.match)):
             context.signal(Advanced())
+        if not (may_fetch or self.name):
+            self.postpone()
+            return False
         # The request acknowledges the entries, so waiting for the write limits what this node holds in memory.
         request = self.fetch(context)
         if request.window_bytes and not self.adopting and journal.keeps_up(UNWRITTEN_STREAM_BYTES):

@@ -326,7 +326,18 @@ class Follower:
 
     def _ask(self, transfer: Transfer, source: int) -> None:
         transfer.source = source
-        self.context.send(source, transfer.fetch(self.context))
+        if transfer.name or self.journal.progress.may_fetch:
+            self.context.send(source, transfer.fetch(self.context))
+        else:
+            transfer.postpone()
+
+    def on_backlog_shrunk(self) -> None:
+        """Request and append the entries that the node's backlog has had no room for."""
+        transfer = self._transfer_wanted()
+        if transfer is not None and transfer.is_postponed and self.journal.progress.may_fetch:
+            self._advance()
+        if self.ahead:
+            self.drain()
 
     def want_start(self) -> None:
         """Ask the master to describe its log (START), unless this node already has that log or is fetching it."""
@@ -340,7 +351,7 @@ class Follower:
             self.context.reach(CoverageProbe.ORDERED_WHILE_FETCHED)
         if self.ahead and not transfer.adopting:  # the fetch may have begun before the first ORDER showed the gap
             transfer.last = max(transfer.last, next(iter(self.ahead)) - 1)
-        if not transfer.advance(self.context, self.journal, self.committed):
+        if not transfer.advance(self.context, self.journal, self.committed, self.journal.progress.may_fetch):
             return
         self.transfer = None
         self.transit.cancel()
@@ -426,7 +437,7 @@ class Follower:
             if self.committed > self.journal.committed:
                 self.context.reach(CoverageProbe.COMMITTED_BEFORE_ADOPTION)
             return
-        if self.ahead and not self.journal.is_full:
+        if self.ahead and self.journal.may_grow:
             self.journal.append(self._take_window())
         if is_awaited or not self.journal.writing:
             self.advance_commit()
@@ -529,7 +540,7 @@ class Follower:
             return
         if self.sources.latest and self.adopted and self.ordered <= self.journal.tail:
             self.sources.release(self.sources.latest)
-        stuck = stuck and self.ordered > self.journal.tail and not self.journal.is_full
+        stuck = stuck and self.ordered > self.journal.tail and self.journal.may_grow
         if stuck and self.adopted and self.master != self.context.me:
             self.context.reach(CoverageProbe.STUCK_LOG_FETCHED)
             self._forget_appended()

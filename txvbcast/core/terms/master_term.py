@@ -37,9 +37,8 @@ NEXT_ORDER_S = 0.002
 #: If more than this many bytes were newly committed, the commit notification is delayed. More entries probably follow,
 #: and followers should store those first.
 NOTIFY_BYTES_MAX = 16 << 10
-#: A master whose journal has been full for this many heartbeat timeouts makes way for one with a working disk. The
-#: value is a rough choice: a shorter time would depose a master for one slow sync under load, and writes are stopped
-#: meanwhile.
+#: A master whose journal or backlog has been full for this many heartbeat timeouts makes way for another. The value is
+#: a rough choice: a shorter time would depose a master for one slow sync under load, and writes are stopped meanwhile.
 STUCK_TIMEOUTS = 3
 
 
@@ -127,6 +126,8 @@ class MasterTerm:
             return "waiting for a membership entry to commit"
         if self.journal.is_full:
             return "waiting for the master's disk"
+        if self.journal.progress.is_full:
+            return "waiting for the master's resource managers"
         return self.suspended_reason if self.is_suspended else ""
 
     @property
@@ -147,12 +148,18 @@ class MasterTerm:
         return self.context.now_s < self.healthy_since_s + self.mandate.probation_ms / 1000
 
     @property
-    def is_stuck_on_disk(self) -> bool:
-        """Whether this master's stalled disk keeps it from ordering, although the others have committed without it."""
-        journal = self.journal
-        if self.filled_s is None or not journal.is_full or journal.committed <= journal.stored:
-            return False
-        return self.context.now_s - self.filled_s > STUCK_TIMEOUTS * self.context.config.heartbeat.timeout_s
+    def stuck_reason(self) -> str:
+        """The reason why this master has long been unable to order, if the others can commit without it."""
+        journal, progress = self.journal, self.journal.progress
+        limit_s = self.context.now_s - STUCK_TIMEOUTS * self.context.config.heartbeat.timeout_s
+        has_stalled_disk = journal.is_full and journal.committed > journal.stored
+        if has_stalled_disk and self.filled_s is not None and self.filled_s < limit_s:
+            return "too many writes are waiting for this node's stalled disk"
+        if progress.is_full and progress.full_since_s < limit_s:
+            others = {k for k, seq in self.stored.items() if k != self.context.me and seq >= journal.committed}
+            if is_quorum(journal.table.voters, others):
+                return "too many entries are waiting for this node's resource managers"
+        return ""
 
     # --- ordering ------------------------------------------------------------------
 

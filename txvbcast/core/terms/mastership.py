@@ -459,7 +459,8 @@ class Mastership:
         if candidacy is None or candidacy.transfer is None:
             return
         journal, transfer = self.core.journal, candidacy.transfer
-        if not transfer.advance(self.core.context, journal, candidacy.grants[transfer.source].committed):
+        committed = candidacy.grants[transfer.source].committed
+        if not transfer.advance(self.core.context, journal, committed, not journal.progress.is_full):
             self.core.context.reach(CoverageProbe.BEST_LOG_FETCHED)
             candidacy.until_s = self.core.context.now_s + self.core.context.config.heartbeat.timeout_s
             return

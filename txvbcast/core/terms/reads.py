@@ -226,7 +226,9 @@ class Reads:
             self.context.reach(CoverageProbe.READ_ANSWERED_TWICE)
 
     def on_dispatched(self) -> None:
-        """Serve the reads whose seq this node has applied."""
+        """Pass on the reads whose seq is dispatched. The node serves them once it has applied that seq."""
+        if self.journal.progress.is_full:
+            return  # unlike entries, reads would keep arriving
         for nonce, batch in tuple(self.batches.items()):
             if batch.seq is not None and batch.seq <= self.journal.dispatched:
                 del self.batches[nonce]
@@ -251,4 +253,4 @@ class Reads:
     def _why_late(self, batch: ReadBatch) -> str:
         if batch.seq is None:
             return "timed out waiting for the master"
-        return f"this node is lagging: it has applied seq {self.journal.dispatched}, but the read needs seq {batch.seq}"
+        return f"this node is lagging: it has applied seq {self.journal.applied}, but the read needs seq {batch.seq}"

@@ -90,6 +90,7 @@ class MemberReports:
     """The contents of the members' heartbeat replies.
 
     :ivar applied: each member's applied seq.
+    :ivar apply_lag_s: the lag of each member's resource managers, or 0 if they are not behind.
     :ivar snapshot_sums: the snapshot checksums, by the range of the log that they cover and then by member.
     :ivar check_sums: the checksums from a corruption check that the master has not published yet, by member.
     :ivar unanswered: the number of heartbeats in a row to which a member has not replied, although it was not silent.
@@ -97,6 +98,7 @@ class MemberReports:
     """
 
     applied: dict[int, int] = attrs.field(factory=dict)
+    apply_lag_s: dict[int, float] = attrs.field(factory=dict)
     snapshot_sums: dict[tuple[int, int, int], dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
     check_sums: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     unanswered: dict[int, int] = attrs.field(factory=dict)

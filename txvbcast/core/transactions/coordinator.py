@@ -154,8 +154,10 @@ class Coordinator:
 
     def _full(self, waiting: QueuedSubmission, mode: Mode) -> str:
         """Return the reason to reject a new submission as overloaded, or an empty string if no limit is exceeded."""
-        limits = self.context.config.limits
-        pending = self.pending
+        limits, pending = self.context.config.limits, self.pending
+        if self.journal.progress.waiting_bytes and self.journal.progress.is_overloaded:
+            entry = self.journal.applied + 1
+            return f"too many committed transactions are waiting while this node applies log entry {entry}"
         if pending + waiting.tx_slice.count > limits.pending:
             return f"{pending} transactions are pending on this node; the limit is {limits.pending} (limits.pending)"
         if self.queued_bytes and self.queued_bytes + waiting.flight_bytes > limits.pending_bytes:

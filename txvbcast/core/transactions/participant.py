@@ -83,7 +83,7 @@ class Participant:
         if self.journal.tail < flight.seen:
             if not self.is_full:
                 return True
-            if not voting or self.journal.is_full:
+            if not voting or not self.journal.may_grow:
                 return False
         return len(self.held) < FLIGHTS_MAX or sum(fid.origin == flight.id.origin for fid in self.held) < FLIGHTS_MAX
 

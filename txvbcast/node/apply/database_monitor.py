@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from txvbcast.core.base.apply_progress import BEHIND_S
 from txvbcast.events import Event
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.extension import Extension
@@ -18,11 +19,10 @@ from txvbcast.node.absence.policy import STALL
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
 
-#: The interval between checks. Managers that lag by less have caught up, since a busy node always has a pending call.
+#: The interval between checks.
 POLL_INTERVAL_S: Final = 0.25
-#: A node that has been away announces an absence if its managers lag by this many intervals. The core would otherwise
-#: make it a voter as soon as it has the log.
-LAG_POLLS_MAX: Final = 4
+#: Managers that lag by less have caught up, since a busy node always has a pending call.
+CAUGHT_UP_S: Final = 0.25
 #: The estimate of the absence, which is renewed for as long as necessary.
 STEP_S: Final = 10.0
 
@@ -41,16 +41,14 @@ class DatabaseMonitor:
         self._absence: Absence | None = None
         self._timer: Timer | None = None
         self._is_needed = False
-        self._returned_seq = 0  # the core's applied seq when this node last became normal
-        self._awaited = 0  # an entry that the core has applied
-        self._lag_polls = 0  # for how long the managers have not applied that entry
-        self._awaited_user_change = self._user_lag_polls = 0  # likewise, for an entry that may change the users
+        self._returned_seq = 0  # the dispatched seq when this node last became normal
 
     def start(self) -> None:
-        """Start watching the databases."""
-        self._databases.listeners.append(self._on_change)
-        self._driver.events.subscribe(self._on_event)
-        self._timer = self._clock.callLater(0.0, self._poll)
+        """Start watching the databases, if there are any."""
+        if self._databases.calls:
+            self._databases.listeners.append(self._on_change)
+            self._driver.events.subscribe(self._on_event)
+            self._timer = self._clock.callLater(0.0, self._poll)
 
     def stop(self) -> None:
         """Stop watching. An absence in progress ends with the process."""
@@ -62,7 +60,7 @@ class DatabaseMonitor:
     def _cannot_vote(self) -> bool:
         driver = self._driver
         is_restoring = driver.applied < driver.view.log_begin
-        return bool(self._databases.outage or driver.backlog.overload or is_restoring)
+        return bool(self._databases.outage or driver.view.apply_progress.is_overloaded or is_restoring)
 
     def _on_change(self) -> None:
         if self._timer is not None and not self._is_needed and self._cannot_vote:
@@ -92,26 +90,16 @@ class DatabaseMonitor:
             self._absence.end("done")
 
     def _check_users(self) -> None:
-        """Report whether a change of users has waited for long, or may be among entries that this node lacks."""
-        applied, backlog = self._driver.applied, self._driver.backlog
-        is_progressing = applied >= self._awaited_user_change and self._user_lag_polls < LAG_POLLS_MAX
-        if is_progressing or applied >= backlog.user_change_seq:
-            self._awaited_user_change, self._user_lag_polls = backlog.user_change_seq, 0
-        else:
-            self._user_lag_polls += 1
-        self.on_users_checked(self._user_lag_polls >= LAG_POLLS_MAX or bool(backlog.overload))
+        """Report whether a change of users waits for managers that are behind, or may not have reached this node."""
+        driver, view = self._driver, self._driver.view
+        is_waiting = driver.applied < driver.backlog.user_change_seq and view.apply_lag_s >= BEHIND_S
+        self.on_users_checked(is_waiting or view.apply_progress.is_overloaded)
 
     def _assess(self) -> None:
-        """Measure the managers' lag, and decide whether this node must be absent."""
-        driver = self._driver
-        has_reached = driver.applied >= self._awaited
-        has_caught_up = not driver.backlog.is_active or (has_reached and not self._lag_polls)
-        if has_reached:
-            self._awaited, self._lag_polls = driver.view.dispatched, 0
-        else:
-            self._lag_polls += 1
-        is_returning = not driver.view.is_normal or driver.applied < self._returned_seq
-        if self._cannot_vote or (is_returning and self._lag_polls >= LAG_POLLS_MAX):
+        """Decide whether this node must be absent. The core would make it a voter as soon as it has the log."""
+        view = self._driver.view
+        is_returning = not view.is_normal or self._driver.applied < self._returned_seq
+        if self._cannot_vote or (is_returning and view.apply_lag_s >= BEHIND_S):
             self._is_needed = True
-        elif has_caught_up:
+        elif view.apply_lag_s < CAUGHT_UP_S:
             self._is_needed = False

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 from txvbcast.core.base import effects, inputs
 from txvbcast.core.base.inputs import Input
 from txvbcast.core.view import ReplicaView
-from txvbcast.node.apply.backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog, Restoration
+from txvbcast.node.apply.backlog import ApplyBacklog, Restoration
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
@@ -23,7 +23,6 @@ from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.steps import Steps, begin
-from txvbcast.wire.messages import Fetch
 
 #: The delay after which a failed snapshot is repeated, even if the log does not grow.
 SNAPSHOT_RETRY_S: Final = 30.0
@@ -49,9 +48,8 @@ class ApplyLoop:
     :param other_handlers: the handlers of the effects that this class does not execute itself.
     :param step: passes an input to the replica.
     :param work_off: calls a function that executes effects outside a step of the replica.
-    :ivar handlers: the function that executes each type of effect, or holds it back during a backlog.
-    :ivar backlog: the log entry that is being applied in slices, and the effects that wait for it.
-    :ivar last_applied: the managers' position outside a backlog, which the core's step may have passed.
+    :ivar handlers: the function that executes each type of effect.
+    :ivar backlog: the managers' position, and the work that waits for them.
     """
 
     def __init__(
@@ -69,22 +67,20 @@ class ApplyLoop:
         self._step = step
         self._work_off = work_off
         self._managers = host.resource_managers
-        self._has_databases = bool(self._managers.databases.calls)
-        self._direct: Handlers = {**other_handlers, effects.Apply: self._apply, effects.TakeSnapshot: self._snapshot}
-        self._holding: Handlers = {
-            **self._direct,
-            **dict.fromkeys(HELD_EFFECTS, self._hold),
-            effects.Send: self._send_during_backlog,
-        }
-        self.handlers: Handlers = self._direct
-        self.backlog = ApplyBacklog(self._direct, self._managers.databases.is_awaited)
-        self.last_applied = 0
-        self._slice_timer: Timer | None = None
+        self.handlers: Handlers = {**other_handlers, effects.Apply: self._apply, effects.TakeSnapshot: self._snapshot}
+        self.backlog = ApplyBacklog(self.handlers, self._managers.databases.is_awaited, host.view.apply_progress)
+        self._slice_timer: Timer | None = None  # set from the beginning of a backlog until a slice has ended it
         self._snapshot_retry: Timer | None = None
-        self._held_fetch: effects.Send | None = None
-        self._held_token = 0  # the latest completed write that the core does not know of
+        self._is_started = False
         self._awaits_database = False
         self._drained: Deferred[None] | None = None
+
+    def start(self, snapshot: Loaded | None) -> None:
+        """Start following the managers with a database, and begin to restore them from ``snapshot``."""
+        self._is_started = True
+        self._managers.databases.listeners.append(self._on_database_change)
+        if snapshot is not None and (rest := begin(self._managers.restore_databases(snapshot))):
+            self._begin_backlog(0, 0, rest)
 
     def halt(self) -> None:
         """Discard the backlog, and begin no further call of the databases that this loop has used."""
@@ -92,7 +88,7 @@ class ApplyLoop:
         _cancel(self._snapshot_retry)
         self._slice_timer = None
         self.backlog.abandon()
-        if self._on_database_change in self._managers.databases.listeners:  # not in a placeholder's driver
+        if self._is_started:
             self._managers.databases.halt()
         self._end_drain()
 
@@ -100,22 +96,6 @@ class ApplyLoop:
     def has_lost_timer(self) -> bool:
         """Whether a backlog is left that no timer is going to work off."""
         return self.backlog.is_active and self._slice_timer is not None and not self._slice_timer.active()
-
-    def on_persisted(self, token: int) -> None:
-        """Report a durable write to the core, unless a database has filled the backlog."""
-        if self._has_databases and self.backlog.is_full:  # the core stops following the log, as with a stalled disk
-            self._held_token = token
-        else:
-            self._held_token = 0
-            self._step(inputs.Persisted(token))
-
-    # --- replaying -------------------------------------------------------------------------
-
-    def begin_replay(self, snapshot: Loaded | None) -> None:
-        """Start following the managers with a database, and begin to restore them from ``snapshot``."""
-        self._managers.databases.listeners.append(self._on_database_change)
-        if snapshot is not None:
-            self._begin_backlog(0, 0, self._managers.restore_databases(snapshot))
 
     async def drain(self) -> bool:
         """Wait until the backlog is empty, and return whether the node is still running."""
@@ -133,8 +113,7 @@ class ApplyLoop:
     # --- entries and snapshots -------------------------------------------------------------
 
     def _apply(self, effect: effects.Apply) -> None:
-        seq = effect.entry.seq
-        self.last_applied = seq
+        seq = self.backlog.applied = effect.entry.seq  # the managers' listeners may see the entry before this returns
         result = self._managers.apply(effect.entry, effect.skipped)
         if isinstance(result, ApplyResult):
             self._on_applied(effect, result)
@@ -161,23 +140,15 @@ class ApplyLoop:
         self.backlog.finish()
         if self._host.halted:
             return
-        if self._has_databases:
-            steps, size_bytes = self._host.snapshotter.install_in_steps(seq)
-            steps = self._install_rest(seq, steps)
-            restoration = Restoration(seq, steps, size_bytes)
-            if self.backlog.is_active:
-                self.backlog.hold(restoration)
-            else:
-                self.backlog.note_user_change(restoration)
-                self._begin_backlog(self.last_applied, seq, steps)
-        else:
-            self._check.abandon()
-            self._host.snapshotter.install(seq)
+        snapshotter = self._host.snapshotter
+        steps = self._install_steps(snapshotter.install(seq))
+        self.backlog.hold(Restoration(seq, steps, snapshotter.latest_bytes))
+        self.backlog.finish()
+        self._keep_working()
 
-    def _install_rest(self, seq: int, steps: Steps[None]) -> Steps[None]:
+    def _install_steps(self, steps: Steps[None]) -> Steps[None]:
         self._check.abandon()
         yield from steps
-        self.last_applied = seq
 
     def _snapshot(self, effect: effects.TakeSnapshot) -> None:
         if rest := begin(self._snapshot_steps(effect)):
@@ -193,24 +164,11 @@ class ApplyLoop:
 
     def _begin_backlog(self, applied: int, seq: int, steps: Steps[None]) -> None:
         self.backlog.begin(applied, seq, steps)
-        if self.handlers is self._direct:
-            self.handlers = self._holding
+        self._keep_working()
+
+    def _keep_working(self) -> None:
+        if self.backlog.is_active and self._slice_timer is None and not self._host.halted:
             self._schedule_slice()
-
-    def _hold(self, effect: effects.Effect) -> None:
-        if self.backlog.is_active:
-            self.backlog.hold(effect)
-        else:  # the backlog was worked off ahead of its timer
-            self._direct[type(effect)](effect)
-
-    def _send_during_backlog(self, effect: effects.Send) -> None:
-        """Send a message, but hold back a follower's request for entries while the backlog is large."""
-        if isinstance(effect.message, Fetch):
-            self._held_fetch = None  # the latest request replaces earlier ones
-            if self.backlog.size_bytes > FETCH_BYTES_MAX and self._host.view.is_fetching:
-                self._held_fetch = effect
-                return
-        self._direct[effects.Send](effect)
 
     def _schedule_slice(self) -> None:
         self._awaits_database = self.backlog.is_blocked()  # the timer then only expires requests
@@ -232,15 +190,9 @@ class ApplyLoop:
     def _run_slice(self) -> None:
         if not self.backlog.is_blocked():
             self.backlog.run_slice()
-        if self._held_token:
-            self.on_persisted(self._held_token)
         self._host.submissions.expire_overdue()
-        if self._held_fetch is not None and not self._host.halted:
-            self._send_during_backlog(self._held_fetch)
-        if not self.backlog.is_active:
-            self.handlers = self._direct
-        elif not self._host.halted:
-            self._schedule_slice()
+        self._slice_timer = None
+        self._keep_working()
 
 
 def _cancel(timer: Timer | None) -> None:

@@ -20,6 +20,7 @@ from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node.absence.policy import requested_policy
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.runtime.callbacks import raise_if_failed
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.checks import Violation
@@ -217,7 +218,7 @@ class ReplayNode:
 
     def start(self) -> None:
         """Start the driver from the log on disk."""
-        self.driver.start([self.disk.durable.entries])
+        raise_if_failed(Deferred.fromCoroutine(self.driver.start(None, [self.disk.durable.entries])))
 
     def finish_turn(self) -> None:
         """Run the calls that were scheduled for the end of the reactor turn."""
