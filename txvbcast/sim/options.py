@@ -23,6 +23,7 @@ from txvbcast.config import (
 )
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.sim.bookings.options import BookingOptions
+from txvbcast.sim.databases import DatabaseOptions
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.scarcity import Scarcity
@@ -54,6 +55,9 @@ AIMED_SHARE = 0.75
 #: The fraction of runs with scarce resources, among those with lasting faults and no reverts, and with passing faults.
 SCARCE_LASTING_SHARE = 0.7
 SCARCE_PASSING_SHARE = 0.1
+#: The fraction of runs with passing faults in which a manager applies in slices, and in which one has a database.
+SLICES_SHARE = 0.2
+DATABASES_SHARE = 0.3
 #: The largest cluster with lasting faults and scarce resources. Such runs are long.
 SCARCE_NODES_MAX = 5
 #: The fraction of lasting runs with default quorum rules and no reverts that are replayed without announcements.
@@ -117,6 +121,8 @@ class Options:
     :ivar bookings: the options of :mod:`~txvbcast.sim.bookings`, if its workload and faults are added to ``faults``.
     :ivar checkpoint_ms: the interval between the checkpoints of a lease, if it is shortened.
     :ivar pin_s: for how long the log stays pinned for a silent member, if that is shortened.
+    :ivar apply_s: the longest time for which :mod:`~txvbcast.sim.slices` draws out one transaction, if at all.
+    :ivar databases: the options of :mod:`~txvbcast.sim.databases`, if its manager and faults are added to ``faults``.
     """
 
     nodes: int
@@ -163,6 +169,8 @@ class Options:
     bookings: BookingOptions | None = None
     checkpoint_ms: int | None = None
     pin_s: float | None = None
+    apply_s: float = 0.0
+    databases: DatabaseOptions | None = None
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False, may_book: bool = True) -> Options:
@@ -232,11 +240,17 @@ class Options:
                 group = SITUATIONS[ROTATION[:slot].count(kind) % len(SITUATIONS)]
                 size = Random(f"starved masters {seed}").choice([3, 3, 4, 5])
                 return options.with_starved_master(group[turn % len(group)], size)
+        options = options._draw_slow_managers(Random(f"slow managers {seed} {soak}"))
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
             options = options.with_scarcity(Scarcity.draw(scarce, nodes))
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
             return attrs.evolve(options, faults=(*options.faults, *links.sample(LINK_FAULTS, links.randint(1, 3))))
         return options
+
+    def _draw_slow_managers(self, random: Random) -> Options:
+        apply_s = random.choice([0.05, 1.5]) if random.random() < SLICES_SHARE else 0.0
+        databases = DatabaseOptions.draw(random) if random.random() < DATABASES_SHARE else None
+        return attrs.evolve(self, apply_s=apply_s, databases=databases)
 
     def _draw_bookings(self, random: Random) -> Options:
         nodes = random.choice([2, 2, 3, 3, 3, 3, 4, 5])

@@ -23,6 +23,7 @@ from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.compactions import Compactions
+from txvbcast.sim.databases import Databases
 from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.kv_clients import RATE_MAX, KvClients
 from txvbcast.sim.lasting_faults import LastingFaults
@@ -115,6 +116,12 @@ class Swarm:
         self._timers = ShortTimers(options.checkpoint_ms, options.pin_s)
         self.resources = Resources(options.scarcity) if options.scarcity.scarce_nodes or options.replayed else None
         watchers = (*watchers, self.resources) if self.resources else watchers
+        # The other kinds of run judge the time that the cluster needs, or lose entries that a database would keep.
+        is_passing = bool(options.faults) and not (options.must_commit or options.lossy or options.bookings)
+        if is_passing and options.apply_s and not any(isinstance(watcher, SlowApplies) for watcher in watchers):
+            watchers = (*watchers, SlowApplies(seed, options.apply_s))
+        self.databases = Databases(seed, options.databases) if is_passing and options.databases else None
+        watchers = (*watchers, self.databases) if self.databases else watchers
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
@@ -223,6 +230,8 @@ class Swarm:
         self._remote.stop()
         self._kv_clients.stop()
         self.compactions.stop()
+        if self.databases:
+            self.databases.stop_faults()
         self._injector.stop_faults()
         self._windows.stop_faults()
         self._timers.stop_faults()

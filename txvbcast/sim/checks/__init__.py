@@ -14,6 +14,7 @@ from txvbcast.sim.checks.duties import Duties
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
 from txvbcast.sim.checks.outcomes import check_outcomes
+from txvbcast.sim.checks.positions import Positions
 from txvbcast.sim.checks.promises import Promises
 from txvbcast.sim.checks.reads import ReadCheck
 from txvbcast.sim.checks.retention import MergedSnapshots, RetainedForAbsent
@@ -50,5 +51,6 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]
         StarvationCheck(facts),
         *((Confirmations(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
-    watchers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks(), *((MergedSnapshots(),) if strict else ()))
-    return (Steps(facts, checks), Agreement(), *checks, *watchers)
+    watchers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())
+    strict_watchers = (MergedSnapshots(), Positions()) if strict else ()
+    return (Steps(facts, checks), Agreement(), *checks, *watchers, *strict_watchers)

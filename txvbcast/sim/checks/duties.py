@@ -143,12 +143,13 @@ class Duties(Check):
                 self._restart_wait(node, event)
 
     def _on_timer(self, node: SimNode, event: TimerFired) -> None:
-        """Count the ticks in which a follower lacks an entry, and neither asks for it nor waits for its own disk."""
+        """Count the ticks for which a follower lacks an entry and neither asks for it nor waits for its disk or managers."""
         if event.key != TICK:
             return
         replica, heartbeat = node.driver.replica, node.driver.config.heartbeat
         journal, follower = replica.journal, replica.follower
-        is_busy = journal.writing or (follower.transfer is not None and follower.transfer.name)
+        has_full_backlog = node.driver.backlog.size_bytes > journal.progress.bytes_max
+        is_busy = journal.writing or has_full_backlog or (follower.transfer is not None and follower.transfer.name)
         is_behind = replica.term is None and follower.adopted and follower.ordered > journal.tail
         if is_busy or not is_behind or follower.master == node.node_id or journal.tail != self._tails.get(node.node_id):
             self._tails[node.node_id], self._idle_ticks[node.node_id] = journal.tail, 0
