@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import attrs
 from twisted.internet.defer import Deferred
 
 from tests.node.test_database_cluster import DatabaseCase
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
-from txvbcast.config import ProtocolConfig
+from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.base.inputs import SnapshotRetained
+from txvbcast.core.replication.compaction import OVERDUE_TIMES
 from txvbcast.node.snapshots.snapshot_monitor import POLL_INTERVAL_S
 from txvbcast.wire.kv import put_payload
 
@@ -85,6 +87,24 @@ class RetryTests(DatabaseCase):
         for _ in range(8):
             self.write_and_wait(1, 2)
         self.assert_taken_once_when_idle()
+
+    def test_log_size_ends_the_spacing_after_a_long_pause_in_a_capture(self):
+        self.skip_snapshot(3600)
+        for _ in range(OVERDUE_TIMES - 2):
+            self.write_and_wait(self.config.state_bytes - 2048, 0.1)
+        self.assertEqual(self.captures(), [0] * 3)
+        self.write_and_wait(self.config.state_bytes, 0.1)
+        self.assertEqual(self.captures(), [1] * 3)
+
+    def test_spacing_keeps_no_more_log_than_absent_members_may_need(self):
+        for node in self.databases:
+            queue = QueueConfig(max_bytes=3 * self.config.state_bytes)
+            self.driver(node).reconfigure(attrs.evolve(self.driver(node).config, queue=queue))
+        self.skip_snapshot(3600)
+        self.write_and_wait(self.config.state_bytes, 0.1)
+        self.assertEqual(self.captures(), [0] * 3)
+        self.write_and_wait(self.config.state_bytes, 0.1)
+        self.assertEqual(self.captures(), [1] * 3)
 
     def test_node_that_waits_for_its_database_does_not_count_as_idle(self):
         self.skip_snapshot(0.06)

@@ -116,9 +116,12 @@ class TakeSnapshot(msgspec.Struct, frozen=True):
     """Write a snapshot of the current state in the background. The driver responds with ``SnapshotRetained``.
 
     The effect is ignored while another snapshot is being written.
+
+    :ivar is_overdue: whether the log has grown so long that the node must not skip this snapshot to save time.
     """
 
     prefix: CompactedPrefix
+    is_overdue: bool = False
 
 
 class ReadSnapshot(msgspec.Struct, frozen=True):

@@ -24,6 +24,9 @@ ENTRY_BYTES = 2048
 #: entries after its snapshot would be gone before it has installed that. The factor is a rough choice; a larger one
 #: would need more disk space.
 SERVED_TIMES = 4
+#: A snapshot is overdue once the log since the previous one reaches this multiple of ``snapshot_every``, or
+#: ``queue.max_bytes``, for which the disk must have room anyway. The factor makes the two equal by default.
+OVERDUE_TIMES = 16
 #: Approximate size of an entry on disk, excluding its payload.
 ROW_BYTES = 256
 
@@ -69,12 +72,21 @@ class Compaction:
         if self.context.config.witness:
             self.witness_snapshots.want()
         else:
-            self.context.out.append(TakeSnapshot(self.journal.prefix()))
+            self.context.out.append(TakeSnapshot(self.journal.prefix(), self._is_overdue))
 
     @property
     def _times(self) -> int:
         size = self.journal.payload_bytes + ENTRY_BYTES * self.journal.dispatched
         return size // self.context.config.state_bytes
+
+    @property
+    def _is_overdue(self) -> bool:
+        config, journal = self.context.config, self.journal
+        missed = next((mark for mark in journal.marks if mark.seq > journal.snapshot_seq), None)
+        if missed is None:
+            return False
+        times = 1 + self._times - (missed.payload_bytes + ENTRY_BYTES * missed.seq) // config.state_bytes
+        return times >= OVERDUE_TIMES or times * config.state_bytes >= config.queue.max_bytes
 
     def on_retained(self, seq: int) -> None:
         """Record that the snapshot at ``seq`` is durable."""
@@ -82,7 +94,7 @@ class Compaction:
         marks = self.journal.marks
         # Another snapshot became due while this one was written.
         if marks and marks[-1].seq > self.journal.snapshot_seq:
-            self.context.out.append(TakeSnapshot(self.journal.prefix()))
+            self.context.out.append(TakeSnapshot(self.journal.prefix(), self._is_overdue))
 
     def on_tick(self) -> None:
         """Compact the log entries that no member needs, if the cluster's feature level supports snapshots.

@@ -143,7 +143,7 @@ class Duties(Check):
                 self._restart_wait(node, event)
 
     def _on_timer(self, node: SimNode, event: TimerFired) -> None:
-        """Count the ticks for which a follower lacks an entry and neither asks for it nor waits for its disk or managers."""
+        """Count the ticks in which a follower lacks an entry, has room for it, and does not ask for it."""
         if event.key != TICK:
             return
         replica, heartbeat = node.driver.replica, node.driver.config.heartbeat
