@@ -162,6 +162,9 @@ class Access(Protocol):
         :raises Forbidden: if the caller has no permissions.
         """
 
+    def granted(self, auth: AuthContext) -> object:
+        """Return a value that changes whenever the caller's permissions do, to decide whether to check them again."""
+
     def check_current(self, auth: AuthContext) -> None:
         """Require that this node's users are recent enough to accept a write from the caller.
 
@@ -235,6 +238,10 @@ class Open:
 
     def check_known(self, auth: AuthContext) -> None:
         """Accept every caller."""
+
+    def granted(self, auth: AuthContext) -> object:
+        """Return None, because no caller's permissions ever change."""
+        return None
 
     def check_current(self, auth: AuthContext) -> None:
         """Accept every caller."""

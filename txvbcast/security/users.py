@@ -299,6 +299,10 @@ class Users:
         if not self._has_all(auth) and not self._granted(auth):
             raise self._deny(auth, None, None)
 
+    def granted(self, auth: AuthContext) -> object:
+        """Return a value that changes whenever the caller's permissions do, to decide whether to check them again."""
+        return self._has_all(auth) or (self._granted(auth), auth.user in self.users)
+
     def check_current(self, auth: AuthContext) -> None:
         """Require that this node's users are recent enough to accept a write from the caller.
 

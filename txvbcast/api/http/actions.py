@@ -13,7 +13,7 @@ from txvbcast.api.http.kv import is_local
 from txvbcast.api.http.parsing import TIMEOUT_MS_DEFAULT, TimeoutMs, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import auth_of, body_of, respond
+from txvbcast.api.http.site import auth_of, body_of, recheck, respond
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.errors import SubmissionError
 from txvbcast.node.interfaces import AdminNode
@@ -74,6 +74,7 @@ class ActionRequests:
         is_local_read, timeout_s = is_local(query), parsing.timeout_s(query)
         if not (is_local_read and self._node.serves_local_reads):
             await self._node.read_barrier(timeout_s)
+            recheck(request)
         return query
 
     def _may_see(self, request: Request, action: str) -> bool:

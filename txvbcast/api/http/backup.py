@@ -14,7 +14,7 @@ from zope.interface import implementer
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import abort_connection, auth_of
+from txvbcast.api.http.site import abort_connection, auth_of, recheck
 from txvbcast.api.interfaces import BackupProvider, BackupStreamSource, HttpLimits
 from txvbcast.errors import NoQuorum
 from txvbcast.node.interfaces import AdminNode
@@ -146,6 +146,7 @@ class BackupRequests:
             without_quorum = True
         else:
             without_quorum = False
+        recheck(request)
         if not self._node.applied:
             raise Problem(
                 "not-found",

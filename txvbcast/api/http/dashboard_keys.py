@@ -12,7 +12,7 @@ from txvbcast.api.http.kv import KeyRequests
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import auth_of, respond
+from txvbcast.api.http.site import auth_of, recheck, respond
 from txvbcast.kv.reader import KvReader, Row
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import READ_KEYS, Requirement
@@ -59,8 +59,10 @@ class KeyBrowser:
     async def get(self, request: Request) -> bytes:
         """Return the metadata and the start of the value of the key ``id``."""
         key = _from_hex(read_query(request.uri, "id"), "id")
-        self._access.check(auth_of(request), Action.READ, KeyRange(*range_of(key)))
+        keys = KeyRange(*range_of(key))
+        self._access.check(auth_of(request), Action.READ, keys)
         row = (await self._keys.store().read(is_local=True)).row(key)
+        recheck(request, keys)
         if row is None:
             raise Problem("not-found", "the key no longer exists")
         document: dict[str, Any] = {

@@ -21,7 +21,7 @@ from txvbcast.api.http.members import MemberId, listed, reachable_address
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import auth_of, body_of, respond
+from txvbcast.api.http.site import auth_of, body_of, recheck, respond
 from txvbcast.api.listeners.authentication import Attempts, Paused
 from txvbcast.config import Config, EtcdConfig
 from txvbcast.config.addresses import check_host, is_wildcard
@@ -136,7 +136,9 @@ class EnrolmentRequests:
     async def list_all(self, request: Request) -> bytes:
         """List the invitations."""
         read_query(request.uri)
-        return respond(request, {"invitations": await self._enrolment.list_all()})
+        invitations = await self._enrolment.list_all()
+        recheck(request)
+        return respond(request, {"invitations": invitations})
 
     @route("POST", "/v1/invitations", ADMIN)
     async def invite(self, request: Request) -> bytes:

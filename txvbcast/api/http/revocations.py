@@ -11,7 +11,7 @@ from txvbcast.api.http import parsing
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import body_of, respond
+from txvbcast.api.http.site import body_of, recheck, respond
 from txvbcast.data_node import DataNode
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.requirements import ADMIN
@@ -36,6 +36,7 @@ class RevocationRequests:
     async def list_all(self, request: Request) -> bytes:
         """List the revoked keys, sorted by key ID."""
         await self._node.read_barrier(parsing.timeout_s(read_query(request.uri, "timeout_ms")))
+        recheck(request)
         found = sorted(self._admin.users.withdrawals.revoked.items())
         return respond(request, {"revocations": [{"key_id": key_id.hex(), "note": note} for key_id, note in found]})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import attrs
 from twisted.web.resource import IResource
@@ -13,7 +13,7 @@ from werkzeug.routing import BaseConverter
 
 from txvbcast.api.http.audit import audit
 from txvbcast.api.http.problems import Problem
-from txvbcast.api.http.site import auth_of
+from txvbcast.api.http.site import ApiRequest, Permit, auth_of
 from txvbcast.security.access import OPEN, Access
 from txvbcast.security.requirements import Requirement
 
@@ -119,6 +119,7 @@ class Routes:
             auth = auth_of(request)
             if auth is not OPEN:
                 declared.need.check(api.access, auth)
+                cast(ApiRequest, request).permit = Permit(api.access, declared.need, api.access.granted(auth))
             handlers = api.handlers[owner]
             if isinstance(handlers, Unavailable):
                 raise Problem("not-found", handlers.detail)

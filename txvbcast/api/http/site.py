@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -22,8 +22,10 @@ from txvbcast.api.listeners.http_request import BoundedRequest, other_site
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.errors import NoQuorum, Overloaded
-from txvbcast.security.access import OPEN, WITHOUT_TLS, Access, AuthContext, Open, Unauthenticated
+from txvbcast.security.access import OPEN, WITHOUT_TLS, Access, Action, AuthContext, Open, Unauthenticated
 from txvbcast.security.audit import AuditTrail
+from txvbcast.security.requirements import Requirement
+from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.problems import ProblemCode
 
 _log = Logger()
@@ -52,6 +54,14 @@ def encode(document: object) -> bytes:
     return msgspec.json.encode(document) + b"\n"
 
 
+class Permit(NamedTuple):
+    """The requirement of a request's route, and the permissions with which its caller has met it."""
+
+    access: Access
+    need: Requirement
+    granted: object
+
+
 class ApiRequest(BoundedRequest):
     """An HTTP request that is validated and authenticated before it is routed.  Cross-site writes are rejected.
 
@@ -61,6 +71,7 @@ class ApiRequest(BoundedRequest):
 
     auth: AuthContext = OPEN
     is_audited = False
+    permit: Permit | None = None
     document: object = None
     _client_has_left = False
 
@@ -233,6 +244,25 @@ def auth_of(request: Any) -> AuthContext:
     """Return the authenticated caller of a request."""
     auth: AuthContext = request.auth
     return auth
+
+
+def has_other_permissions(request: Any) -> bool:
+    """Return whether the caller's permissions have changed since the request was routed."""
+    permit: Permit | None = request.permit
+    return permit is not None and permit.access.granted(request.auth) != permit.granted
+
+
+def recheck(request: Any, key_range: KeyRange | None = None) -> None:
+    """Check a read again after a wait, during which the node may have applied a change of users and newer data.
+
+    :param key_range: the keys that the caller must be permitted to read, besides the route's requirement.
+    :raises Forbidden: if the caller has lost a required permission.
+    """
+    if has_other_permissions(request):
+        access, need, _ = request.permit
+        need.check(access, request.auth)
+        if key_range is not None:
+            access.check(request.auth, Action.READ, key_range)
 
 
 def presents_password(request: Any, name: str) -> bool:

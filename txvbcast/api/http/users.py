@@ -14,7 +14,7 @@ from txvbcast.api.http.members import MemberId, member_id
 from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import auth_of, body_of, presents_password, respond
+from txvbcast.api.http.site import auth_of, body_of, presents_password, recheck, respond
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.config.names import check_name
 from txvbcast.node.interfaces import AdminNode
@@ -179,6 +179,7 @@ class UserRequests:
         is_local_read, timeout_s = is_local(query), parsing.timeout_s(query)
         if not (is_local_read and self._node.serves_local_reads):
             await self._node.read_barrier(timeout_s)
+            recheck(request)
         return admin
 
     async def _submit(self, request: Request, command: Command) -> None:
