@@ -52,6 +52,9 @@ MAIN = (
     "coordinators_choose_their_own_voters",
     "large_session_evicts_the_others",
     "settling_is_a_lookup",
+    # the apply stage
+    "dispatched_counts_as_applied",
+    "database_is_not_restored",
     # the choice of the master, and the key-value store
     *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SCORED),
     *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),

@@ -38,6 +38,7 @@ LATER_FIELDS = {
     "Handoff.probation_ms",
     "Heartbeat.backlogged",
     "HeartbeatReply.backlogged",
+    "HeartbeatReply.apply_lag_ms",
     "HeartbeatReply.chain",
     "HeartbeatReply.slow",
     "Inactive.continues",
