@@ -15,7 +15,7 @@ from twisted.trial import unittest
 from txvbcast.builtin.external import upload_monitor
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.builtin.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
-from txvbcast.builtin.external.upload_monitor import UPLOAD_CHECK_S, UploadMonitor
+from txvbcast.builtin.external.upload_monitor import UploadMonitor
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
 from txvbcast.sim.client_links import ClientConditions, ClientLinks

@@ -9,14 +9,18 @@ Changes of users wait for the database too, so the monitor also reports when thi
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from txvbcast.core.base.apply_progress import BEHIND_S
+from txvbcast.core.view import ReplicaView
 from txvbcast.events import Event
+from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.extension import Extension
 from txvbcast.node.absence.policy import STALL
-from txvbcast.node.driver import Driver
+from txvbcast.node.apply.backlog import ApplyBacklog
+from txvbcast.node.event_log import EventLog
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.runtime.clock import Clock, Timer
 
 #: The interval between checks.
@@ -27,13 +31,28 @@ CAUGHT_UP_S: Final = 0.25
 STEP_S: Final = 10.0
 
 
+class DatabaseHost(Protocol):
+    """The parts of the driver that :class:`DatabaseMonitor` uses."""
+
+    view: ReplicaView
+    resource_managers: ResourceManagers
+    backlog: ApplyBacklog
+    absences: Absences
+    events: EventLog
+    halted: bool
+
+    @property
+    def applied(self) -> int:
+        """The seq of the last entry that the resource managers have applied."""
+
+
 class DatabaseMonitor:
     """Announces, extends and ends the absence of one node.
 
     :ivar on_users_checked: called after each check, with whether this node's users are outdated.
     """
 
-    def __init__(self, driver: Driver, clock: Clock) -> None:
+    def __init__(self, driver: DatabaseHost, clock: Clock) -> None:
         self.on_users_checked: Callable[[bool], None] = lambda are_outdated: None
         self._driver = driver
         self._clock = clock

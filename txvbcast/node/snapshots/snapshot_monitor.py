@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from txvbcast.node.apply.backlog import ApplyBacklog
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.runtime.clock import Clock, Timer
 
@@ -14,7 +14,7 @@ POLL_INTERVAL_S: Final = 5.0
 class SnapshotHost(Protocol):
     """The part of the driver that the snapshot monitor uses."""
 
-    backlog: ApplyBacklog
+    view: ReplicaView
     halted: bool
     snapshotter: Snapshotter
 
@@ -47,5 +47,5 @@ class SnapshotMonitor:
             previous, self._polled_seq = self._polled_seq, self._host.applied
             self._host.snapshotter.poll(self._polled_seq)
             # Busy nodes would retry at different seqs, and could not compare their checksums.
-            if previous == self._polled_seq and not self._host.backlog.is_active:
+            if previous == self._polled_seq and self._host.view.apply_progress.applied is None:
                 self._host.snapshotter.retry_skipped()
