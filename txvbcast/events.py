@@ -35,6 +35,9 @@ RoleName = Literal["follower", "probing", "claiming", "starting", "master", "han
 ChangeOutcome = Literal["done", "cancelled", "failed"]
 #: The outcome of an absence, which the node also ends at its deadline.
 AbsenceOutcome = Literal[ChangeOutcome, "overdue"]
+#: The faults for which a node announces its own absence. Versions up to 0.7.0 do not tell the first two apart.
+FAULTS: Final = ("disk", "database", "disk_or_database")
+DISK_FAULT, DATABASE_FAULT, UNNAMED_FAULT = FAULTS
 
 
 class LogLine(NamedTuple):
@@ -86,12 +89,16 @@ class StandingChange(BaseEvent):
 
 @_logged("node {node} is inactive")
 class NodeInactive(StandingChange):
-    """A member announced an absence, or the log recorded one."""
+    """A member announced an absence, or the log recorded one.
+
+    :ivar fault: the fault that has caused the absence, if the member has reported one; see :data:`FAULTS`.
+    """
 
     kind: Literal["node_inactive"]
     change_kind: str
     expected_ms: int
     source: str
+    fault: NotRequired[str]
 
 
 @final

@@ -62,6 +62,7 @@ class StorageTests(ClusterCase):
             submission = Submission(submission.request_id, 1, "kv", submission.payload, "3pc")
             self.assertEqual(self.submit(submission).kind, COMMITTED)
             self.assertEqual(cluster[3].status()["state"], "inactive")
+            self.assertEqual(cluster[1].status()["members"][2]["fault"], "disk")
         self.wait_home()
 
     def assert_exits(self, node_id: int, *words: str) -> None:

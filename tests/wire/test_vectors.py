@@ -42,6 +42,7 @@ LATER_FIELDS = {
     "HeartbeatReply.chain",
     "HeartbeatReply.slow",
     "Inactive.continues",
+    "Inactive.fault",
     "Inactive.owner",
     "Label.since",
     "LogSummary.tentative",

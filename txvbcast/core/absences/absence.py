@@ -253,6 +253,7 @@ class AbsenceProtocol:
             source=self.changes.source,
             traits=self.changes.traits or UNSET,
             stalled_disk=self.changes.stalled_disk or UNSET,
+            fault=self.changes.fault or UNSET,
         )
 
     def resend_announcement(self, master: int) -> None:
@@ -267,9 +268,9 @@ class AbsenceProtocol:
     def on_link(self, peer: int) -> None:
         """Repeat an announcement that the log lacks, because a restarted peer would wait for this node's votes.
 
-        The log does not record that a stalled disk is the reason, so such an announcement is always repeated.
+        The log does not record that a fault is the reason, so such an announcement is always repeated.
         """
-        is_logged = self.journal.table[self.context.me].absence >= self._key and not self.changes.stalled_disk
+        is_logged = self.journal.table[self.context.me].absence >= self._key and not self.changes.fault
         if self.changes and self.own.core.announced and not is_logged:
             self.context.send(peer, self._announcement())
 

@@ -316,6 +316,7 @@ class ChangeBegan(msgspec.Struct, frozen=True):
     :ivar stalled_disk: whether the node itself reports that its disk has stalled.
     :ivar owner: the user who has requested the change, or an empty string.
     :ivar series: see :class:`PastAbsence`.
+    :ivar fault: the fault that the node reports, or an empty string for a planned change.
     """
 
     change_id: int
@@ -329,6 +330,7 @@ class ChangeBegan(msgspec.Struct, frozen=True):
     stalled_disk: bool = False
     owner: str = ""
     series: str = ""
+    fault: str = ""
 
 
 class MemberAbsent(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from txvbcast.core.base.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.base.states import OwnState
 from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.core.node_states.vm_changes import is_ended_by
+from txvbcast.events import UNNAMED_FAULT
 from txvbcast.wire.messages import NO_TRAITS, SELF, AbsenceOver, AbsenceTraits, Inactive, Standing, StandingEntry
 
 # --- a member as others see it -----------------------------------------------------------
@@ -62,6 +63,7 @@ class PeerCore:
     :ivar seq: the seq of the latest entry about the member.
     :ivar traits: the traits of the latest absence, as announced. Those in the log may differ.
     :ivar stalled_disk: whether a stalled disk is the only reason for the latest absence, as announced.
+    :ivar fault: the fault that the member has reported in its current absence, or an empty string.
     :ivar overlapping: by key and source, the deadline and traits of the announcements in effect. It is
         empty unless a proxy has made the latest one, because the member's own covers all of its VM changes.
     """
@@ -81,6 +83,7 @@ class PeerCore:
     seq: int = 0
     traits: AbsenceTraits = NO_TRAITS
     stalled_disk: bool = False
+    fault: str = ""
     overlapping: dict[tuple[tuple[int, int], str], tuple[float, AbsenceTraits]] = attrs.field(factory=dict)
 
     @property
@@ -92,6 +95,8 @@ class PeerCore:
         """Set the member's standing, and signal if it has changed. All standing changes go through this method."""
         changed = standing is not self.standing
         self.standing = standing
+        if standing is not Standing.INACTIVE:
+            self.fault = ""
         if changed:
             self.since_s = self.context.now_s
             self.context.signal(PeerChanged(self.node_id, standing, entry, self.seq if entry is not None else 0))
@@ -100,7 +105,7 @@ class PeerCore:
         """Record the absence that ``entry`` refers to, and return its (incarnation, change_id) pair."""
         key = (entry.incarnation, entry.change_id)
         if key > self.absence:
-            self.absence, self.revision, self.stalled_disk = key, -1, False
+            self.absence, self.revision, self.stalled_disk, self.fault = key, -1, False, ""
         return key
 
     def remember_end(self, entry: StandingEntry) -> None:
@@ -157,6 +162,8 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
         core.absence = (message.incarnation, message.change_id)
         core.revision, core.traits = message.revision, message.traits or NO_TRAITS
         core.stalled_disk = bool(message.stalled_disk)
+        if message.revision:  # a proxy does not know of the member's faults
+            core.fault = message.fault or (UNNAMED_FAULT if message.stalled_disk else "")
         core.kind, core.source, core.expected_ms = message.kind, message.source, message.expected_ms
         core.announced_s = core.context.now_s
         core.deadline_s = deadline_s

@@ -16,7 +16,7 @@ from txvbcast.core.base.effects import ChangeAnswered, ChangeClosed, ChangeEstim
 from txvbcast.core.base.inputs import ChangeBegan, ChangeUpdated, JobReported
 from txvbcast.core.base.journal import INCARNATION_BITS
 from txvbcast.core.node_states.estimator import Estimate, estimate
-from txvbcast.events import AbsenceOutcome
+from txvbcast.events import FAULTS, AbsenceOutcome
 from txvbcast.wire import released_text
 from txvbcast.wire.messages import SELF, AbsenceOver, AbsenceTraits, Inactive, StandingEntry
 
@@ -101,6 +101,7 @@ class VmChange:
     job_step_s: float = 0.0
     job_limit_s: float = 0.0
     owner: str = ""
+    fault: str = ""
 
 
 @attrs.define(eq=False)
@@ -159,6 +160,7 @@ class VmChanges:
             copying=began.copying,
             stalled_disk=began.stalled_disk,
             owner=began.owner,
+            fault=began.fault,
         )
         found = self._estimate(change, began.expected_s)
         self._expect(change, found.expected_s)
@@ -300,6 +302,12 @@ class VmChanges:
     def stalled_disk(self) -> bool:
         """Whether a stalled disk is the only reason for the absence."""
         return bool(self.in_progress) and all(change.stalled_disk for change in self.in_progress.values())
+
+    @property
+    def fault(self) -> str:
+        """The fault among the reasons for the absence, or an empty string. A stalled disk can stall a database too."""
+        faults = {change.fault for change in self.in_progress.values()}
+        return next((each for each in FAULTS if each in faults), "")
 
     @property
     def remaining_ms(self) -> int:
