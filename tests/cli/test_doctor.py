@@ -196,6 +196,47 @@ class NodeTests(DoctorCase):
         await self.expect(WARNING, "node 3", "n3 is not running on its registered disk", "the same version")
 
 
+class FaultTests(DoctorCase):
+    """Tests of how the commands show an absence that a fault has caused."""
+
+    def fail_with(self, node_id: int, fault: str) -> None:
+        away = {"standing": "inactive", "kind": "storage", "expected_ms": 10_000, "remaining_ms": 8600, "fault": fault}
+        members = self.node.status()["members"]
+        self.change_status(members=[each | away if each["node_id"] == node_id else each for each in members])
+
+    async def test_members_fault_is_a_warning_with_its_remedy_and_without_a_countdown(self) -> None:
+        for fault, name, remedy in (
+            ("disk", "disk", "check the disk"),
+            ("database", "database", "start its database"),
+            ("disk_or_database", "disk or database", "vbcast doctor against"),
+            ("later\x1b", "later", "vbcast doctor against"),
+        ):
+            self.fail_with(2, fault)
+            await self.expect(WARNING, "node 2", name, remedy)
+            doctor_text, status, members = [
+                await self.text(*words) for words in (["doctor"], ["status"], ["members", "list"])
+            ]
+            self.assertIn(remedy, status)
+            for text in (status, members):
+                self.assertIn(f"fault: {name}", text)
+            self.assertNotRegex(doctor_text + status + members, "left of|storage|\x1b")
+
+    async def test_members_fault_is_reported_without_a_master(self) -> None:
+        self.fail_with(2, "disk")
+        self.change_status(master=None)
+        self.assertIn("its disk is stalled", (await self.findings(1))["node 2"].detail)
+
+    async def test_own_fault_is_not_to_be_ended_by_the_operator(self) -> None:
+        self.fail_with(1, "database")
+        self.change_status(standing="inactive", state="inactive")
+        for outage, cause, remedy in (("refused", "is unavailable", "start"), (None, "has not caught up", "overload")):
+            self.change_status(databases=[{"name": "bank", "outage": outage}])
+            found = (await self.findings())["standing"]
+            self.assertEqual((found.state, found.detail), (WARNING, f"this node is inactive: its database {cause}"))
+            self.assertIn(remedy, found.advice)
+            self.assertNotIn("inactive end", await self.text("doctor"))
+
+
 class StoreTests(DoctorCase):
     """Tests of the findings about the size of the key-value store."""
 

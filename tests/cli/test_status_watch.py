@@ -71,6 +71,12 @@ class StatusScreenTests(unittest.SynchronousTestCase):
         self.assertEqual(lines[4].split()[:3], ["*1", "n1", "normal"])
         self.assertIn("12 (3.4KiB)  web", lines[5])
 
+    def test_fault_has_no_countdown(self) -> None:
+        self.change(2, fault="database")
+        self.screen.poll()
+        self.assertIn("fault: database", self.drawn())
+        self.assertNotRegex(self.drawn(), "left|#")
+
     def test_absence_countdown_runs_between_polls(self) -> None:
         """The polled status has 2.5 s of 4 s left."""
         self.screen.poll()

@@ -17,6 +17,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.connection.failover import Failover
+from txvbcast.cli.output import fault_text
 from txvbcast.cli.output.status_text import bar, fetch_from, master_of, needed, notes, others, queue_text, standing
 from txvbcast.cli.output.tables import short_duration, table
 from txvbcast.deploy.local_cluster import signals_as_interrupt
@@ -190,6 +191,8 @@ class StatusScreen:
     def _progress(self, member: MemberStatus, seen: PolledStatus) -> str:
         """Render the progress of a member's absence, or of its catch-up afterwards."""
         expected_ms, entries = member["expected_ms"], member["queue_entries"]
+        if member["fault"]:
+            return fault_text.label(member["fault"])
         if member["kind"] and expected_ms:
             left_ms = max((member["remaining_ms"] or 0) - (self._clock() - seen.at_s) * 1000, 0)
             left = f"{short_duration(left_ms)} left" if left_ms else "expected back by now"

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.status_fields import complete
-from txvbcast.cli.output import action_text
+from txvbcast.cli.output import action_text, fault_text
 from txvbcast.cli.output.tables import short_duration, standing_text, table
 from txvbcast.cli.session import CommandSession
 from txvbcast.config.units import format_approximate_size
@@ -88,6 +88,10 @@ def notes(document: NodeStatus, only_troubles: bool = False) -> list[Text]:
     lines += [Text(printable(failing)) for failing in _failing_hooks(document["hooks"])]
     for name, detail, advice in action_text.alarms(document["actions"]):
         lines.append(Text(printable(f"ACTION {name}: {detail}; {advice}"), style="bold red"))
+    for member in document["members"]:
+        if member["fault"]:
+            cause, advice = fault_text.explain(member, document)
+            lines.append(Text(printable(f"FAULT on node {member['node_id']}: {cause}; {advice}"), style="bold red"))
     lines += [Text(printable(held)) for held in _held_leases(document["leases"])]
     lines += [Text(printable(f"node {k} was stopped")) for k in _stopped(document)]
     lines += [Text(printable(f"no link with node {k}: {reason}")) for k, reason in refusals(document).items()]
@@ -313,7 +317,9 @@ def queue_text(member: MemberStatus) -> str:
 
 
 def absence_text(member: MemberStatus) -> str:
-    """Format the kind and remaining time of a member's absence, or return an empty string if it has none."""
+    """Format a member's absence as its fault, or as its kind and remaining time. It is empty if there is none."""
+    if member["fault"]:
+        return fault_text.label(member["fault"])
     if not member["kind"]:
         return ""
     expected, remaining = member["expected_ms"], member["remaining_ms"]
