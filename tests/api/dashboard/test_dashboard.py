@@ -18,6 +18,7 @@ from tests.api.http.test_users import UsersCase, allow
 from tests.cluster.browser import chromium
 from tests.tiers import extended
 from txvbcast.api.dashboard import live, timeline
+from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http import dashboard_stream
 from txvbcast.api.http.app import HttpApi
@@ -335,7 +336,10 @@ class SecondNode(FakeNode):
 
     def status(self) -> dict[str, Any]:
         disk = {"shortage": "3 MiB are left", "standing_ms": 0}
-        return {**super().status(), "node_id": 2, "name": "<i>two</i>", "disk": disk}
+        databases = [{"name": "bank", "outage": "<b>down</b>", "pending_call": None, "pending_ms": 0}]
+        status = {**super().status(), "node_id": 2, "name": "<i>two</i>", "disk": disk, "databases": databases}
+        status["members"][1]["fault"] = "database"
+        return status
 
     def recent_pauses(self) -> dict[str, Any]:
         return {"days": 30, "announced": 3, "unannounced": [1.0]}
@@ -373,6 +377,40 @@ import('/page/summary.js').then(({ announcements }) => {
 """
 
 
+class FaultTests(DashboardCase):
+    """An absence that a fault has caused."""
+
+    def change_member(self, **fields: Any) -> None:
+        status = self.node.status()
+        status["members"][1] |= fields
+        self.node.status = lambda: status  # type: ignore[method-assign]
+
+    async def test_fault_is_a_period_without_an_end_and_a_past_absence_without_an_estimate(self) -> None:
+        client = await self.watch()
+        self.change_member(fault="database")
+        self.let_pass_a_second()
+        (update,) = await self.updates(client)
+        (period,) = [each for each in update["periods"] if each["member"] == 2 and each["until_ms"] is None]
+        self.assertEqual((period["fault"], period["due_ms"]), ("database", None))
+        self.assertEqual(update["members"][1]["fault"], "database")
+        self.change_member(standing="normal", kind=None, fault=None)
+        self.let_pass_a_second()
+        (past,) = [each for each in (await self.updates(client, 2))[1]["absences"] if each["member"] == 2]
+        self.assertEqual(past["fault"], "database")
+
+    async def test_own_past_absence_names_its_fault(self) -> None:
+        past = [{"member": 1, "began": 1.0, "source": "disk", "stalled_disk": each} for each in (True, False)]
+        self.patch(self.node, "latest_absences", lambda count: past)
+        absences = dict(parse_events((await self.watch()).got))["whole"]["absences"]
+        self.assertEqual([each["fault"] for each in absences], ["disk", None])
+
+    async def test_event_names_the_fault(self) -> None:
+        events = RecentEvents()
+        event: Any = {"kind": "node_inactive", "node_id": 2, "time_s": 1.0, "reason": "announced an absence (storage)"}
+        events.add(event | {"fault": "disk_or_database"})
+        self.assertEqual(events.to_json()[0]["reason"], "fault: disk or database")
+
+
 @extended
 class BrowserTests(DashboardCase):
     """The dashboard in Chromium, with fake nodes in states that real ones rarely reach."""
@@ -397,6 +435,9 @@ class BrowserTests(DashboardCase):
         (data, lines, pauses), (moments, periods), updates = await deferToThread(self.browse, f"http://{self.address}/")
         self.assertIn("live from <i>two</i>", data)
         self.assertIn("Disk on <i>two</i> is low on space: 3 MiB are left.", lines)
+        self.assertIn("n2 is inactive because of a fault: its database is unavailable or has not caught up.", lines)
+        self.assertIn("On <i>two</i>, <b>down</b>.", lines)
+        self.assertNotRegex(lines, "until|s left|freeze")
         self.assertIn('3 of 4 pauses of <i>two</i> in the last 30 days. Run "vbcast platform"', pauses)
         self.assertEqual(moments, list(range(1000, 10000, 250)))
         self.assertEqual(periods, [[1000, 5000], [5000, None]])

@@ -18,7 +18,7 @@ from txvbcast.node.interfaces import AdminNode
 from txvbcast.runtime.clock import PeriodicClock, Timer
 from txvbcast.runtime.version import VERSION
 from txvbcast.security.visibility import without_keys
-from txvbcast.wire.status import MemberStatus, NodeStatus
+from txvbcast.wire.status import SLOW_CALL_MS, MemberStatus, NodeStatus
 
 #: The number of sampling intervals between updates while the dashboard has viewers (UPDATE_SAMPLES), and between checks
 #: of the members' standings while it has none (QUIET_SAMPLES).
@@ -167,7 +167,11 @@ class LiveFeed:
         Only the ongoing absences that this node announced are included. This node's own completed absences come from
         its absence history on disk, which survives a restart.
         """
-        own = [each for each in self._node.latest_absences(ABSENCES_MAX) if each["member"] == self._node_id]
+        own = [
+            {**each, "fault": each["source"] if each["stalled_disk"] else None}
+            for each in self._node.latest_absences(ABSENCES_MAX)
+            if each["member"] == self._node_id
+        ]
         others = [each for each in self._standings.absences if each["member"] != self._node_id]
         latest = sorted([*own, *others], key=lambda each: -float(each["began"]))[:ABSENCES_MAX]
         recent = self._node.recent_pauses()
@@ -191,6 +195,7 @@ def _view(status: NodeStatus) -> dict[str, Any]:
         "adapters": status["adapters"],
         "actions": status["actions"],
         "disk": status["disk"],
+        "databases": [each for each in status["databases"] if each["outage"] or each["pending_ms"] >= SLOW_CALL_MS],
         "versions": {**_VERSIONS, "level": status["level"]},
     }
 
@@ -205,6 +210,7 @@ def _member(member: MemberStatus, state: str) -> dict[str, Any]:
         "version": member["version"],
         "lag": member["lag"],
         "kind": member["kind"],
+        "fault": member["fault"],
         "expected_ms": member["expected_ms"],
         "remaining_ms": member["remaining_ms"],
         "vms": member["vms"],

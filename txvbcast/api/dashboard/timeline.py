@@ -84,7 +84,8 @@ def _slowest_ms(answered: list[int]) -> float:
 class StandingPeriod(msgspec.Struct):
     """A period in which a member's standing did not change.  Times are in milliseconds of the node's clock.
 
-    :ivar due_ms: when the absence is expected to end, or None.
+    :ivar fault: the fault that has caused the absence, or None.
+    :ivar due_ms: when the absence is expected to end, or None. Nobody knows when a fault will end.
     :ivar until_ms: when the period ended, or None if it is still current.
     """
 
@@ -93,6 +94,7 @@ class StandingPeriod(msgspec.Struct):
     state: str
     is_master: bool
     kind: str
+    fault: str | None
     due_ms: int | None
     until_ms: int | None = None
 
@@ -143,13 +145,16 @@ class StandingTimeline:
             self._away.pop(gone, None)
 
     def _note(self, member: MemberStatus, state: str, is_master: bool, now_ms: int) -> None:
-        node_id, kind = member["node_id"], member["kind"] or ""
-        due_ms = now_ms + (member["remaining_ms"] or 0) if member["kind"] and member["expected_ms"] else None
+        node_id, fault = member["node_id"], member["fault"]
+        due_ms = (
+            now_ms + (member["remaining_ms"] or 0) if member["kind"] and member["expected_ms"] and not fault else None
+        )
+        shown = state, is_master, member["kind"] or "", fault
         period = self._now.get(node_id)
         is_late = due_ms == now_ms  # the status reports 0 ms remaining however overdue the absence is
-        if period is None or (period.state, period.is_master, period.kind) != (state, is_master, kind):
+        if period is None or (period.state, period.is_master, period.kind, period.fault) != shown:
             self._end(node_id, now_ms)
-            period = self._now[node_id] = StandingPeriod(node_id, now_ms, state, is_master, kind, due_ms)
+            period = self._now[node_id] = StandingPeriod(node_id, now_ms, *shown, due_ms)
             self._periods.append(period)
         elif is_late or not _has_moved(due_ms, period.due_ms):
             return
@@ -173,7 +178,10 @@ class StandingTimeline:
                 "announced_ms": member["expected_ms"] or 0,
                 "actual_ms": now_ms,
                 "outcome": "",
+                "fault": member["fault"],
             }
+        elif is_away and member["fault"]:
+            self._away[node_id]["fault"] = member["fault"]
         elif not is_away and node_id in self._away:
             absence = self._away.pop(node_id)
             absence["actual_ms"] = now_ms - absence["actual_ms"]

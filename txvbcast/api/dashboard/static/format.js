@@ -1,4 +1,4 @@
-// Formats durations, sizes, absence kinds and standings for display.
+// Formats durations, sizes, absence kinds, faults and standings for display.
 
 const KINDS = {
   migrate_out: 'migration', migrate_in: 'migration', vcpu: 'vCPU change', memory: 'memory change',
@@ -13,6 +13,7 @@ const STATES = {
 };
 
 export const kind = (name) => (Object.hasOwn(KINDS, name) ? KINDS[name] : String(name));
+export const fault = (name) => `${String(name).replaceAll('_', ' ')} fault`;
 export const state = (name) => (Object.hasOwn(STATES, name) ? STATES[name] : String(name));
 
 export function duration(ms) {

@@ -1,9 +1,15 @@
 // The summary at the top: the master, and every member that is not normal.
 
 import { find, make, setText, show } from './elements.js';
-import { clock, kind, duration, state } from './format.js';
+import { clock, fault, kind, duration, state } from './format.js';
 
 const TIMED = new Map(); // countdown elements, with their deadlines on the node's clock
+
+const FAULTS = new Map([
+  ['disk', 'its disk is stalled. Check the disk; the node then returns by itself.'],
+  ['database', 'its database is unavailable or has not caught up. Start the database if it is down; the node then returns by itself.'],
+  ['disk_or_database', 'its disk or database is stalled, unavailable or behind. Run "vbcast doctor" against it for the cause.'],
+]);
 
 export function renderSummary(model, feed, actions) {
   const { view } = model;
@@ -13,7 +19,8 @@ export function renderSummary(model, feed, actions) {
   const lines = others.map((member) => ({
     ...member,
     ...dueTimes(model, member.node_id),
-    change: feed.isHome ? view.changes.find((change) => change.member === member.node_id)?.change_id : undefined,
+    // A node would announce its fault again at once, so only planned changes can be ended.
+    change: feed.isHome ? view.changes.find((change) => change.member === member.node_id && !change.stalled_disk)?.change_id : undefined,
   }));
   const problems = problemsOf(view);
   show(find('lines'), [lines.map(renderKey), problems, actions.mayOperate], () => {
@@ -24,12 +31,13 @@ export function renderSummary(model, feed, actions) {
   document.title = `${title(model)} · ${view.cluster}`;
 }
 
-/** Describe the connected node's disk and adapter problems, and the actions that hosts have failed to apply. */
-function problemsOf({ name, disk, adapters, actions = [] }) {
+/** Describe the connected node's disk, database and adapter problems, and the actions that hosts have failed to apply. */
+function problemsOf({ name, disk, adapters, actions = [], databases = [] }) {
   const disconnected = adapters.filter((adapter) => adapter.state === 'lost');
   return [
     ...(disk?.standing_ms ? [`Disk on ${name} is stalled.`] : []),
     ...(disk?.shortage ? [`Disk on ${name} is low on space: ${disk.shortage}.`] : []),
+    ...databases.map((each) => `On ${name}, ${each.outage ?? `${each.pending_call}() of resource manager ${each.name} has been pending for ${duration(each.pending_ms)}`}.`),
     ...disconnected.map((each) => `Adapter ${each.adapter} on ${name} is disconnected: ${each.problem}.`),
     ...actions.flatMap((action) => action.hosts.flatMap((host) => actionProblems(action.name, host))),
   ];
@@ -53,7 +61,7 @@ export function count(now) {
 
 const seconds = (ms) => (ms < 120_000 ? `${Math.ceil(ms / 1000)} s` : duration(ms));
 
-const renderKey = ({ node_id, name, state, kind, due, missed, change }) => [node_id, name, state, kind, near(due), near(missed), change];
+const renderKey = ({ node_id, name, state, kind, fault, due, missed, change }) => [node_id, name, state, kind, fault, near(due), near(missed), change];
 const near = (moment) => moment && Math.round(moment / 500);
 
 /** Return when a member's absence is due to end and, if it failed by being overdue, the deadline that it missed. */
@@ -84,7 +92,7 @@ function headline(model, others) {
 const allNormal = (nodes) => (nodes === 1 ? 'It is the only member.' : `All ${nodes} members are normal.`);
 
 function sentence(member, actions) {
-  const item = make('li', { inactive: '', catching_up: '', stopped: 'stopped' }[member.state] ?? 'lost');
+  const item = make('li', member.fault ? 'lost' : { inactive: '', catching_up: '', stopped: 'stopped' }[member.state] ?? 'lost');
   item.append(make('b', '', member.name), ` ${describe(member)}`);
   const time = (moment) => make('span', 'time', clock(new Date(Date.now() + moment - actions.now())));
   if (member.missed !== null) item.append(' since ', time(member.missed));
@@ -103,6 +111,7 @@ function sentence(member, actions) {
 }
 
 function describe(member) {
+  if (member.fault) return `is inactive because of a fault: ${FAULTS.get(member.fault) ?? fault(member.fault)}`;
   if (member.state === 'inactive') return member.kind ? `is inactive (${kind(member.kind)})` : 'is inactive';
   if (member.state === 'catching_up') return 'is catching up';
   if (member.state === 'stopped') return 'was stopped';
@@ -119,7 +128,7 @@ export function announcements(before, model) {
   const was = new Map(before.members.map((member) => [member.node_id, member.state]));
   const messages = view.members
     .filter((member) => was.get(member.node_id) !== member.state)
-    .map((member) => `${member.name} ${member.state === 'normal' ? 'is normal' : describe({ ...member, ...dueTimes(model, member.node_id) })}.`);
+    .map((member) => `${member.name} ${member.state === 'normal' ? 'is normal' : describe({ ...member, ...dueTimes(model, member.node_id) })}`.replace(/\.?$/, '.'));
   if (before.master !== view.master) {
     messages.push(view.master === null ? 'No master.' : `${model.name(view.master)} is master.`);
   }

@@ -1,7 +1,7 @@
 // The detail tables: members, events, past absences, catch-up backlog, leases, adapters, disk and versions.
 
 import { find, make, setText, show } from './elements.js';
-import { clock, count, kind, duration, size, state } from './format.js';
+import { clock, count, fault, kind, duration, size, state } from './format.js';
 
 export function renderTables(model) {
   const { view } = model;
@@ -36,14 +36,14 @@ const row = (...cells) => make('tr', '', ...cells.map((cell) => (cell instanceof
 const number = (text) => make('td', 'number', text);
 
 function members(view) {
-  const found = view.members.map(({ node_id, name, state, role, peer, version, lag }) => (
-    { node_id, name, state, role: node_id === view.master ? 'master' : role, peer, version, lag }
+  const found = view.members.map(({ node_id, name, state, fault, role, peer, version, lag }) => (
+    { node_id, name, state, fault, role: node_id === view.master ? 'master' : role, peer, version, lag }
   ));
   rows('member-table', found, (each) =>
     row(
       each.name,
       number(each.node_id),
-      make('td', ['failed', 'unlinked'].includes(each.state) ? 'bad' : '', state(each.state)),
+      make('td', each.fault || ['failed', 'unlinked'].includes(each.state) ? 'bad' : '', each.fault ? fault(each.fault) : state(each.state)),
       each.role,
       each.peer ?? '–',
       each.version ?? '–',
@@ -57,16 +57,16 @@ function events(found) {
 }
 
 function absences(model) {
-  const found = model.view.absences.map((each) => ({ ...each, name: model.name(each.member) }));
+  const found = model.view.absences.map((each) => ({ ...each, name: model.name(each.member), ...(each.fault && { announced_ms: 0 }) }));
   const longest = Math.max(1, ...found.map((each) => Math.max(each.announced_ms, each.actual_ms)));
   rows('absences', found, (each) =>
     row(
       clock(new Date(each.began * 1000)),
       each.name,
-      kind(each.kind) + (each.outcome === 'done' ? '' : ` (${each.outcome})`),
+      (each.fault ? fault(each.fault) : kind(each.kind)) + (each.outcome === 'done' ? '' : ` (${each.outcome})`),
       number(each.announced_ms ? duration(each.announced_ms) : ''),
       number(duration(each.actual_ms)),
-      make('td', '', bar(each, longest)),
+      make('td', '', each.fault ? '' : bar(each, longest)),
     ),
   );
 }

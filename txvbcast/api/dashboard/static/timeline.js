@@ -1,6 +1,6 @@
 // Draws the timeline: one lane per member, throughput and latency, on a shared scrolling time axis.
 
-import { clock, count, kind, duration, state } from './format.js';
+import { clock, count, fault, kind, duration, state } from './format.js';
 
 const FUTURE = 0.2; // the fraction of the width that shows the future
 const LEAST_MS = 0.25; // the bottom of the logarithmic latency scale
@@ -131,6 +131,11 @@ export class Timeline {
       return;
     }
     const thick = Math.min(1.7 * this.em, height * 0.7);
+    if (period.fault) {
+      this.#block(from, to, y, thick, 'lost', 'failed');
+      this.#label(fault(period.fault), from, to, y, 'lost');
+      return;
+    }
     const colour = { inactive: 'inactive', catching_up: 'inactive', stopped: 'soft' }[period.state] ?? 'lost';
     const isLate = period.due_ms !== null && (period.until_ms ?? this.now) > period.due_ms + 500;
     this.#block(from, to, y, thick, isLate ? 'late' : colour, period.state);
@@ -145,7 +150,7 @@ export class Timeline {
     this.context.fill();
   }
 
-  /** Draw a period's block: striped if inactive, dotted if catching up, crossed if unannounced. */
+  /** Draw a period's block: striped if inactive, dotted if catching up, crossed if unplanned. */
   #block(from, to, y, thick, colour, standing) {
     const { context } = this;
     const shape = new Path2D();
