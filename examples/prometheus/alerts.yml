@@ -55,6 +55,21 @@ groups:
           summary: "{{ $labels.job }}: node {{ $labels.member }} ({{ $labels.name }}) has been absent for longer than announced"
           action: "run vbcast inactive list, and check whether the migration, backup or restart is still in progress"
 
+      - alert: TxvbcastMemberFault
+        expr: max by (job, member, name, fault) (txvbcast_member_fault) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: node {{ $labels.member }} ({{ $labels.name }}) is inactive because of a fault: {{ $labels.fault }}"
+          action: "run vbcast doctor against that node; it returns by itself once the fault is repaired"
+
+      - alert: TxvbcastMemberAbsentLong
+        expr: max by (job, member, name) (txvbcast_member_absent_seconds) > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: node {{ $labels.member }} ({{ $labels.name }}) has been absent for more than an hour"
+          action: "run vbcast status for the reason; other absences may be waiting for its slot"
+
       - alert: TxvbcastNodeCutOff
         expr: txvbcast_has_quorum == 0 unless on (job) max by (job) (txvbcast_has_quorum) == 0
         for: 1m
@@ -124,6 +139,37 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: p99 write latency of the disk of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           action: "check what else uses that disk, or move data_dir to a faster one"
+
+      - alert: TxvbcastDatabaseDown
+        expr: txvbcast_database_available == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the database of {{ $labels.rm }} on {{ $labels.instance }} is unavailable"
+          action: "start the database; the node then catches up and returns by itself"
+
+      - alert: TxvbcastDatabaseCallPending
+        expr: txvbcast_database_pending_seconds > 30
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a call of {{ $labels.rm }} on {{ $labels.instance }} has been pending for more than 30 s"
+          action: "look for a lock or an overload in the database; transactions on all nodes may be waiting"
+
+      - alert: TxvbcastSnapshotsFail
+        expr: txvbcast_snapshot_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} cannot take a snapshot, so its log grows"
+          action: "run vbcast doctor against that node, and fix the resource manager or its database"
+
+      - alert: TxvbcastMergePostponed
+        expr: txvbcast_snapshot_merge_postponed == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} lacks the disk space to merge its snapshots"
+          action: "free up space, enlarge the disk, or delete data; see docs/operations/disk-space.md"
 
       - alert: TxvbcastQuotaNearlyFull
         expr: max by (job, rm) (txvbcast_kv_size_bytes / txvbcast_kv_quota_bytes) > 0.8

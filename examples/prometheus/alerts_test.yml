@@ -90,6 +90,31 @@ tests:
               action: 'run vbcast inactive list, and check whether the migration, backup or restart is still in progress'
   - interval: 15s
     input_series:
+      - {series: 'txvbcast_member_fault{job="txvbcast",instance="192.0.2.1:8412",member="3",name="node3",fault="database"}', values: '0 1x40'}
+      - {series: 'txvbcast_member_fault{job="txvbcast",instance="192.0.2.1:8412",member="3",name="node3",fault="disk"}', values: '0x41'}
+    alert_rule_test:
+      - {alertname: TxvbcastMemberFault, eval_time: 4m}
+      - alertname: TxvbcastMemberFault
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', member: '3', name: 'node3', fault: 'database'}
+            exp_annotations:
+              summary: 'txvbcast: node 3 (node3) is inactive because of a fault: database'
+              action: 'run vbcast doctor against that node; it returns by itself once the fault is repaired'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_member_absent_seconds{job="txvbcast",instance="192.0.2.1:8412",member="3",name="node3"}', values: '0+15x260'}
+    alert_rule_test:
+      - {alertname: TxvbcastMemberAbsentLong, eval_time: 59m}
+      - alertname: TxvbcastMemberAbsentLong
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', member: '3', name: 'node3'}
+            exp_annotations:
+              summary: 'txvbcast: node 3 (node3) has been absent for more than an hour'
+              action: 'run vbcast status for the reason; other absences may be waiting for its slot'
+  - interval: 15s
+    input_series:
       - {series: 'txvbcast_has_quorum{job="txvbcast",instance="192.0.2.1:8412"}', values: '0x20'}
       - {series: 'txvbcast_has_quorum{job="txvbcast",instance="192.0.2.2:8422"}', values: '1x20'}
     alert_rule_test:
@@ -206,6 +231,55 @@ tests:
             exp_annotations:
               summary: 'txvbcast: p99 write latency of the disk of 192.0.2.1:8412 is 509.4ms'
               action: 'check what else uses that disk, or move data_dir to a faster one'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_database_available{job="txvbcast",instance="192.0.2.1:8412",rm="bank"}', values: '1 0 0 1 0x20'}
+      - {series: 'txvbcast_database_available{job="txvbcast",instance="192.0.2.1:8412",rm="shop"}', values: '1x24'}
+    alert_rule_test:
+      - {alertname: TxvbcastDatabaseDown, eval_time: 90s}
+      - alertname: TxvbcastDatabaseDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412', rm: 'bank'}
+            exp_annotations:
+              summary: 'txvbcast: the database of bank on 192.0.2.1:8412 is unavailable'
+              action: 'start the database; the node then catches up and returns by itself'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_database_pending_seconds{job="txvbcast",instance="192.0.2.1:8412",rm="bank"}', values: '0 8 0+15x20'}
+    alert_rule_test:
+      - {alertname: TxvbcastDatabaseCallPending, eval_time: 1m}
+      - alertname: TxvbcastDatabaseCallPending
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412', rm: 'bank'}
+            exp_annotations:
+              summary: 'txvbcast: a call of bank on 192.0.2.1:8412 has been pending for more than 30 s'
+              action: 'look for a lock or an overload in the database; transactions on all nodes may be waiting'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_snapshot_failing{job="txvbcast",instance="192.0.2.1:8412"}', values: '0 1x80'}
+    alert_rule_test:
+      - {alertname: TxvbcastSnapshotsFail, eval_time: 14m}
+      - alertname: TxvbcastSnapshotsFail
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
+            exp_annotations:
+              summary: 'txvbcast: 192.0.2.1:8412 cannot take a snapshot, so its log grows'
+              action: 'run vbcast doctor against that node, and fix the resource manager or its database'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_snapshot_merge_postponed{job="txvbcast",instance="192.0.2.1:8412"}', values: '0 1x80'}
+    alert_rule_test:
+      - {alertname: TxvbcastMergePostponed, eval_time: 14m}
+      - alertname: TxvbcastMergePostponed
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
+            exp_annotations:
+              summary: 'txvbcast: 192.0.2.1:8412 lacks the disk space to merge its snapshots'
+              action: 'free up space, enlarge the disk, or delete data; see docs/operations/disk-space.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_kv_size_bytes{job="txvbcast",instance="192.0.2.1:8412",rm="kv"}', values: '700 850x40'}

@@ -20,13 +20,15 @@ from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended, sensitive
 from txvbcast.api.http.metrics import METRICS
 
-#: Metrics that have no samples unless a disk is filling up, an external resource manager or a file of the etcd port is
-#: configured, or an action has run.
+#: Metrics that have no samples unless a disk is filling up, an external resource manager, a database or a file of
+#: the etcd port is configured, or an action has run.
 RARE = {
     "txvbcast_etcd_certificate_valid_seconds",
     "txvbcast_etcd_client_ca_valid_seconds",
     "txvbcast_disk_full_in_seconds",
     "txvbcast_programs_connected",
+    "txvbcast_database_available",
+    "txvbcast_database_pending_seconds",
     "txvbcast_action_failed",
     "txvbcast_action_pending_runs",
     "txvbcast_action_dropped_runs",

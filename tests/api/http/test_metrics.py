@@ -23,6 +23,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.prometheus import need_prometheus
 from tests.tiers import extended
+from txvbcast.api import exposition
 from txvbcast.api.etcd.metrics import ETCD_METRICS
 from txvbcast.api.http.metrics import METRICS, Metrics
 from txvbcast.core.absences.absence_stats import OTHERS
@@ -124,7 +125,45 @@ class MetricsTests(unittest.SynchronousTestCase):
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
         expected = {each.name for each in METRICS if "absences" in each.name or "_action_" in each.name}
         expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
-        self.assertEqual(lacking, expected | {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining")})
+        expected |= {"txvbcast_database_available", "txvbcast_database_pending_seconds"}
+        expected |= {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining", "absent")}
+        self.assertEqual(lacking, expected)
+
+    def test_faults_of_databases_snapshots_and_members_are_reported(self) -> None:
+        document = self.node.document
+        flags = [
+            ("txvbcast_snapshot_failing",),
+            ("txvbcast_snapshot_merge_postponed",),
+            ("txvbcast_member_fault", "database", "2", "node2"),
+        ]
+        self.assertEqual([self.samples()[each] for each in flags], [0, 0, 0])
+        document["state_on_disk"] |= {"problem": "it raised", "merge_postponed": "no space"}
+        document["members"][1] |= {"fault": "database", "absent_ms": 90_500}
+        document["databases"] = [
+            {"name": ODD, "outage": "refused", "pending_call": None, "pending_ms": 0},
+            {"name": "slow", "outage": None, "pending_call": "commit", "pending_ms": 7500},
+        ]
+        found = self.samples()
+        self.assertEqual([found[each] for each in flags], [1, 1, 1])
+        self.assertEqual(found["txvbcast_member_fault", "disk", "2", "node2"], 0)
+        self.assertEqual(found["txvbcast_member_absent_seconds", "2", "node2"], 90.5)
+        self.assertEqual([found["txvbcast_database_available", rm] for rm in (ODD, "slow")], [0, 1])
+        self.assertEqual([found["txvbcast_database_pending_seconds", rm] for rm in (ODD, "slow")], [0, 7.5])
+
+    def test_other_lasting_warnings_of_the_doctor_are_reported(self) -> None:
+        document = self.node.document
+        document |= {"missing_managers": ["a", "b"], "other_generations": [{}], "etcd_connections_max": 9}
+        document["settings"]["differences"] = [{}]
+        document["objections"] = [{"node_id": 2, "reason": "other limits"}, {"node_id": 3, "reason": "other cluster"}]
+        document["members"][2] |= {"linked": False, "has_named_disk": False}
+        document["disk"] |= {"required_bytes": 5, "usable_bytes": 4}
+        document["slowness"] |= {"late_ms": 40}
+        found = self.samples()
+        expected = {"missing_managers": 2, "other_generations": 1, "etcd_connections_max": 9, "settings_differences": 2}
+        expected |= {"disk_required_bytes": 5, "disk_usable_bytes": 4}
+        self.assertEqual({name: found[f"txvbcast_{name}",] for name in expected}, expected)
+        self.assertEqual([found["txvbcast_member_disk_registered", k, f"node{k}"] for k in "23"], [1, 0])
+        self.assertEqual([found["txvbcast_slowness", symptom] for symptom in ("cpu", "disk")], [1, 0])
 
     def test_values_use_base_units_and_standing_is_one_hot(self) -> None:
         self.node.document["members"][1] |= {"standing": "inactive", "expected_ms": 2500, "remaining_ms": 0}
@@ -163,8 +202,12 @@ class MetricsTests(unittest.SynchronousTestCase):
 
     def test_large_response_yields_to_the_reactor_more_often(self) -> None:
         self.render()
+        self.assertGreater(self.clock.count, 1)
+        self.clock.count = 0
+        self.patch(exposition, "SAMPLES", 500)  # the other metrics fit into one chunk, so their number does not matter
+        self.render()
         few = self.clock.count
-        kinds = [f"kind {number}" for number in range(100)]
+        kinds = [f"kind {number}" for number in range(exposition.SAMPLES)]
         counts = dict.fromkeys(("ended", "confirmed", "unsafe", "overdue", "announced_s_total", "actual_s_total"), 1)
         self.node.document["absences"] = [{"kind": kind, "source": OTHERS, **counts} for kind in kinds]
         self.render()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import attrs
 from prometheus_client import Metric
@@ -14,13 +14,16 @@ from twisted.internet.interfaces import IReactorTime
 from txvbcast.api.exposition import Exporter, MetricsSource
 from txvbcast.config import EVENT_KINDS
 from txvbcast.core.base import epochs
+from txvbcast.events import FAULTS
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
+from txvbcast.node.slowness import SymptomKind, symptoms
 from txvbcast.wire.kv_limits import AlarmKind
 from txvbcast.wire.messages import Standing
 from txvbcast.wire.status import (
     AbsenceCounters,
     ActionHostStatus,
+    DatabaseStatus,
     DiskStatus,
     KvStoreStatus,
     LeasesStatus,
@@ -160,6 +163,13 @@ def _of_stores(name: str, help: str, read_store: Callable[[KvStoreStatus], int |
     return MetricSpec(name, help, ("rm",), read)
 
 
+def _of_databases(name: str, help: str, read_database: Callable[[DatabaseStatus], float]) -> MetricSpec:
+    def read(sample: MetricsSample) -> Iterator[Sample]:
+        return ((database["name"], read_database(database)) for database in sample.status["databases"])
+
+    return MetricSpec(name, help, ("rm",), read)
+
+
 def _alarms(sample: MetricsSample) -> Iterator[Sample]:
     for store in sample.status["kv_stores"]:
         raised = {each["alarm"] for each in store["alarms"]}
@@ -184,6 +194,26 @@ def _standings(sample: MetricsSample) -> Iterator[Sample]:
     for member in sample.status["members"]:
         for standing, value in _one_of(_STANDINGS, member["standing"]):
             yield member["node_id"], member["name"], standing, value
+
+
+def _faults(sample: MetricsSample) -> Iterator[Sample]:
+    for member in sample.status["members"]:
+        present = member["fault"] or ""
+        known = FAULTS if present in ("", *FAULTS) else (*FAULTS, present)  # a later version may report others
+        yield from ((member["node_id"], member["name"], *each) for each in _one_of(known, present))
+
+
+def _slowness(sample: MetricsSample) -> Iterator[Sample]:
+    if slowness := sample.status["slowness"]:
+        present = {each.kind for each in symptoms(slowness)}
+        yield from ((kind, int(kind in present)) for kind in get_args(SymptomKind))
+
+
+def _settings_differences(status: NodeStatus) -> int:
+    """Count the cluster-wide settings that differ, and the linked members whose heartbeat settings do."""
+    linked = {member["node_id"] for member in status["members"] if member["linked"]}
+    compared = status["settings"]["differences"] if status["settings"] else []
+    return len(compared) + sum(each["node_id"] in linked for each in status["objections"])
 
 
 def _hook_runs(sample: MetricsSample) -> Iterator[Sample]:
@@ -235,6 +265,14 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
         ("kind",),
         lambda sample: ((kind, sample.node_metrics.events[kind]) for kind in EVENT_KINDS),
     ),
+    MetricSpec("txvbcast_slowness", "1 if this node has recently measured this kind of slowness, otherwise 0",
+               ("symptom",), _slowness),
+    _status("txvbcast_settings_differences", "Differences between the members' settings that should be equal",
+            _settings_differences),
+    _status("txvbcast_missing_managers", "Resource managers that have data in the log but are not configured here",
+            lambda status: len(status["missing_managers"])),
+    _status("txvbcast_other_generations", "Running nodes of another generation of this cluster",
+            lambda status: len(status["other_generations"])),
     # transactions
     LatencyMetric(
         "txvbcast_commit_seconds",
@@ -272,6 +310,10 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
     _status("txvbcast_state_longest_step_seconds",
             "Longest CPU time for which one step of snapshot work has blocked this node",
             lambda status: status["state_on_disk"]["longest_step_ms"], per=1000),
+    _status("txvbcast_snapshot_failing", "1 if a resource manager has prevented the latest snapshot, otherwise 0",
+            lambda status: bool(status["state_on_disk"]["problem"])),
+    _status("txvbcast_snapshot_merge_postponed", "1 if a merge of snapshots is waiting for disk space, otherwise 0",
+            lambda status: bool(status["state_on_disk"]["merge_postponed"])),
     _one("txvbcast_corruption_check_seq", "Log entry of the latest corruption check; 0 if there was none",
          lambda sample: check["seq"] if (check := sample.status["corruption_check"]) else 0),
     _one("txvbcast_corruption_detected", "1 if the latest corruption check found diverged data, otherwise 0",
@@ -286,6 +328,16 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
     _of_members("txvbcast_member_voter", "1 if the member is a voter, otherwise 0", lambda member: member["voter"]),
     _of_members("txvbcast_member_linked", "1 if the member is connected or is this node, otherwise 0",
                 lambda member: member["linked"]),
+    _of_members("txvbcast_member_disk_registered", "1 if the member runs on its registered disk, otherwise 0",
+                lambda member: member["has_named_disk"]),
+    MetricSpec(
+        "txvbcast_member_fault",
+        "1 for the fault that keeps the member inactive, 0 for the other faults",
+        ("member", "name", "fault"),
+        _faults,
+    ),
+    _of_members("txvbcast_member_absent_seconds", "Time for which this node has seen the member inactive",
+                lambda member: member["absent_ms"], per=1000),
     _of_members("txvbcast_member_expected_seconds", "Announced duration of the member's current absence",
                 lambda member: member["expected_ms"], per=1000),
     _of_members("txvbcast_member_remaining_seconds",
@@ -314,6 +366,8 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
         ("port",),
         lambda sample: sample.status["clients"].items(),
     ),
+    _status("txvbcast_etcd_connections_max", "Limit on the open connections of the etcd port",
+            lambda status: status["etcd_connections_max"]),
     _status("txvbcast_leases", "Number of leases",
             lambda status: status["leases"]["count"] if status["leases"] else None),
     _one("txvbcast_leases_held", "Leases suspended during a member's absence; known only to the master",
@@ -324,6 +378,12 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
         ("rm",),
         lambda sample: ((each["name"], each["connected"]) for each in sample.status["programs"]),
     ),
+    # managers with a database
+    _of_databases("txvbcast_database_available", "0 while the resource manager reports an outage, otherwise 1",
+                  lambda database: int(not database["outage"])),
+    _of_databases("txvbcast_database_pending_seconds",
+                  "Age of the resource manager's oldest pending call; 0 if there is none, and during an outage",
+                  lambda database: database["pending_ms"] / 1000),
     # key-value stores
     _of_stores("txvbcast_kv_keys", "Number of keys in the key-value store", lambda store: store["keys"]),
     _of_stores("txvbcast_kv_size_bytes", "Total size of the key-value store's current keys and values",
@@ -342,6 +402,10 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
     # disk, adapters, hooks and certificate
     _of_disk("txvbcast_disk_free_bytes", "Free space on the data directory's disk", lambda disk: disk["free_bytes"]),
     _of_disk("txvbcast_disk_size_bytes", "Size of the data directory's disk", lambda disk: disk["size_bytes"]),
+    _of_disk("txvbcast_disk_required_bytes", "Disk space that the current data may need for snapshots and the log",
+             lambda disk: disk["required_bytes"]),
+    _of_disk("txvbcast_disk_usable_bytes", "Disk space that the snapshots and the log can use",
+             lambda disk: disk["usable_bytes"]),
     _of_disk("txvbcast_disk_full_in_seconds",
              "Estimated time until the data directory's disk is full, at the current rate",
              lambda disk: disk["full_in_ms"], per=1000),
