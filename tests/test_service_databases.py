@@ -13,6 +13,7 @@ from tests.patience import WAIT_S
 from tests.polling import until
 from txvbcast import NoQuorum, OutcomeUnknown, Service
 from txvbcast.admin_client.status_fields import complete
+from txvbcast.admin_client.waiting_nodes import waiting_nodes
 from txvbcast.cli.diagnostics.doctor import of_status
 from txvbcast.cli.output import status_text
 from txvbcast.config.file import load
@@ -21,6 +22,7 @@ from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import StoreError
 from txvbcast.node.managers import database_calls
 from txvbcast.store import recovery_mark
+from txvbcast.wire.status import WAITING_NAME
 
 
 class DatabaseServiceTests(unittest.TestCase):
@@ -81,6 +83,37 @@ class DatabaseServiceTests(unittest.TestCase):
         await service.listening
         await service.read_barrier(30)
         self.assertEqual((database.rows, self.halts), ([b"a", b"b", b"c"], []))
+
+    def waiting(self) -> list[str | None]:
+        """Return the outage that this node has noted in its data directory, if it is waiting."""
+        return [each["outage"] for each in waiting_nodes() if each["cluster_id"] == self.config.cluster_id]
+
+    async def test_data_directory_tells_of_each_wait_until_the_node_listens_or_stops(self) -> None:
+        first = await self.serve(Database())
+        await first.submit("table", b"b")  # records that the entry before it is committed, so that it is replayed
+        await first.stopService()
+        for method, is_released in (("start", False), ("commit", False), ("commit", True)):
+            database = Database(held={method})
+            service = self.start(database)
+            await until(lambda database=database: database.waiting)
+            self.assertEqual(self.waiting(), [None])
+            database.status.unavailable("down")
+            self.assertEqual(self.waiting(), ["the database of resource manager table is unavailable: down"])
+            if is_released:
+                database.come_back()
+                await service.listening
+                database.status.unavailable("down again")
+            else:
+                await service.stopService()
+            self.assertEqual((self.waiting(), (self.config.data_dir / WAITING_NAME).exists()), ([], False))
+
+    async def test_node_that_cannot_start_is_not_waiting(self) -> None:
+        self.start(Database(failing={"start"}))
+        self.assertEqual((len(self.halts), self.waiting()), (1, []))
+
+    async def test_node_starts_although_it_cannot_write_the_note(self) -> None:
+        (self.config.data_dir / WAITING_NAME).mkdir(parents=True)
+        await self.serve(Database())
 
     async def test_node_stops_while_a_commit_waits_for_a_dead_database(self) -> None:
         database = Database()

@@ -45,7 +45,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: node {{ $labels.member }} ({{ $labels.name }}) has failed"
-          action: "check vbcast status, then restart or replace the node"
+          action: "run vbcast doctor on its machine; it may be stopped, or waiting for its database at startup"
 
       - alert: TxvbcastMemberLate
         expr: min by (job, member, name) (txvbcast_member_remaining_seconds) == 0

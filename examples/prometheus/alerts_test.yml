@@ -75,7 +75,7 @@ tests:
           - exp_labels: {severity: 'warning', job: 'txvbcast', member: '3', name: '<b>"three"</b>'}
             exp_annotations:
               summary: 'txvbcast: node 3 (<b>"three"</b>) has failed'
-              action: 'check vbcast status, then restart or replace the node'
+              action: 'run vbcast doctor on its machine; it may be stopped, or waiting for its database at startup'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_member_remaining_seconds{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2"}', values: '60 45 30 15 0x20'}

@@ -39,7 +39,6 @@ CONDITIONS: dict[str, list[str]] = {
     ],
     "cluster_checks.of_settings": [UPGRADE, "missing_managers"],
     "cluster_checks._differing_setting": ["settings_differences"] * 3,
-    "doctor._of_node": [UNREACHABLE],
     "doctor.of_status": [Exempt("The repair is over, and only its files remain. The event node_repaired counts it.")],
     "doctor._etcd_connections": ["clients etcd_connections_max"],
     "doctor._snapshots": ["snapshot_failing"],
@@ -73,6 +72,8 @@ CONDITIONS: dict[str, list[str]] = {
     "security_checks.of_plaintext_clients": [Exempt("This lists past connections, as a guide for enabling TLS.")],
     "slowness_checks.with_slowness": ["slowness", DERIVED],
     "space_checks.of_disk_size": ["disk_required_bytes disk_usable_bytes", "snapshot_merge_postponed"],
+    "waiting_checks.of_unreachable": [UNREACHABLE] * 2,
+    "waiting_checks.with_waiting_members": ["member_linked"] * 2,
 }  # fmt: skip
 
 

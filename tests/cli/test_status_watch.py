@@ -71,6 +71,13 @@ class StatusScreenTests(unittest.SynchronousTestCase):
         self.assertEqual(lines[4].split()[:3], ["*1", "n1", "normal"])
         self.assertIn("12 (3.4KiB)  web", lines[5])
 
+    def test_failure_is_shown_with_its_explanation(self) -> None:
+        self.screen.explain = lambda failed: failed.with_detail("it is waiting")
+        for node in self.nodes:
+            node.status = None
+        self.screen.poll()
+        self.assertEqual(self.drawn(), "it is waiting\n")
+
     def test_fault_has_no_countdown(self) -> None:
         self.change(2, fault="database")
         self.screen.poll()

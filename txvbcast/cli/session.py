@@ -31,12 +31,19 @@ class CommandSession:
     :ivar api: the client for the selected node, for requests that concern that particular node.
     :ivar json: whether to print only JSON on stdout.
     :ivar nodes: all given nodes, the selected one first, for requests that any node with a quorum can serve.
+    :param is_default: whether the user has named no node.
     """
 
-    def __init__(self, api: Api, as_json: bool, nodes: Iterable[Api] = ()) -> None:
+    def __init__(self, api: Api, as_json: bool, nodes: Iterable[Api] = (), is_default: bool = False) -> None:
+        self._is_default = is_default
         self.api = api
         self.nodes = Failover([api, *(each for each in nodes if each is not api)])
         self.json = as_json
+
+    @property
+    def named(self) -> list[Api] | None:
+        """The selected node, or None if it is only the default."""
+        return None if self._is_default else [self.api]
 
     def emit(self, document: object, text: str) -> None:
         """Print ``document`` as JSON if ``--json`` was given, and ``text`` otherwise."""
@@ -126,7 +133,13 @@ def _with_session(command: Command, select: Callable[[Sequence[Api]], Api]) -> C
             except ValueError as error:
                 source = "--node" if node or root_node else f"${NODE_VARIABLE}"
                 raise click.BadParameter(str(error), param_hint=source) from error
-            return command(CommandSession(select(known), as_json, known), *args, **kwargs)
+            try:
+                selected = select(known)
+            except CommandError as failed:
+                from txvbcast.cli.connection.waiting import explained  # imported late: rarely needed
+
+                raise explained(failed, known, may_be_closed=True) from failed
+            return command(CommandSession(selected, as_json, known, given is None), *args, **kwargs)
 
     return _shared(with_session, is_root=False)  # type: ignore[return-value]
 

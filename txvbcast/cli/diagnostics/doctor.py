@@ -23,6 +23,7 @@ from txvbcast.cli.diagnostics.security_checks import (
 )
 from txvbcast.cli.diagnostics.slowness_checks import with_slowness
 from txvbcast.cli.diagnostics.space_checks import of_disk_size
+from txvbcast.cli.diagnostics.waiting_checks import of_unreachable, with_waiting_members
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
     alarms,
@@ -98,9 +99,8 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
     try:
         status = complete(fetch(session).to_json())
     except CommandError as failed:
-        advice = "start the node, or specify its HTTP address with --node"
-        return [Finding(PROBLEM, "node", failed.message, advice)], False
-    findings = of_status(session.api.url, status)
+        return of_unreachable(failed, session.named), False
+    findings = with_waiting_members(of_status(session.api.url, status), status)
     findings += of_renewal(session.api, status)
     if is_local(session.api):
         findings += of_imported_certificates(status["security"])

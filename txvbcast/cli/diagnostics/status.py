@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.cli.connection import waiting
 from txvbcast.cli.output.status_text import fetch, fetch_from, view
 from txvbcast.cli.output.tables import console
 from txvbcast.cli.session import DURATION, CommandSession, node_command
@@ -32,7 +33,10 @@ def status(session: CommandSession, watch: bool, interval: float) -> None:
     if watch:
         _watch(session, max(interval, 0.05))
         return
-    response = fetch(session)
+    try:
+        response = fetch(session)
+    except CommandError as failed:
+        raise _explained(failed, session) from failed
     if session.json:
         session.emit(response.to_json(), "")
     else:
@@ -44,7 +48,7 @@ def _watch(session: CommandSession, interval_s: float) -> None:
     if out.is_terminal and not out.is_dumb_terminal and not session.json:
         from txvbcast.cli.diagnostics.status_watch import show  # imported late: slow to load
 
-        show(session.nodes, interval_s, out)
+        show(session.nodes, interval_s, out, lambda failed: _explained(failed, session))
         return
     try:
         while True:
@@ -63,4 +67,10 @@ def _document(session: CommandSession) -> dict[str, Any]:
     try:
         return session.nodes.call(fetch_from).to_json()
     except CommandError as failed:
-        return failed.document
+        return _explained(failed, session).document
+
+
+def _explained(failed: CommandError, session: CommandSession) -> CommandError:
+    if failed.kind != "unreachable":
+        return failed
+    return waiting.explained(failed, session.named, waiting.is_port_closed(failed))

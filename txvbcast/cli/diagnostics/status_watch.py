@@ -78,9 +78,11 @@ class StatusScreen:
 
     :param nodes: the nodes to poll, one at a time.
     :param clock: a monotonic clock, in seconds.
+    :ivar explain: returns the error to show for a failed poll.
     """
 
     def __init__(self, nodes: Failover, clock: Callable[[], float] = time.monotonic) -> None:
+        self.explain: Callable[[CommandError], CommandError] = lambda failed: failed
         self._nodes = nodes
         self._clock = clock
         self._seen: PolledStatus | None = None
@@ -97,7 +99,7 @@ class StatusScreen:
         try:
             seen = self._nodes.call(self._fetch)
         except CommandError as failed:
-            self._trouble = failed.message
+            self._trouble = self.explain(failed).message
         else:
             self._speed = self._rate.record(seen)
             self._note_backlogs(seen.document["members"])
@@ -202,9 +204,10 @@ class StatusScreen:
         return member["kind"] or ""
 
 
-def show(nodes: Failover, interval_s: float, out: Console) -> None:
+def show(nodes: Failover, interval_s: float, out: Console, explain: Callable[[CommandError], CommandError]) -> None:
     """Show the live view until Ctrl-C, then restore the terminal."""
     screen = StatusScreen(nodes)
+    screen.explain = explain
     with signals_as_interrupt():
         live = Live(get_renderable=screen.draw, console=out, screen=True, refresh_per_second=DRAWS_PER_S)
         try:

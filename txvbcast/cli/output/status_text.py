@@ -11,6 +11,7 @@ from rich.text import Text
 
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.status_fields import complete
+from txvbcast.cli.connection import waiting
 from txvbcast.cli.output import action_text, fault_text
 from txvbcast.cli.output.tables import short_duration, standing_text, table
 from txvbcast.cli.session import CommandSession
@@ -76,7 +77,7 @@ def view(response: dict[str, Any]) -> RenderableType:
     marks = f"committed {document['committed']}, fully replicated {document['everywhere']}"
     applied = Text(printable(f"{marks}, applied {document['applied']}"))
     rows = [_row(member, master) for member in document["members"]]
-    return Group(_head(document, master), applied, *notes(document), Text(), table(HEADINGS, rows))
+    return Group(_head(document, master), applied, *notes(document), *_waiting(document), Text(), table(HEADINGS, rows))
 
 
 def notes(document: NodeStatus, only_troubles: bool = False) -> list[Text]:
@@ -112,6 +113,15 @@ def notes(document: NodeStatus, only_troubles: bool = False) -> list[Text]:
         lines += [Text(printable(f"ALARM {detail}; {advice}"), style="bold red") for detail, advice in alarms(store)]
     lines += [Text(printable(f"REPAIRED: {detail}; {advice}"), style="yellow") for detail, advice in repairs(document)]
     return lines
+
+
+def _waiting(document: NodeStatus) -> list[Text]:
+    """Return a line for each member that is or may be waiting for its database at startup."""
+    lines = (
+        "; ".join(waiting.describe(note)) if note else f"node {member['node_id']} is not connected; {waiting.HINT}"
+        for member, note in waiting.missing_members(document)
+    )
+    return [Text(printable(line)) for line in lines]
 
 
 def _insecure(security: SecurityStatus | None) -> list[str]:

@@ -1,0 +1,44 @@
+"""The doctor's checks of nodes that do not respond, and may be waiting for their databases at startup."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
+from txvbcast.cli.connection import waiting
+from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
+from txvbcast.wire.status import NodeStatus
+
+
+def of_unreachable(failed: CommandError, named: Sequence[Api] | None) -> list[Finding]:
+    """Return the findings about a node that has not returned its status.
+
+    :param named: the node that the user has named, or None.
+    """
+    if failed.kind == "unreachable" and (found := waiting.addressed(named)):
+        return [Finding(PROBLEM, "node", *waiting.describe(each)) for each in found]
+    advice = "start the node, or specify its HTTP address with --node"
+    hint = f"; {waiting.HINT}" if waiting.is_port_closed(failed) else ""
+    return [Finding(PROBLEM, "node", failed.message, advice + hint)]
+
+
+def with_waiting_members(findings: list[Finding], status: NodeStatus) -> list[Finding]:
+    """Correct or extend the advice for members that are or may be waiting. A known problem takes precedence."""
+    findings = list(findings)
+    for member, note in waiting.missing_members(status):
+        about = f"node {member['node_id']}"
+        index = next((index for index, each in enumerate(findings) if each.about == about), len(findings))
+        known = findings[index] if index < len(findings) else None
+        if known is not None and known.state == PROBLEM:
+            continue
+        if note is not None:
+            found = Finding(WARNING, about, *waiting.describe(note))
+        elif known is None or known.state == OK:
+            found = Finding(WARNING, about, f"{member['name']} is not connected", waiting.HINT)
+        else:
+            found = attrs.evolve(known, advice=f"{known.advice}; {waiting.HINT}")
+        findings[index : index + 1] = [found]
+    return findings
