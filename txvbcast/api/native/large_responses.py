@@ -46,7 +46,7 @@ class LargeResponses:
         self._is_waiting = False
 
     @property
-    def is_backlogged(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether a new read must join :attr:`queued`, so that the node does not build many responses in vain."""
         return self._is_waiting and len(self.queued) >= QUEUED_MAX
 
