@@ -418,6 +418,14 @@ class OutdatedUsersTests(DatabaseCase):
         database.release()
         self.until(lambda: not self.checks[-1], 0.5)
 
+    def test_change_that_waits_only_briefly_for_managers_that_are_behind_refuses_nobody(self) -> None:
+        self.databases[3].held.add("commit")
+        self.write(1, 1, Mode.BROADCAST)
+        self.world.run(5.0)
+        self.remove_user()
+        self.world.run(0.7)
+        self.assertEqual(set(self.checks), {False})
+
     def test_users_are_outdated_while_a_snapshot_waits_for_the_database(self) -> None:
         self.databases[3].held.add("restore")
         SnapshotTests.fall_behind(self)

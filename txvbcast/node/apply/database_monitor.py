@@ -61,6 +61,8 @@ class DatabaseMonitor:
         self._timer: Timer | None = None
         self._is_needed = False
         self._returned_seq = 0  # the dispatched seq when this node last became normal
+        self._awaited_user_change = 0  # an entry that may change the users
+        self._user_wait_s = 0.0  # for how long it has waited, counted in polls so as to leave out pauses
 
     def start(self) -> None:
         """Start watching the databases, if there are any."""
@@ -109,10 +111,17 @@ class DatabaseMonitor:
             self._absence.end("done")
 
     def _check_users(self) -> None:
-        """Report whether a change of users waits for managers that are behind, or may not have reached this node."""
-        driver, view = self._driver, self._driver.view
-        is_waiting = driver.applied < driver.backlog.user_change_seq and view.apply_lag_s >= BEHIND_S
-        self.on_users_checked(is_waiting or view.apply_progress.is_overloaded)
+        """Report whether a change of users has waited for long, or may be among entries that this node lacks.
+
+        The managers' lag cannot decide this. Under a steady lag, it would refuse writes from each change's arrival on.
+        """
+        applied, backlog = self._driver.applied, self._driver.backlog
+        is_progressing = applied >= self._awaited_user_change and self._user_wait_s < BEHIND_S
+        if is_progressing or applied >= backlog.user_change_seq:
+            self._awaited_user_change, self._user_wait_s = backlog.user_change_seq, 0.0
+        else:
+            self._user_wait_s += POLL_INTERVAL_S
+        self.on_users_checked(self._user_wait_s >= BEHIND_S or self._driver.view.apply_progress.is_overloaded)
 
     def _assess(self) -> None:
         """Decide whether this node must be absent. The core would make it a voter as soon as it has the log."""
