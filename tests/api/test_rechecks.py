@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred
 from twisted.internet.task import Clock
 
 from tests.api.etcd.test_auth import Ours
+from tests.api.fake_node import FakeNode
 from tests.api.http.test_app import until
 from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
 from tests.api.native.test_protocol import FACTS, HELLO
@@ -15,6 +18,7 @@ from txvbcast.api.etcd.proto import messages as pb
 from txvbcast.api.grpc.calls import CallError, Code
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.native.registry import ClientConnections
+from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import Credential, CredentialKind
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.kv import put_payload
@@ -52,9 +56,9 @@ class HttpTests(UsersCase):
         self.authenticate_as(EVE)
         self.waits = Waits(self, self.node, "read_barrier", "submit", "settle")
 
-    async def status_after(self, change, method, path, body=None):
+    async def status_after(self, change, method, path, body=None, role="admin"):
         """Return the status of a request during whose first wait ``change`` is called, or None if it has no wait."""
-        allow(self.node, "admin")
+        allow(self.node, role)
         asked = ensureDeferred(self.ask(method, path, body))
         await until(lambda: self.waits.waiting or asked.called and not asked.paused)
         has_waited = bool(self.waits.waiting)
@@ -86,6 +90,21 @@ class HttpTests(UsersCase):
         body = {"then": [{"get": "k"}, {"put": "k", "value": "1"}]}
         self.assertEqual(await self.status_after(lambda: allow(self.node), "POST", "/v1/kv", body), 504)
         self.assertEqual(await self.status_after(lambda: allow(self.node, "k"), "POST", "/v1/kv", body), 200)
+
+    async def test_forwarded_write_reveals_nothing_that_its_node_applies_after_the_commit(self):
+        body = {"then": [{"get": "k"}, {"put": "k", "value": "1"}]}
+        self.waits = Waits(self, KeyValueService, "_catch_up")
+        self.patch(self.node, "submit", partial(FakeNode.submit, self.node))
+        self.assertEqual(await self.status_after(lambda: allow(self.node), "POST", "/v1/kv", body), 504)
+
+    async def test_user_who_gains_a_role_receives_its_result_although_the_users_look_outdated(self):
+        def grant():
+            allow(self.node, "write", "operate")
+            self.node.users.set_outdated(True)
+
+        self.authenticate_as(self.outdatable_caller())
+        body = {"then": [{"get": "k"}, {"put": "k", "value": "1"}]}
+        self.assertEqual(await self.status_after(grant, "POST", "/v1/kv", body, role="write"), 200)
 
     async def test_settlement_reveals_no_result(self):
         body = {"request_id": "x"}

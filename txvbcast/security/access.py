@@ -163,7 +163,10 @@ class Access(Protocol):
         """
 
     def granted(self, auth: AuthContext) -> object:
-        """Return a value that changes whenever the caller's permissions do, to decide whether to check them again."""
+        """Return the caller's current permissions, for :meth:`has_lost`."""
+
+    def has_lost(self, auth: AuthContext, granted: object) -> bool:
+        """Return whether the caller lacks anything that it had when :meth:`granted` returned that value."""
 
     def check_current(self, auth: AuthContext) -> None:
         """Require that this node's users are recent enough to accept a write from the caller.
@@ -242,6 +245,10 @@ class Open:
     def granted(self, auth: AuthContext) -> object:
         """Return None, because no caller's permissions ever change."""
         return None
+
+    def has_lost(self, auth: AuthContext, granted: object) -> bool:
+        """Return False."""
+        return False
 
     def check_current(self, auth: AuthContext) -> None:
         """Accept every caller."""

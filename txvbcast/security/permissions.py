@@ -102,6 +102,16 @@ class PermissionSet:
         """Return whether the user has any permission at all."""
         return self.may_operate or bool(self.read) or bool(self.write) or bool(self.runnable or self.announceable)
 
+    def includes(self, other: PermissionSet) -> bool:
+        """Return whether this set permits everything that ``other`` does."""
+        return self is other or (
+            self.may_admin >= other.may_admin
+            and self.may_operate >= other.may_operate
+            and (self.may_admin or (self.runnable >= other.runnable and self.announceable >= other.announceable))
+            and all(map(self.read.covers, other.read))
+            and all(map(self.write.covers, other.write))
+        )
+
     def allow(self, action: Action, key_range: KeyRange) -> bool:
         """Return whether ``action`` is permitted on every key in ``key_range``."""
         if action is _READ:

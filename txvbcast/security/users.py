@@ -300,8 +300,15 @@ class Users:
             raise self._deny(auth, None, None)
 
     def granted(self, auth: AuthContext) -> object:
-        """Return a value that changes whenever the caller's permissions do, to decide whether to check them again."""
+        """Return the caller's current permissions, for :meth:`has_lost`."""
         return self._has_all(auth) or (self._granted(auth), auth.user in self.users)
+
+    def has_lost(self, auth: AuthContext, granted: object) -> bool:
+        """Return whether the caller lacks anything that it had when :meth:`granted` returned that value."""
+        if not isinstance(granted, tuple):
+            return not self._has_all(auth)
+        permissions, was_user = granted
+        return (was_user and auth.user not in self.users) or not self._granted(auth).includes(permissions)
 
     def check_current(self, auth: AuthContext) -> None:
         """Require that this node's users are recent enough to accept a write from the caller.

@@ -246,10 +246,10 @@ def auth_of(request: Any) -> AuthContext:
     return auth
 
 
-def has_other_permissions(request: Any) -> bool:
-    """Return whether the caller's permissions have changed since the request was routed."""
+def has_lost_permission(request: Any) -> bool:
+    """Return whether the caller has lost any permission since the request was routed."""
     permit: Permit | None = request.permit
-    return permit is not None and permit.access.granted(request.auth) != permit.granted
+    return permit is not None and permit.access.has_lost(request.auth, permit.granted)
 
 
 def recheck(request: Any, key_range: KeyRange | None = None) -> None:
@@ -258,7 +258,7 @@ def recheck(request: Any, key_range: KeyRange | None = None) -> None:
     :param key_range: the keys that the caller must be permitted to read, besides the route's requirement.
     :raises Forbidden: if the caller has lost a required permission.
     """
-    if has_other_permissions(request):
+    if has_lost_permission(request):
         access, need, _ = request.permit
         need.check(access, request.auth)
         if key_range is not None:

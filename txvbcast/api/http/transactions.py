@@ -11,7 +11,7 @@ from txvbcast.api.http.large_responses import within_budget
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import auth_of, body_of, has_other_permissions, respond
+from txvbcast.api.http.site import auth_of, body_of, has_lost_permission, respond
 from txvbcast.api.http.submit import Submitter
 from txvbcast.errors import PERMISSIONS_CHANGED, Committed, OutcomeUnknown, SubmissionError
 from txvbcast.kv.service import KeyValueService
@@ -82,7 +82,7 @@ class TransactionRequests:
         user = Visibility(self._access, auth).limited_user
         try:
             settlement = await self._node.settle(body.request_id, body.timeout_ms / 1000, user, body.since)
-            if has_other_permissions(request):
+            if has_lost_permission(request):
                 raise OutcomeUnknown(PERMISSIONS_CHANGED)
         except SubmissionError as error:
             problem = problem_from(error)
