@@ -228,17 +228,34 @@ class LagTests(DatabaseCase):
 
 
 class FullBacklogTests(DatabaseCase):
-    def fill(self, node: int, through: int) -> None:
+    def fill(self, node: int, through: int, size_bytes: int = 30_000) -> None:
         """Fill a node's backlog at once, so that it cannot announce an absence before."""
         self.driver(node).view.apply_progress.bytes_max = 20_000
         self.databases[node].held.add("commit")
         self.driver(through).submit("table", b"hangs")
         self.world.run(0.1)
-        self.driver(through).submit("table", b"x" * 30_000)
+        self.driver(through).submit("table", b"x" * size_bytes)
         self.until(lambda: self.driver(node).view.apply_progress.is_full, 0.1)
 
-    def test_master_makes_way_for_the_others(self) -> None:
+    def test_master_hands_over_without_delaying_a_write(self) -> None:
         self.fill(1, 2)
+        while self.world.master() != 2:
+            self.assertIsInstance(self.submit(2, Mode.BROADCAST, timeout_s=0.2), Committed)
+
+    def test_master_stays_if_reads_have_filled_every_backlog(self) -> None:
+        for node in self.databases:
+            self.driver(node).view.apply_progress.bytes_max = 20_000
+        self.stop_databases(1, 2, 3)
+        self.assertIsInstance(self.submit(2, Mode.BROADCAST), OutcomeUnknown)
+        for node in [1, 2, 3] * 50:
+            self.driver(node).read_barrier(1.0).addErrback(lambda _: None)
+            self.world.run(0.03)
+        self.world.run(10.0)
+        self.assertTrue(all(self.driver(node).view.apply_progress.is_full for node in self.databases))
+        self.assertIsInstance(self.put(2), Overloaded)
+
+    def test_master_that_can_order_nothing_makes_way_for_the_others(self) -> None:
+        self.fill(1, 2, 50_000)
         self.write(2, 3)
         self.assertNotEqual(self.world.master(), 1)
         self.databases[1].release()

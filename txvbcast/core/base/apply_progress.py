@@ -14,7 +14,8 @@ import attrs
 from txvbcast.core.base.inputs import ApplyProgressed
 
 #: The limit on the backlog. Above half of it, the node rejects its clients' new transactions. Above all of it, the node
-#: applies entries without pausing or, if it waits for a database, stops following the log.
+#: applies entries without pausing or, if it waits for a database, stops following the log. A master goes on
+#: ordering up to twice the limit, so that nobody waits while it records its absence and hands over.
 BACKLOG_BYTES_MAX: Final = 256 << 20
 #: Above this size, a node that is catching up asks for no more entries.
 FETCH_BYTES_MAX: Final = 32 << 20
@@ -30,14 +31,14 @@ class ApplyProgress:
 
     :ivar applied: the last seq that the managers have applied, or None if the node has no backlog.
     :ivar waiting_bytes: the size of the backlog; 0 without one.
-    :ivar full_since_s: when the backlog last became full.
+    :ivar exhausted_since_s: since when the backlog has exceeded twice its limit, or None if it does not.
     """
 
     bytes_max: int = attrs.Factory(lambda: BACKLOG_BYTES_MAX)
     applied: int | None = None
     waiting_bytes: int = 0
     is_full: bool = False
-    full_since_s: float = 0.0
+    exhausted_since_s: float | None = None
     _round_seq: int = 0
     _round_began_s: float = 0.0
     _previous_round_s: float = 0.0
@@ -49,9 +50,11 @@ class ApplyProgress:
             # A snapshot can keep the managers busy although they have applied every entry.
             self._round_seq, self._round_began_s = max(dispatched, report.applied + 1), now_s
         self.applied, self.waiting_bytes = report.applied, report.waiting_bytes
-        was_full, self.is_full = self.is_full, report.waiting_bytes > self.bytes_max
-        if self.is_full and not was_full:
-            self.full_since_s = now_s
+        self.is_full = report.waiting_bytes > self.bytes_max
+        if report.waiting_bytes <= 2 * self.bytes_max:
+            self.exhausted_since_s = None
+        elif self.exhausted_since_s is None:
+            self.exhausted_since_s = now_s
 
     def on_stopped(self, stop_s: float) -> None:
         """Leave a stop of this node out of the lag, because it says nothing about the managers."""

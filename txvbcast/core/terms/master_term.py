@@ -37,7 +37,7 @@ NEXT_ORDER_S = 0.002
 #: If more than this many bytes were newly committed, the commit notification is delayed. More entries probably follow,
 #: and followers should store those first.
 NOTIFY_BYTES_MAX = 16 << 10
-#: A master whose journal or backlog has been full for this many heartbeat timeouts makes way for another. The value is
+#: A master whose disk or backlog has blocked it for this many heartbeat timeouts makes way for another. The value is
 #: a rough choice: a shorter time would depose a master for one slow sync under load, and writes are stopped meanwhile.
 STUCK_TIMEOUTS = 3
 
@@ -126,7 +126,7 @@ class MasterTerm:
             return "waiting for a membership entry to commit"
         if self.journal.is_full:
             return "waiting for the master's disk"
-        if self.journal.progress.is_full:
+        if self.journal.progress.exhausted_since_s is not None:
             return "waiting for the master's resource managers"
         return self.suspended_reason if self.is_suspended else ""
 
@@ -155,8 +155,8 @@ class MasterTerm:
         has_stalled_disk = journal.is_full and journal.committed > journal.stored
         if has_stalled_disk and self.filled_s is not None and self.filled_s < limit_s:
             return "too many writes are waiting for this node's stalled disk"
-        if progress.is_full and progress.full_since_s < limit_s:
-            others = {k for k, seq in self.stored.items() if k != self.context.me and seq >= journal.committed}
+        if progress.exhausted_since_s is not None and progress.exhausted_since_s < limit_s:
+            others = {k for k, seq in self.stored.items() if k != self.context.me and seq >= journal.tail}
             if is_quorum(journal.table.voters, others):
                 return "too many entries are waiting for this node's resource managers"
         return ""
