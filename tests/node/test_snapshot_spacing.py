@@ -11,6 +11,7 @@ from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.base.inputs import SnapshotRetained
 from txvbcast.core.replication.compaction import OVERDUE_TIMES
 from txvbcast.node.snapshots.snapshot_monitor import POLL_INTERVAL_S
+from txvbcast.runtime.steps import finish
 from txvbcast.wire.kv import put_payload
 
 
@@ -38,6 +39,13 @@ class SpacingTests(SnapshotCase):
         self.assertFalse(self.take(3))
         self.clock.advance(2)
         self.assertTrue(self.take(4))
+
+    def test_request_that_was_overdue_before_the_latest_snapshot_ends_no_wait(self):
+        self.take(1, capture_s=2)
+        for seq, overdue_after in (2, 1), (3, 1):
+            finish(self.node.snapshotter.take_in_steps(prefix(seq), overdue_after))
+            self.node.settle()
+        self.assertEqual(self.node.snapshotter.to_json()["seq"], 2)
 
     def test_retry_reminds_the_core_once_of_a_snapshot_skipped_while_a_manager_was_ahead(self):
         manager = Sum()

@@ -117,11 +117,12 @@ class TakeSnapshot(msgspec.Struct, frozen=True):
 
     The effect is ignored while another snapshot is being written.
 
-    :ivar is_overdue: whether the log has grown so long that the node must not skip this snapshot to save time.
+    :ivar overdue_after: the seq of the latest snapshot, if the log has grown so much since then that the node must not
+        skip this one to save time.
     """
 
     prefix: CompactedPrefix
-    is_overdue: bool = False
+    overdue_after: int | None = None
 
 
 class ReadSnapshot(msgspec.Struct, frozen=True):

@@ -72,7 +72,7 @@ class Compaction:
         if self.context.config.witness:
             self.witness_snapshots.want()
         else:
-            self.context.out.append(TakeSnapshot(self.journal.prefix(), self._is_overdue))
+            self.context.out.append(TakeSnapshot(self.journal.prefix(), self._overdue_after))
 
     @property
     def _times(self) -> int:
@@ -80,13 +80,14 @@ class Compaction:
         return size // self.context.config.state_bytes
 
     @property
-    def _is_overdue(self) -> bool:
+    def _overdue_after(self) -> int | None:
         config, journal = self.context.config, self.journal
         missed = next((mark for mark in journal.marks if mark.seq > journal.snapshot_seq), None)
         if missed is None:
-            return False
+            return None
         times = 1 + self._times - (missed.payload_bytes + ENTRY_BYTES * missed.seq) // config.state_bytes
-        return times >= OVERDUE_TIMES or times * config.state_bytes >= config.queue.max_bytes
+        is_overdue = times >= OVERDUE_TIMES or times * config.state_bytes >= config.queue.max_bytes
+        return journal.snapshot_seq if is_overdue else None
 
     def on_retained(self, seq: int) -> None:
         """Record that the snapshot at ``seq`` is durable."""
@@ -94,7 +95,7 @@ class Compaction:
         marks = self.journal.marks
         # Another snapshot became due while this one was written.
         if marks and marks[-1].seq > self.journal.snapshot_seq:
-            self.context.out.append(TakeSnapshot(self.journal.prefix(), self._is_overdue))
+            self.context.out.append(TakeSnapshot(self.journal.prefix(), self._overdue_after))
 
     def on_tick(self) -> None:
         """Compact the log entries that no member needs, if the cluster's feature level supports snapshots.

@@ -155,7 +155,7 @@ class ApplyLoop:
             self._begin_backlog(effect.prefix.seq, effect.prefix.seq, rest)
 
     def _snapshot_steps(self, effect: effects.TakeSnapshot) -> Steps[None]:
-        yield from self._host.snapshotter.take_in_steps(effect.prefix, effect.is_overdue)
+        yield from self._host.snapshotter.take_in_steps(effect.prefix, effect.overdue_after)
         _cancel(self._snapshot_retry)
         if self._managers.snapshot_problem and not self._host.halted:
             self._snapshot_retry = self._clock.callLater(SNAPSHOT_RETRY_S, self._step, inputs.SnapshotWanted())
