@@ -53,6 +53,7 @@ _MOVES: Final = {
 
 #: The modules whose own name has changed too.
 _RENAMES: Final = {
+    "builtin.external.backlog": "builtin.external.outbox",  # the name that "from" looks up in the moved package
     "cli.subprocesses": "cli.absences.absence_end",
     "kv.watch_backlog": "kv.watches.event_buffer",
     "kv.watch_cursor": "kv.watches.cursor",
