@@ -101,6 +101,7 @@ class SlowApplies(Watcher):
         self._random = Random(f"slices {seed}")
         self._longest_s = longest_s
         self._bytes_max = bytes_max
+        self._is_stopped = False
 
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
@@ -112,10 +113,14 @@ class SlowApplies(Watcher):
         if self._bytes_max is not None:
             node.driver.view.apply_progress.bytes_max = self._bytes_max
 
+    def stop_faults(self) -> None:
+        """Draw out no further transaction."""
+        self._is_stopped = True
+
     def _pauses(self) -> Iterator[int]:
         """Yield the number of pauses before each transaction of one node."""
         while True:
-            while self._random.random() < 0.5:  # also pause in the middle of entries
+            while self._is_stopped or self._random.random() < 0.5:  # also pause in the middle of entries
                 yield 0
             next_s = self.world.clock.seconds() + self._random.uniform(0.0, 3 * self._longest_s)
             self.slowed += 1

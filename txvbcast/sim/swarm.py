@@ -118,10 +118,12 @@ class Swarm:
         watchers = (*watchers, self.resources) if self.resources else watchers
         # The other kinds of run judge the time that the cluster needs, or lose entries that a database would keep.
         is_passing = bool(options.faults) and not (options.must_commit or options.lossy or options.bookings)
+        self._slow_managers: list[SlowApplies | Databases] = []
         if is_passing and options.apply_s and not any(isinstance(watcher, SlowApplies) for watcher in watchers):
-            watchers = (*watchers, SlowApplies(seed, options.apply_s))
-        self.databases = Databases(seed, options.databases) if is_passing and options.databases else None
-        watchers = (*watchers, self.databases) if self.databases else watchers
+            self._slow_managers.append(SlowApplies(seed, options.apply_s))
+        if is_passing and options.databases:
+            self._slow_managers.append(Databases(seed, options.databases))
+        watchers = (*watchers, *self._slow_managers)
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
@@ -230,8 +232,8 @@ class Swarm:
         self._remote.stop()
         self._kv_clients.stop()
         self.compactions.stop()
-        if self.databases:
-            self.databases.stop_faults()
+        for watcher in self._slow_managers:
+            watcher.stop_faults()
         self._injector.stop_faults()
         self._windows.stop_faults()
         self._timers.stop_faults()
