@@ -38,6 +38,8 @@ AbsenceOutcome = Literal[ChangeOutcome, "overdue"]
 #: The faults for which a node announces its own absence. Versions up to 0.7.0 do not tell the first two apart.
 FAULTS: Final = ("disk", "database", "disk_or_database")
 DISK_FAULT, DATABASE_FAULT, UNNAMED_FAULT = FAULTS
+#: What a node announces in place of a fault while its database only catches up, after a pause or a restart.
+CATCH_UP: Final = "catch_up"
 
 
 class LogLine(NamedTuple):

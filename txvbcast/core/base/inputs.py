@@ -316,7 +316,7 @@ class ChangeBegan(msgspec.Struct, frozen=True):
     :ivar stalled_disk: whether the node itself reports that its disk has stalled.
     :ivar owner: the user who has requested the change, or an empty string.
     :ivar series: see :class:`PastAbsence`.
-    :ivar fault: the fault that the node reports, or an empty string for a planned change.
+    :ivar fault: the fault or catch-up that the node reports, or an empty string for a planned change.
     """
 
     change_id: int
@@ -352,12 +352,14 @@ class ChangeUpdated(msgspec.Struct, frozen=True):
 
     :ivar expected_s: the expected remaining duration, or None to estimate it from all details reported so far.
     :ivar is_extension: whether ``expected_s`` is only a step, which later details of this node's own change replace.
+    :ivar fault: a fault that has occurred during the change, or an empty string. It requires ``expected_s``.
     """
 
     change_id: int
     expected_s: float | None
     facts: Mapping[str, object]
     is_extension: bool = False
+    fault: str = ""
 
 
 class JobReported(msgspec.Struct, frozen=True):
@@ -515,6 +517,7 @@ class PastAbsence(msgspec.Struct, frozen=True):
     :ivar extendable: whether the node has extended the estimate, or would have done so for a job that took longer.
     :ivar adopted: whether another node has announced the absence for this one.
     :ivar series: a name that the adopted steps of one job share, or an empty string.
+    :ivar catch_up: whether the node's database only had to catch up, without a fault.
     """
 
     member: int
@@ -532,6 +535,7 @@ class PastAbsence(msgspec.Struct, frozen=True):
     extendable: bool = False
     adopted: bool = False
     series: str = ""
+    catch_up: bool = False
 
 
 class StoredState(msgspec.Struct, frozen=True):

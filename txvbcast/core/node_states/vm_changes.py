@@ -16,7 +16,7 @@ from txvbcast.core.base.effects import ChangeAnswered, ChangeClosed, ChangeEstim
 from txvbcast.core.base.inputs import ChangeBegan, ChangeUpdated, JobReported
 from txvbcast.core.base.journal import INCARNATION_BITS
 from txvbcast.core.node_states.estimator import Estimate, estimate
-from txvbcast.events import FAULTS, AbsenceOutcome
+from txvbcast.events import CATCH_UP, FAULTS, AbsenceOutcome
 from txvbcast.wire import released_text
 from txvbcast.wire.messages import SELF, AbsenceOver, AbsenceTraits, Inactive, StandingEntry
 
@@ -205,6 +205,7 @@ class VmChanges:
         if change is None:
             return False
         change.facts.update(updated.facts)
+        change.fault = updated.fault or change.fault
         is_given = updated.expected_s is not None
         if change.explicit and not is_given:
             return False
@@ -305,9 +306,9 @@ class VmChanges:
 
     @property
     def fault(self) -> str:
-        """The fault among the reasons for the absence, or an empty string. A stalled disk can stall a database too."""
+        """The fault, or else the catch-up, among the reasons for the absence. A stalled disk can stall a database."""
         faults = {change.fault for change in self.in_progress.values()}
-        return next((each for each in FAULTS if each in faults), "")
+        return next((each for each in (*FAULTS, CATCH_UP) if each in faults), "")
 
     @property
     def remaining_ms(self) -> int:

@@ -37,6 +37,7 @@ def past_absence_to_json(past: PastAbsence) -> dict[str, object]:
         "extendable": past.extendable,
         "adopted": past.adopted,
         "series": past.series,
+        "catch_up": past.catch_up,
     }
 
 

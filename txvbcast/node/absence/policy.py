@@ -33,7 +33,7 @@ COPY: Final = attrs.evolve(PLATFORM, copying=True)
 HOOK: Final = attrs.evolve(PLATFORM, during_copies=True)
 #: A vMotion, which is a copy that can wait for its turn.
 VMOTION: Final = attrs.evolve(COPY, during_copies=True)
-#: The node's own stalled disk or unavailable database. The source must be one of :data:`txvbcast.events.FAULTS`.
+#: The node's own stalled disk, or its database that is unavailable or catching up.
 STALL: Final = attrs.evolve(PLATFORM, stalled_disk=True)
 
 

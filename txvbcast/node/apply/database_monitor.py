@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from txvbcast.core.base.apply_progress import BEHIND_S
 from txvbcast.core.view import ReplicaView
-from txvbcast.events import Event
+from txvbcast.events import CATCH_UP, DATABASE_FAULT, Event
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.extension import Extension
@@ -60,6 +60,7 @@ class DatabaseMonitor:
         self._absence: Absence | None = None
         self._timer: Timer | None = None
         self._is_needed = False
+        self._had_fault = False  # since the absence became necessary
         self._returned_seq = 0  # the dispatched seq when this node last became normal
         self._awaited_user_change = 0  # an entry that may change the users
         self._user_wait_s = 0.0  # for how long it has waited, counted in polls so as to leave out pauses
@@ -78,10 +79,13 @@ class DatabaseMonitor:
             timer.cancel()
 
     @property
+    def _has_fault(self) -> bool:
+        return bool(self._databases.outage or self._driver.view.apply_progress.is_overloaded)
+
+    @property
     def _cannot_vote(self) -> bool:
-        driver = self._driver
-        is_restoring = driver.applied < driver.view.log_begin
-        return bool(self._databases.outage or driver.view.apply_progress.is_overloaded or is_restoring)
+        is_restoring = self._driver.applied < self._driver.view.log_begin
+        return self._has_fault or is_restoring
 
     def _on_change(self) -> None:
         if self._timer is not None and not self._is_needed and self._cannot_vote:
@@ -103,9 +107,12 @@ class DatabaseMonitor:
         self._assess()
         if self._absence is None or self._absence.over:
             if self._is_needed:
-                notice = Notice("storage", {}, "database", holdable=False, expected_s=STEP_S, policy=STALL)
+                fault = DATABASE_FAULT if self._had_fault else CATCH_UP
+                notice = Notice("storage", {}, "database", holdable=False, expected_s=STEP_S, policy=STALL, fault=fault)
                 self._absence = self._driver.absences.hold(notice)
         elif self._is_needed:
+            if self._had_fault:
+                self._absence.report_fault(DATABASE_FAULT, STEP_S)
             self._absence.extend(Extension(STEP_S, lead_s=STEP_S / 2, is_exact=True))
         else:
             self._absence.end("done")
@@ -131,3 +138,4 @@ class DatabaseMonitor:
             self._is_needed = True
         elif view.apply_lag_s < CAUGHT_UP_S:
             self._is_needed = False
+        self._had_fault = self._is_needed and (self._had_fault or self._has_fault)
