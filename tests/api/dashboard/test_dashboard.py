@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from typing import Any
 
 from selenium.webdriver.common.by import By
@@ -387,22 +388,41 @@ class FaultTests(DashboardCase):
 
     async def test_fault_is_a_period_without_an_end_and_a_past_absence_without_an_estimate(self) -> None:
         client = await self.watch()
-        self.change_member(fault="database")
+        self.change_member(fault="database", unplanned=True)
         self.let_pass_a_second()
         (update,) = await self.updates(client)
         (period,) = [each for each in update["periods"] if each["member"] == 2 and each["until_ms"] is None]
         self.assertEqual((period["fault"], period["due_ms"]), ("database", None))
         self.assertEqual(update["members"][1]["fault"], "database")
-        self.change_member(standing="normal", kind=None, fault=None)
+        self.change_member(standing="normal", kind=None, fault=None, unplanned=False)
         self.let_pass_a_second()
-        (past,) = [each for each in (await self.updates(client, 2))[1]["absences"] if each["member"] == 2]
-        self.assertEqual(past["fault"], "database")
+        past = [each for each in (await self.updates(client, 2))[1]["absences"] if each["member"] == 2]
+        self.assertEqual(Counter(each["fault"] for each in past), {None: 1, "database": 1})  # it began as planned
+
+    def observe(self, *changes: dict[str, Any]) -> timeline.StandingTimeline:
+        """Return a timeline in which the inactive member 2 goes through ``changes``, and then becomes normal."""
+        standings = timeline.StandingTimeline()
+        for now_ms, fields in enumerate((*changes, {"standing": "normal", "fault": None, "unplanned": False})):
+            self.change_member(**fields)
+            standings.observe(self.node.status(), now_ms, 0.0)
+        return standings
+
+    def test_fault_within_a_planned_absence_leaves_its_kind_in_the_history(self) -> None:
+        (past,) = self.observe({"kind": "reboot"}, {"fault": "database"}, {"fault": None}).absences
+        self.assertEqual((past["kind"], past["fault"], past["catch_up"]), ("reboot", None, False))
+
+    def test_catch_up_and_unlinked_member_have_neither_a_fault_nor_a_countdown(self) -> None:
+        standings = self.observe({"unplanned": True}, {"linked": False})
+        shown = [(each.state, each.kind, each.fault, each.due_ms) for each in standings.all(9) if each.member == 2]
+        self.assertEqual(shown[:2], [("catching_up", "", None, None), ("unlinked", "", None, None)])
+        self.assertEqual([(each["fault"], each["catch_up"]) for each in standings.absences], [(None, True)])
 
     async def test_own_past_absence_names_its_fault(self) -> None:
-        past = [{"member": 1, "began": 1.0, "source": "disk", "stalled_disk": each} for each in (True, False)]
+        disk = {"member": 1, "began": 1.0, "source": "disk", "stalled_disk": True, "catch_up": False}
+        past = [disk, disk | {"stalled_disk": False}, disk | {"source": "database", "catch_up": True}]
         self.patch(self.node, "latest_absences", lambda count: past)
         absences = dict(parse_events((await self.watch()).got))["whole"]["absences"]
-        self.assertEqual([each["fault"] for each in absences], ["disk", None])
+        self.assertEqual([each["fault"] for each in absences], ["disk", None, None])
 
     async def test_event_names_the_fault(self) -> None:
         events = RecentEvents()

@@ -168,7 +168,7 @@ class LiveFeed:
         its absence history on disk, which survives a restart.
         """
         own = [
-            {**each, "fault": each["source"] if each["stalled_disk"] else None}
+            {**each, "fault": each["source"] if each["stalled_disk"] and not each["catch_up"] else None}
             for each in self._node.latest_absences(ABSENCES_MAX)
             if each["member"] == self._node_id
         ]

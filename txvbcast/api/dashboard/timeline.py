@@ -103,7 +103,8 @@ def state_of(member: MemberStatus, stopped: Container[int] = ()) -> str:
     """Return the state that the dashboard displays for a member.
 
     This is the member's standing, unless the member has not joined yet, runs on a disk that the cluster has not
-    registered, is unreachable from this node, or was shut down cleanly.
+    registered, is unreachable from this node, or was shut down cleanly. A member that is inactive with neither a
+    planned change nor a fault is catching up, or else unreachable.
 
     :param stopped: the IDs of the members that shut down cleanly.
     """
@@ -115,6 +116,8 @@ def state_of(member: MemberStatus, stopped: Container[int] = ()) -> str:
         return "unlinked"
     if member["standing"] == "failed" and member["node_id"] in stopped:
         return "stopped"
+    if member["unplanned"] and not member["fault"]:
+        return "catching_up" if member["linked"] else "unlinked"
     return member["standing"]
 
 
@@ -146,10 +149,9 @@ class StandingTimeline:
 
     def _note(self, member: MemberStatus, state: str, is_master: bool, now_ms: int) -> None:
         node_id, fault = member["node_id"], member["fault"]
-        due_ms = (
-            now_ms + (member["remaining_ms"] or 0) if member["kind"] and member["expected_ms"] and not fault else None
-        )
-        shown = state, is_master, member["kind"] or "", fault
+        kind = "" if member["unplanned"] else member["kind"] or ""
+        due_ms = now_ms + (member["remaining_ms"] or 0) if kind and member["expected_ms"] and not fault else None
+        shown = state, is_master, kind, fault
         period = self._now.get(node_id)
         is_late = due_ms == now_ms  # the status reports 0 ms remaining however overdue the absence is
         if period is None or (period.state, period.is_master, period.kind, period.fault) != shown:
@@ -168,7 +170,13 @@ class StandingTimeline:
             self._changed[id(period)] = period
 
     def _note_absence(self, member: MemberStatus, now_ms: int, unix_s: float) -> None:
-        node_id, is_away = member["node_id"], member["standing"] == "inactive"
+        """Record a member's absence. Its planned and unplanned parts are listed separately."""
+        node_id, is_away, is_unplanned = member["node_id"], member["standing"] == "inactive", member["unplanned"]
+        if node_id in self._away and (not is_away or self._away[node_id]["unplanned"] != is_unplanned):
+            absence = self._away.pop(node_id)
+            absence["actual_ms"] = now_ms - absence["actual_ms"]
+            absence["outcome"] = "overdue" if member["standing"] == "failed" else "done"
+            self.absences.append(absence)
         if is_away and node_id not in self._away:
             self._away[node_id] = {
                 "member": node_id,
@@ -178,15 +186,12 @@ class StandingTimeline:
                 "announced_ms": member["expected_ms"] or 0,
                 "actual_ms": now_ms,
                 "outcome": "",
-                "fault": member["fault"],
+                "unplanned": is_unplanned,
+                "fault": None,
+                "catch_up": is_unplanned and member["linked"],
             }
-        elif is_away and member["fault"]:
-            self._away[node_id]["fault"] = member["fault"]
-        elif not is_away and node_id in self._away:
-            absence = self._away.pop(node_id)
-            absence["actual_ms"] = now_ms - absence["actual_ms"]
-            absence["outcome"] = "overdue" if member["standing"] == "failed" else "done"
-            self.absences.append(absence)
+        if is_away and is_unplanned and member["fault"]:
+            self._away[node_id] |= {"fault": member["fault"], "catch_up": False}
 
     def take(self) -> list[StandingPeriod]:
         """Return the timeline periods that have begun, ended or changed since the previous call."""

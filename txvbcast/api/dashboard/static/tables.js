@@ -56,17 +56,20 @@ function events(found) {
   rows('events', found, (each) => row(clock(new Date(each.time_s * 1000)), each.summary, each.reason));
 }
 
+/** Name the fault or catch-up that has caused a past absence, or return an empty string if it was planned. */
+const unplanned = (past) => (past.fault ? fault(past.fault) : past.catch_up ? state('catching_up') : '');
+
 function absences(model) {
-  const found = model.view.absences.map((each) => ({ ...each, name: model.name(each.member), ...(each.fault && { announced_ms: 0 }) }));
+  const found = model.view.absences.map((each) => ({ ...each, name: model.name(each.member), ...(unplanned(each) && { announced_ms: 0 }) }));
   const longest = Math.max(1, ...found.map((each) => Math.max(each.announced_ms, each.actual_ms)));
   rows('absences', found, (each) =>
     row(
       clock(new Date(each.began * 1000)),
       each.name,
-      (each.fault ? fault(each.fault) : kind(each.kind)) + (each.outcome === 'done' ? '' : ` (${each.outcome})`),
+      (unplanned(each) || kind(each.kind)) + (each.outcome === 'done' ? '' : ` (${each.outcome})`),
       number(each.announced_ms ? duration(each.announced_ms) : ''),
       number(duration(each.actual_ms)),
-      make('td', '', each.fault ? '' : bar(each, longest)),
+      make('td', '', unplanned(each) ? '' : bar(each, longest)),
     ),
   );
 }
