@@ -199,8 +199,9 @@ class NodeTests(DoctorCase):
 class FaultTests(DoctorCase):
     """Tests of how the commands show an absence that a fault has caused."""
 
-    def fail_with(self, node_id: int, fault: str) -> None:
+    def fail_with(self, node_id: int, fault: str | None, **other: Any) -> None:
         away = {"standing": "inactive", "kind": "storage", "expected_ms": 10_000, "remaining_ms": 8600, "fault": fault}
+        away |= other
         members = self.node.status()["members"]
         self.change_status(members=[each | away if each["node_id"] == node_id else each for each in members])
 
@@ -225,6 +226,41 @@ class FaultTests(DoctorCase):
         self.fail_with(2, "disk")
         self.change_status(master=None)
         self.assertIn("its disk is stalled", (await self.findings(1))["node 2"].detail)
+
+    async def test_catch_up_is_no_fault_and_has_no_countdown(self) -> None:
+        self.fail_with(2, None, unplanned=True)
+        await self.expect(OK, "node 2", "catching up")
+        status = await self.text("status")
+        self.assertIn("database catching up", status)
+        self.assertNotRegex(status, "(?i)fault|left of|storage|start")
+
+    async def test_own_catch_up_is_a_warning(self) -> None:
+        self.fail_with(1, None, unplanned=True)
+        self.change_status(standing="inactive", state="inactive")
+        await self.expect(WARNING, "standing", "has caught up", "look for a lock")
+        self.assertNotRegex(await self.text("doctor"), "inactive end|start its")
+
+    async def test_unlinked_member_shows_its_planned_change_or_is_not_connected(self) -> None:
+        self.fail_with(2, None, linked=False, kind="reboot")
+        await self.expect(OK, "node 2", "reboot", "left of")
+        self.fail_with(2, None, linked=False, unplanned=True)
+        await self.expect(WARNING, "node 2", "not connected", "start it, or check")
+        self.assertNotRegex(await self.text("status"), "left of|storage|catching up")
+
+    async def test_fault_hides_no_other_warning(self) -> None:
+        for other, warning in ({"link_fault": True}, "no working link"), ({"has_named_disk": False}, "registered disk"):
+            self.fail_with(2, "disk", **other)
+            report = " ".join((await self.text("doctor")).split())
+            self.assertIn("its disk is stalled", report)
+            self.assertIn(warning, report)
+
+    async def test_node_of_version_0_7_0_gets_the_advice_for_its_disk_or_database(self) -> None:
+        self.change_status(standing="inactive", state="inactive")
+        self.assertIn("inactive end", (await self.findings())["standing"].advice)
+        self.change_status(databases=[{"name": "bank", "outage": "refused"}])
+        self.assertIn("start its database", (await self.findings())["standing"].advice)
+        self.change_status(databases=[], disk={"standing_ms": 5000})
+        self.assertIn("check the disk", (await self.findings(1))["standing"].advice)
 
     async def test_own_fault_is_not_to_be_ended_by_the_operator(self) -> None:
         self.fail_with(1, "database")

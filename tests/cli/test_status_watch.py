@@ -84,6 +84,12 @@ class StatusScreenTests(unittest.SynchronousTestCase):
         self.assertIn("fault: database", self.drawn())
         self.assertNotRegex(self.drawn(), "left|#")
 
+    def test_catch_up_has_no_countdown(self) -> None:
+        self.change(2, unplanned=True)
+        self.screen.poll()
+        self.assertIn("database catching up", self.drawn())
+        self.assertNotRegex(self.drawn(), "left|#")
+
     def test_absence_countdown_runs_between_polls(self) -> None:
         """The polled status has 2.5 s of 4 s left."""
         self.screen.poll()

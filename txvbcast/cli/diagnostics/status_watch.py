@@ -193,8 +193,8 @@ class StatusScreen:
     def _progress(self, member: MemberStatus, seen: PolledStatus) -> str:
         """Render the progress of a member's absence, or of its catch-up afterwards."""
         expected_ms, entries = member["expected_ms"], member["queue_entries"]
-        if member["fault"]:
-            return fault_text.label(member["fault"])
+        if unplanned := fault_text.unplanned_text(member):
+            return unplanned
         if member["kind"] and expected_ms:
             left_ms = max((member["remaining_ms"] or 0) - (self._clock() - seen.at_s) * 1000, 0)
             left = f"{short_duration(left_ms)} left" if left_ms else "expected back by now"

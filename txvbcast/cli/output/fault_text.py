@@ -1,4 +1,4 @@
-"""Describe the fault that keeps a member inactive, and its remedy."""
+"""Describe the fault or catch-up that keeps a member inactive, and its remedy."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from txvbcast.events import DATABASE_FAULT, DISK_FAULT, UNNAMED_FAULT
 from txvbcast.wire.status import MemberStatus, NodeStatus
 
 _RETURNS: Final = "the node returns by itself once the database has caught up"
+_START: Final = f"start its database; {_RETURNS}"
+_WAIT: Final = f"{_RETURNS}; if that takes long, look for a lock or an overload in the database"
 _ASK_MEMBER: Final = "run vbcast doctor against that node for the cause"
 
 #: The cause and the advice for each fault.
@@ -29,12 +31,33 @@ def label(fault: str) -> str:
     return f"fault: {fault.replace('_', ' ')}"
 
 
+def unplanned_text(member: MemberStatus) -> str:
+    """Describe an absence that has no countdown. Return an empty string for a planned change, or for no absence."""
+    if member["fault"]:
+        return label(member["fault"])
+    if not member["unplanned"]:
+        return ""
+    return "database catching up" if member["linked"] else "not connected"
+
+
+def own_advice(status: NodeStatus) -> str:
+    """Return the advice for a node that its disk or database keeps absent, if it names no fault; otherwise "".
+
+    Versions up to 0.7.0 name none, but report the state of their disk and databases.
+    """
+    if status["disk"] and status["disk"]["standing_ms"]:
+        return _FAULTS[DISK_FAULT][1]
+    if any(each["outage"] for each in status["databases"]):
+        return _START
+    is_catching_up = any(each["unplanned"] and each["node_id"] == status["node_id"] for each in status["members"])
+    return _WAIT if is_catching_up else ""
+
+
 def explain(member: MemberStatus, status: NodeStatus) -> tuple[str, str]:
     """Return the cause of a member's fault, and the advice. A node knows more about its own databases."""
     fault = member["fault"] or ""
     if fault != DATABASE_FAULT or member["node_id"] != status["node_id"]:
         return _FAULTS.get(fault, (label(fault), _ASK_MEMBER))
     if any(each["outage"] for each in status["databases"]):
-        return "its database is unavailable", f"start its database; {_RETURNS}"
-    advice = f"{_RETURNS}; if that takes long, look for a lock or an overload in the database"
-    return "its database has not caught up", advice
+        return "its database is unavailable", _START
+    return "its database has not caught up", _WAIT

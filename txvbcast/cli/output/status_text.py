@@ -327,9 +327,9 @@ def queue_text(member: MemberStatus) -> str:
 
 
 def absence_text(member: MemberStatus) -> str:
-    """Format a member's absence as its fault, or as its kind and remaining time. It is empty if there is none."""
-    if member["fault"]:
-        return fault_text.label(member["fault"])
+    """Format a member's absence as its cause, or as its kind and remaining time. It is empty if there is none."""
+    if unplanned := fault_text.unplanned_text(member):
+        return unplanned
     if not member["kind"]:
         return ""
     expected, remaining = member["expected_ms"], member["remaining_ms"]
