@@ -72,7 +72,7 @@ CONDITIONS: dict[str, list[str]] = {
     "security_checks.of_plaintext_clients": [Exempt("This lists past connections, as a guide for enabling TLS.")],
     "slowness_checks.with_slowness": ["slowness", DERIVED],
     "space_checks.of_disk_size": ["disk_required_bytes disk_usable_bytes", "snapshot_merge_postponed"],
-    "waiting_checks.of_unreachable": [UNREACHABLE] * 2,
+    "waiting_checks.of_unreachable": [UNREACHABLE] * 3,
     "waiting_checks.with_waiting_members": ["member_linked"] * 2,
 }  # fmt: skip
 

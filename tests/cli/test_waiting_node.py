@@ -9,6 +9,10 @@ from typing import Any
 from tests.cli.test_doctor import DoctorCase
 from tests.node.database import Database, Table
 from txvbcast.admin_client import waiting_nodes
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
+from txvbcast.cli.connection import waiting
+from txvbcast.cli.diagnostics.waiting_checks import of_unreachable
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
@@ -55,6 +59,15 @@ class WaitingNodeTests(DoctorCase):
                 self.assertNotRegex(report, "start the node|is the node running|\x1b")
         document = await self.to_json("status", code=3, node=self.waiting_url)
         self.assertEqual([each["node_id"] for each in document["waiting_nodes"]], [3])
+
+    def test_without_a_named_node_the_error_stays_and_the_waiting_node_is_identified(self) -> None:
+        failed = self.assertRaises(CommandError, Api(f"http://{self.other.listen.http}").get, "/v1/status")
+        first, *others = of_unreachable(failed, None)
+        self.assertEqual(first.detail, failed.message)
+        message = waiting.explained(failed, None, may_be_closed=True).message
+        self.assertTrue(message.startswith(failed.message))
+        for text in (message, " ".join(each.detail for each in others)):
+            self.assertIn(f"HTTP address {self.config.listen.http}, data directory {self.config.data_dir}", text)
 
     async def test_wait_without_an_outage_is_not_called_one(self) -> None:
         self.database.available()
@@ -104,4 +117,4 @@ class WaitingNodeTests(DoctorCase):
             self.assertIn(HINT, report)
             self.assertNotIn("is running,", report)
         self.change_status(master=None, databases=[], witness=True)
-        self.assertIn(HINT, (await self.findings(1))["node 3"].advice)
+        self.assertIn(f"if the node uses a database, it may be {HINT}", (await self.findings(1))["node 3"].advice)

@@ -11,12 +11,18 @@ from txvbcast.admin_client.waiting_nodes import waiting_nodes, will_serve
 from txvbcast.wire.status import MemberStatus, NodeStatus, WaitingNode
 
 #: The advice for a node that may be waiting.
-HINT: Final = "a node that is waiting for its database at startup opens no port, so also see its log"
+HINT: Final = "if the node uses a database, it may be waiting for its database at startup, so also see its log"
 
 
-def describe(node: WaitingNode) -> tuple[str, str]:
-    """Return the state of a waiting node, and the advice."""
-    running = f"node {node['node_id']} ({node['name']}) is running, but opens no port"
+def describe(node: WaitingNode, may_be_unrelated: bool = False) -> tuple[str, str]:
+    """Return the state of a waiting node, and the advice.
+
+    :param may_be_unrelated: whether the user may mean another node, or another cluster, and so needs to identify it.
+    """
+    name, host = node["name"], f"[{node['http_host']}]" if ":" in node["http_host"] else node["http_host"]
+    if may_be_unrelated:
+        name += f", HTTP address {host}:{node['http_port']}, data directory {node['data_dir']}"
+    running = f"node {node['node_id']} ({name}) is running, but opens no port"
     if node["outage"]:
         return f"{running} while {node['outage']}", "start the database; the node then continues by itself"
     advice = "if that takes long, check the database, and see the node's log"
@@ -39,10 +45,9 @@ def explained(failed: CommandError, nodes: Sequence[Api] | None, may_be_closed: 
     :param may_be_closed: whether a closed port can be the cause, so that the hint applies.
     """
     if waiting := addressed(nodes):
-        asked = "" if nodes is None or len(nodes) == 1 else f"{failed.message}; "
-        return failed.with_detail(
-            asked + "; ".join("; ".join(describe(each)) for each in waiting), waiting_nodes=waiting
-        )
+        asked = "" if nodes is not None and len(nodes) == 1 else f"{failed.message}; "
+        found = "; ".join("; ".join(describe(each, may_be_unrelated=nodes is None)) for each in waiting)
+        return failed.with_detail(asked + found, waiting_nodes=waiting)
     return failed.with_detail(f"{failed.message} ({HINT})") if may_be_closed else failed
 
 
@@ -53,6 +58,7 @@ def missing_members(status: NodeStatus) -> Iterator[tuple[MemberStatus, WaitingN
     notes = {each["node_id"]: each for each in local if each["cluster_id"] == status["cluster_id"]}
     may_have_databases = status["databases"] or status["witness"]  # a witness runs no resource managers
     for member in unlinked:
-        may_wait = may_have_databases and member["role"] != "witness" and member["standing"] != "inactive"
+        is_planned = member["standing"] == "inactive" and not member["unplanned"]
+        may_wait = may_have_databases and member["role"] != "witness" and not is_planned
         if may_wait or member["node_id"] in notes:
             yield member, notes.get(member["node_id"])

@@ -18,11 +18,16 @@ def of_unreachable(failed: CommandError, named: Sequence[Api] | None) -> list[Fi
 
     :param named: the node that the user has named, or None.
     """
-    if failed.kind == "unreachable" and (found := waiting.addressed(named)):
+    found = waiting.addressed(named) if failed.kind == "unreachable" else []
+    if found and named is not None:
         return [Finding(PROBLEM, "node", *waiting.describe(each)) for each in found]
     advice = "start the node, or specify its HTTP address with --node"
-    hint = f"; {waiting.HINT}" if waiting.is_port_closed(failed) else ""
-    return [Finding(PROBLEM, "node", failed.message, advice + hint)]
+    if found:
+        advice = f"unless you mean a waiting node below, {advice}"
+    elif waiting.is_port_closed(failed):
+        advice += f"; {waiting.HINT}"
+    others = [Finding(WARNING, "waiting node", *waiting.describe(each, may_be_unrelated=True)) for each in found]
+    return [Finding(PROBLEM, "node", failed.message, advice), *others]
 
 
 def with_waiting_members(findings: list[Finding], status: NodeStatus) -> list[Finding]:
