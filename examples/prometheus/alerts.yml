@@ -150,6 +150,7 @@ groups:
 
       - alert: TxvbcastDatabaseCallPending
         expr: txvbcast_database_pending_seconds > 30
+        for: 1m  # a pause of the node counts towards the pending time
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a call of {{ $labels.rm }} on {{ $labels.instance }} has been pending for more than 30 s"

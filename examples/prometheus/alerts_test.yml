@@ -247,10 +247,11 @@ tests:
   - interval: 15s
     input_series:
       - {series: 'txvbcast_database_pending_seconds{job="txvbcast",instance="192.0.2.1:8412",rm="bank"}', values: '0 8 0+15x20'}
+      - {series: 'txvbcast_database_pending_seconds{job="txvbcast",instance="192.0.2.2:8412",rm="bank"}', values: '0x3 600 0x6 600 600 0x8'}
     alert_rule_test:
       - {alertname: TxvbcastDatabaseCallPending, eval_time: 1m}
       - alertname: TxvbcastDatabaseCallPending
-        eval_time: 2m
+        eval_time: 3m
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412', rm: 'bank'}
             exp_annotations:
