@@ -45,9 +45,10 @@ def explained(failed: CommandError, nodes: Sequence[Api] | None, may_be_closed: 
     :param may_be_closed: whether a closed port can be the cause, so that the hint applies.
     """
     if waiting := addressed(nodes):
-        asked = "" if nodes is not None and len(nodes) == 1 else f"{failed.message}; "
         found = "; ".join("; ".join(describe(each, may_be_unrelated=nodes is None)) for each in waiting)
-        return failed.with_detail(asked + found, waiting_nodes=waiting)
+        is_only_cause = nodes is not None and len(nodes) == 1
+        detail = found if is_only_cause else f"{failed.message} (on this machine, {found})"
+        return failed.with_detail(detail, waiting_nodes=waiting)
     return failed.with_detail(f"{failed.message} ({HINT})") if may_be_closed else failed
 
 
