@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from click.testing import CliRunner
 from selenium import webdriver
+from selenium.common.exceptions import StaleElementReferenceException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import Select
 from twisted.trial import unittest
@@ -41,7 +43,15 @@ class DashboardCase(ClusterCase):
         self.wait_until(f"{name} contains {words}", lambda: all(word in self.text(name) for word in words))
 
     def click(self, selector: str) -> None:
-        self.browser.find_element(By.CSS_SELECTOR, selector).click()
+        """Click an element. The page may replace it between the search and the click, which then does not happen."""
+
+        def has_clicked() -> bool:
+            with contextlib.suppress(StaleElementReferenceException):
+                self.browser.find_element(By.CSS_SELECTOR, selector).click()
+                return True
+            return False
+
+        self.wait_until(f"{selector} is clicked", has_clicked)
 
     def console_errors(self) -> list[str]:
         """Return the browser console's messages, except for network errors caused by absent nodes."""

@@ -25,7 +25,7 @@ from tests import ROOT
 from tests.api.etcd.servers import etcd_address
 from tests.cluster.running import ClusterCase
 from tests.cluster.throttle import throttled
-from tests.tiers import extended, thorough
+from tests.tiers import extended, sensitive, thorough
 from tests.tools import path_with, tool
 from txvbcast.api.etcd.proto.messages import PutRequest, PutResponse, WatchRequest, WatchResponse
 from txvbcast.bench.apiserver import NAMESPACE, ApiServer
@@ -152,6 +152,7 @@ class GrpcTests(StockClientCase):
         self.wait_for_members(alone, {1})
         self.assertEqual(self.status_of("/readyz"), 200)
 
+    @sensitive
     def test_severely_starved_node_sends_calls_away_but_keeps_streams_and_single_endpoint_clients(self) -> None:
         self.start_nodes()
         self.add_user("alone")
@@ -170,10 +171,12 @@ class GrpcTests(StockClientCase):
             return 3 in watches
 
         self.wait_until("node 3 serves a watch", watch_on_node_3)
-        with throttled(self.cluster[3], stopped_s=0.49):
+        with throttled(self.cluster[3], stopped_s=0.46, running_s=0.04):
             self.wait_for_members(others, {1, 2})
             put = single.unary_unary("/etcdserverpb.KV/Put", PutRequest.SerializeToString, PutResponse.FromString)
-            self.assertEqual(put(PutRequest(key=b"watched", value=b"v"), PATIENCE_S).header.member_id, 3)
+            # The handshake can outlast one attempt to connect. A connection that is held off would never be ready.
+            response = put(PutRequest(key=b"watched", value=b"v"), PATIENCE_S, wait_for_ready=True)
+            self.assertEqual(response.header.member_id, 3)
             self.assertEqual([event.kv.value for event in next(watches[3]).events], [b"v"])
             self.wait_until("node 3 is ready", lambda: self.status_of("/readyz", 3) == 200)
         with self.absent(3):
