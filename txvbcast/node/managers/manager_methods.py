@@ -12,6 +12,7 @@ _REPLACED = {
     interfaces.IBatchResourceManager: {"prepare", "commit"},
     interfaces.ISlicedResourceManager: {"commit", "commit_many"},
     interfaces.IIncrementalResourceManager: {"snapshot", "restore"},
+    interfaces.IStreamingResourceManager: {"snapshot", "restore"},
 }
 
 
