@@ -30,6 +30,9 @@ class BackupNode(FakeNode):
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         return succeed(self.applied) if self._has_quorum else fail(NoQuorum("this node knows of no master"))
 
+    def is_ready(self) -> bool:
+        return True
+
     def begin(self, without_quorum: bool) -> FakeBackup:
         marked = msgspec.structs.replace(title(self.applied), without_quorum=without_quorum)
         return FakeBackup(pack(marked, (), pieces(1, self.applied)))

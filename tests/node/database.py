@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from zlib import crc32
 
 import attrs
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from txvbcast.interfaces import IDatabaseResourceManager, Tx
+from txvbcast.interfaces import IDatabaseResourceManager, IStreamingResourceManager, Tx
 
 
 @attrs.define
@@ -30,6 +31,7 @@ class Database:
     mistakes: list[str] = attrs.Factory(list)
     delay: Callable[[], Deferred[None] | None] = lambda: None
     status: Any = None
+    columns: str = "payload"
 
     def release(self, *methods: str) -> None:
         """Let the calls of these methods, by default all, continue."""
@@ -110,4 +112,60 @@ class Table:
 
     async def restore(self, state: bytes, seq: int) -> None:
         await self._work("restore", not self.prepared and not self._voting)
+        self.database.rows, self.database.position = state.split()[1:], (seq + 1, -1)
+
+
+class View:
+    """A fixed copy of the rows. Its calls can be held or fail, but overlap with those of the manager."""
+
+    def __init__(self, table: StreamingTable, rows: list[bytes]) -> None:
+        self._table, self._database, self.columns = table, table.database, table.database.columns
+        self._chunks = [b"rows", *(b" " + row for row in rows), b""]
+        table.views.append(self)
+
+    async def _work(self, method: str) -> None:
+        if method in self._database.held:
+            self._database.waiting.append((method, Deferred()))
+            await self._database.waiting[-1][1]
+        if method in self._database.failing:
+            raise OSError(f"{method} failed")
+
+    async def read(self) -> bytes:
+        if len(self._chunks) == 1:
+            await self._work("read")
+        return self._chunks.pop(0)
+
+    async def compute(self) -> int:
+        await self._work("compute")
+        return crc32(b"".join(self._chunks))
+
+    def close(self) -> None:
+        self._table.views.remove(self)
+
+
+@implementer(IStreamingResourceManager)
+class StreamingTable(Table):
+    """A :class:`Table` that streams. Holding ``read``, or making it fail, affects the end of a dump."""
+
+    snapshot = restore = None
+
+    def __init__(self, database: Database) -> None:
+        super().__init__(database)
+        self.views: list[View] = []
+
+    async def open_snapshot(self) -> View:
+        await self._work("snapshot")
+        return View(self, self.database.rows)
+
+    async def open_checksum(self) -> View:
+        await self._work("checksum")
+        return View(self, self.database.rows)
+
+    async def restore_stream(self, reader: Any, seq: int) -> None:
+        await reader.read()
+        await self._work("restore", not self.prepared and not self._voting and not self.views)
+        reader.rewind()
+        state = b""
+        while chunk := await reader.read():
+            state += chunk
         self.database.rows, self.database.position = state.split()[1:], (seq + 1, -1)

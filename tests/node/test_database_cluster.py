@@ -21,10 +21,10 @@ from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.elections.health import Concern
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node.apply.loop import SNAPSHOT_RETRY_S
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.database_check import ForeignDatabase
 from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.security.users import Users
 from txvbcast.sim.node import WatchedResourceManagers
 from txvbcast.store.memory import Disk
@@ -51,13 +51,17 @@ class WorldWithStores(Simulation):
 
 class DatabaseCase(unittest.SynchronousTestCase):
     config = ProtocolConfig(1, ())
+    table = Table
 
     def setUp(self, seed: int = 0) -> None:
-        self.databases = {k: Database(delay=partial(self.delay, k)) for k in (1, 2, 3)}
+        self.databases = {k: self.make_database(k) for k in (1, 2, 3)}
         self.random, self.numbers, self.delay_s = Random(seed), count(), 0.004
-        self.world: Any = WorldWithStores(lambda k: Table(self.databases[k]), seed, 3, self.config)
+        self.world: Any = WorldWithStores(lambda k: self.table(self.databases[k]), seed, 3, self.config)
         self.world.start()
         self.settle()
+
+    def make_database(self, node: int) -> Database:
+        return Database(delay=partial(self.delay, node))
 
     def delay(self, node: int) -> Deferred[None]:
         over: Deferred[None] = Deferred()
@@ -395,7 +399,7 @@ class SnapshotTests(DatabaseCase):
         status = self.driver(3).snapshotter.to_json
         self.assertIn("snapshot failed", status()["problem"])
         self.databases[3].failing.clear()
-        self.until(lambda: status()["made"], SNAPSHOT_RETRY_S + 1)
+        self.until(lambda: status()["seq"] == self.driver(3).applied, SNAPSHOT_RETRY_S + 1)
         self.assertIsNone(status()["problem"])
 
     def test_failed_start_and_foreign_database_stop_the_node(self) -> None:

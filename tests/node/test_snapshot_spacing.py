@@ -61,6 +61,13 @@ class RetryTests(DatabaseCase):
     config = ProtocolConfig(1, (), state_bytes=200_000)
     snapshot_s = other_calls_s = 0.0
 
+    def setUp(self):
+        super().setUp()
+        self.write(1)  # otherwise no further snapshot would call the databases
+        self.settle()
+        for database in self.databases.values():
+            database.calls.clear()
+
     def delay(self, node):
         over, is_snapshot = Deferred(), self.databases[node].calls[-1] == "snapshot"
         delay_s = self.snapshot_s if is_snapshot else self.other_calls_s

@@ -58,6 +58,12 @@ class BackupStreamSource(Protocol):
 class BackupProvider(Protocol):
     """Creates backups of a node.  See :class:`txvbcast.store.backups.Backups`."""
 
+    def is_ready(self) -> bool:
+        """Return whether a backup would be complete, or must wait for the node's first snapshot of a database.
+
+        :raises NoQuorum: that snapshot has failed.
+        """
+
     def begin(self, without_quorum: bool) -> BackupStreamSource:
         """Start a backup of everything that the node has applied.
 
@@ -80,6 +86,8 @@ class HttpLimits:
     :ivar backup_stall_s: a client that stops reading a backup for this long is disconnected, because an open backup
         takes disk space.
     :ivar backup_quorum_s: how long a backup waits for a quorum to confirm that the node is up to date.
+    :ivar backup_snapshot_s: how long it then waits for the first snapshot of a database. ``vbcast backup`` waits for
+        40 s in all.
     """
 
     payload_bytes_max: int = LimitsConfig().payload
@@ -92,6 +100,7 @@ class HttpLimits:
     backups_max: int = 4
     backup_stall_s: float = 60.0
     backup_quorum_s: float = 3.0
+    backup_snapshot_s: float = 30.0
 
     @property
     def body_bytes_max(self) -> int:

@@ -21,6 +21,9 @@ MANAGERS: Final = "resource_managers"
 #: The sections whose items :func:`compared_settings` lists one by one, as ``SECTION.NAME``.
 NAMED_SECTIONS: Final = (MANAGERS, "actions")
 
+#: The section under which members compare the digests of their databases' initial rows, which are no settings.
+INITIAL_ROWS: Final = "initial_rows"
+
 #: The keys that earlier releases reject in a section that they know. They are copied only if they are not the default.
 LATER_KEYS: Final = ("master.leave_when_starved",)
 

@@ -5,7 +5,7 @@ The checksums are exchanged and compared in :mod:`txvbcast.core.replication.chec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from twisted.internet.defer import Deferred, fail
@@ -15,15 +15,19 @@ from twisted.python.failure import Failure
 from txvbcast.core.base.inputs import Checksummed, Input
 from txvbcast.data_node import DataNode
 from txvbcast.errors import Aborted, Committed, SubmissionError
+from txvbcast.node.managers.database_checksums import DatabaseChecksums
+from txvbcast.node.managers.row_checksums import with_databases
 from txvbcast.runtime.clock import Clock, Timer
-from txvbcast.wire.labels import CHECK_MARKER
+from txvbcast.wire.labels import CHECK_DATABASES, CHECK_MARKER
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, SnapshotChecksum
-from txvbcast.wire.status import CorruptionCheckStatus
+from txvbcast.wire.status import RequestedCheckStatus
 
 log = Logger()
 
 #: The pause after each step of hashing, during which the node handles other work.
 PAUSE_S: Final = 0.001
+#: The interval at which a node that has hashed its memory checks whether its databases have finished.
+DATABASE_POLL_INTERVAL_S: Final = 0.05
 #: The next periodic check waits at least this multiple of the last hashing time, so that slower nodes can finish.
 REST_TIMES: Final = 4
 #: The next periodic check also waits at least this many heartbeat intervals, because heartbeats carry the checksums.
@@ -37,21 +41,30 @@ SUBMIT_S: Final = 5.0
 class CorruptionCheck:
     """Schedules and runs one node's corruption checks, in which all members compare checksums of their data.
 
+    :param unhashed: returns the names of the resource managers whose data the node cannot hash in memory.
     :param step: passes an input to the replica.
     :param failed: called with an error after which the node cannot continue.
     """
 
     def __init__(
-        self, host: DataNode, clock: Clock, step: Callable[[Input], None], failed: Callable[[BaseException], None]
+        self,
+        host: DataNode,
+        unhashed: Callable[[], Collection[str]],
+        clock: Clock,
+        step: Callable[[Input], None],
+        failed: Callable[[BaseException], None],
     ) -> None:
         self._host = host
+        self._unhashed = unhashed
+        self._databases = DatabaseChecksums({})
+        self._hashed: tuple[int, Collection[str]] = (0, ())  # the seq of this node's checksum, and its databases
         self._clock = clock
         self._step = step
         self._failed = failed
         self._schedule: Timer | None = None
         self._hashing: Timer | None = None
         self._polling: Timer | None = None
-        self._waiters: dict[Deferred[CorruptionCheckStatus], tuple[int, float]] = {}  # the marker's seq, and a deadline
+        self._waiters: dict[Deferred[RequestedCheckStatus], tuple[int, float]] = {}  # the marker's seq, and a deadline
         self._last_s = clock.seconds()
         self._took_s = 0.0
         self._stopped = False
@@ -84,7 +97,7 @@ class CorruptionCheck:
         config = self._host.config
         self._schedule_in(max(min(config.check_interval_s, RETRY_S), config.heartbeat.timeout_s))
         if self._host.view.master == config.node_id and self._hashing is None and not self._obstacle():
-            self._submit(SUBMIT_S).addErrback(self._on_not_started)
+            self._submit(b"", SUBMIT_S).addErrback(self._on_not_started)
 
     def _on_not_started(self, failure: Failure) -> None:
         failure.trap(SubmissionError)
@@ -95,11 +108,11 @@ class CorruptionCheck:
             return "this node is a witness and holds no data; use another node"
         return self._host.missing_level_reason(INTEGRITY_LEVEL)
 
-    def _submit(self, timeout_s: float) -> Deferred[Committed]:
-        return self._host.submit(CHECK_MARKER, b"", Mode.BROADCAST, timeout_s)
+    def _submit(self, payload: bytes, timeout_s: float) -> Deferred[Committed]:
+        return self._host.submit(CHECK_MARKER, payload, Mode.BROADCAST, timeout_s)
 
-    def run(self, timeout_s: float) -> Deferred[CorruptionCheckStatus]:
-        """Run a check now.
+    def run(self, timeout_s: float) -> Deferred[RequestedCheckStatus]:
+        """Run a check now. Unlike a periodic one, it also compares the databases that support that.
 
         :return: fires with the results once every normal member has reported, or with those so far after
             ``timeout_s``. Fails with a :class:`~txvbcast.errors.SubmissionError` if the check cannot be started.
@@ -108,19 +121,20 @@ class CorruptionCheck:
             return self._host.read_barrier(min(timeout_s, SUBMIT_S)).addCallback(lambda _: self._run(timeout_s))
         return self._run(timeout_s)
 
-    def _run(self, timeout_s: float) -> Deferred[CorruptionCheckStatus]:
+    def _run(self, timeout_s: float) -> Deferred[RequestedCheckStatus]:
         if obstacle := self._obstacle():
             return fail(Aborted(f"cannot run a corruption check: {obstacle}"))
         deadline_s = self._clock.seconds() + timeout_s
-        return self._submit(min(timeout_s, SUBMIT_S)).addCallback(lambda marker: self._wait(marker.seq, deadline_s))
+        submitted = self._submit(CHECK_DATABASES, min(timeout_s, SUBMIT_S))
+        return submitted.addCallback(lambda marker: self._wait(marker.seq, deadline_s))
 
-    def _wait(self, seq: int, deadline_s: float) -> Deferred[CorruptionCheckStatus]:
-        waiter: Deferred[CorruptionCheckStatus] = Deferred(self._forget)
+    def _wait(self, seq: int, deadline_s: float) -> Deferred[RequestedCheckStatus]:
+        waiter: Deferred[RequestedCheckStatus] = Deferred(self._forget)
         self._waiters[waiter] = seq, deadline_s
         self._poll()
         return waiter
 
-    def _forget(self, waiter: Deferred[CorruptionCheckStatus]) -> None:
+    def _forget(self, waiter: Deferred[RequestedCheckStatus]) -> None:
         del self._waiters[waiter]
 
     def _poll(self) -> None:
@@ -129,23 +143,26 @@ class CorruptionCheck:
             is_over = not report.pending or self._stopped or self._clock.seconds() >= deadline_s
             if is_over and waiter in self._waiters:  # an earlier callback may have cancelled it
                 self._forget(waiter)
-                waiter.callback(report.to_json())
+                hashed_seq, databases = self._hashed
+                compared = databases if hashed_seq == report.seq and report.has_one_layout else ()
+                waiter.callback({**report.to_json(), "not_compared": sorted(set(self._unhashed()) - set(compared))})
         _cancel(self._polling)
         if self._waiters:
             self._polling = self._clock.callLater(self._host.config.heartbeat.interval_s / 2, self._poll)
 
     # --- hashing ---
 
-    def begin(self, steps: Iterator[SnapshotChecksum | None]) -> None:
+    def begin(self, steps: Iterator[SnapshotChecksum | None], databases: DatabaseChecksums) -> None:
         """Start computing this node's checksum in the background, abandoning any unfinished computation."""
         self.abandon()
-        self._last_s = self._clock.seconds()
+        self._last_s, self._databases = self._clock.seconds(), databases
         self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps)
 
     def abandon(self) -> None:
         """Stop hashing. This node then has no result for the current check."""
         _cancel(self._hashing)
         self._hashing = None
+        self._databases.cancel()
 
     def _hash(self, steps: Iterator[SnapshotChecksum | None]) -> None:
         try:
@@ -156,11 +173,17 @@ class CorruptionCheck:
             return
         if checksum is None:
             self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps)
+        else:
+            self._finish(checksum)
+
+    def _finish(self, checksum: SnapshotChecksum) -> None:
+        if self._databases.is_pending:
+            self._hashing = self._clock.callLater(DATABASE_POLL_INTERVAL_S, self._finish, checksum)
             return
-        now_s = self._clock.seconds()
+        now_s, self._hashed = self._clock.seconds(), (checksum.seq, tuple(self._databases.results))
         self._hashing, self._took_s, self._last_s = None, now_s - self._last_s, now_s
         self.reschedule()
-        self._step(Checksummed(checksum))
+        self._step(Checksummed(with_databases(checksum, self._databases.results)))
 
 
 def _cancel(timer: Timer | None) -> None:

@@ -208,7 +208,14 @@ def make_node(
         is_absent=lambda node_id: driver.absences.is_announced(node_id),
         awaits_bootstrap=lambda: driver.view.awaits_bootstrap,
     )
-    network.share_settings(components.compared_settings())
+    databases = resource_managers.databases
+
+    def share_settings() -> None:
+        components.initial_rows = databases.initial_rows
+        network.share_settings(components.compared_settings())
+
+    share_settings()
+    databases.listeners.append(lambda: share_settings() if databases.initial_rows != components.initial_rows else None)
     config = components.config
     environment = NodeEnvironment(
         clock=components.clock,

@@ -13,8 +13,10 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.core.base.apply_progress import BACKLOG_BYTES_MAX
+from txvbcast.core.base.inputs import InitialRows
+from txvbcast.core.base.journal import BOOTSTRAP_SEQ
 from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
-from txvbcast.interfaces import IDatabaseResourceManager, Tx
+from txvbcast.interfaces import IDatabaseResourceManager, ISnapshotReader, ISnapshotView, IStreamingResourceManager, Tx
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -30,7 +32,13 @@ FAULT_S_MAX: Final = 4.0
 #: The interval at which a waiting call checks whether the fault has ended.
 POLL_INTERVAL_S: Final = 0.05
 
+#: The size of a streamed dump's chunks, and the probability that reading one fails.
+CHUNK_BYTES: Final = 500
+READ_FAILS: Final = 0.02
+
 Row = tuple[int, int, bytes]
+#: The row with which the bootstrap members' databases begin.
+INITIAL_ROW: Final = (0, 0, b"initial")
 
 
 @attrs.frozen
@@ -39,15 +47,19 @@ class DatabaseOptions:
 
     :ivar call_s: the longest time that a call takes without a fault.
     :ivar backlog_bytes: the limit on each node's backlog, or None for the production value.
+    :ivar streams: whether the managers stream their snapshots.
     """
 
     call_s: float
     backlog_bytes: int | None
+    streams: bool = False
 
     @classmethod
     def draw(cls, random: Random) -> DatabaseOptions:
         """Draw random options."""
-        return cls(random.choice([0.001, 0.01, 0.05]), random.choice([None, None, 5_000, 50_000]))
+        return cls(
+            random.choice([0.001, 0.01, 0.05]), random.choice([None, None, 5_000, 50_000]), random.random() < 0.5
+        )
 
 
 @attrs.define(eq=False)
@@ -56,11 +68,13 @@ class SimDatabase:
 
     :ivar rows: the seq, index and payload of each committed transaction.
     :ivar fault: ``hang``, ``outage`` or an empty string. A manager reports only an outage.
+    :ivar is_flaky: whether streams fail now and then.
     """
 
     disk: Disk
     rows: list[Row] = attrs.Factory(list)
     fault: str = ""
+    is_flaky: bool = True
 
 
 @implementer(IDatabaseResourceManager)
@@ -103,7 +117,7 @@ class Ledger:
         """Wait for the database, which may hold only a part of its last entry."""
         await self._work("start")
         self._status, rows = database_status, self.database.rows
-        self.applied_seq = rows[-1][0] - 1 if rows else 0
+        self.applied_seq = max(0, rows[-1][0] - 1) if rows else 0
 
     def stop(self) -> None:
         """Do nothing."""
@@ -136,6 +150,59 @@ class Ledger:
         self.database.rows = msgspec.msgpack.decode(state, type=list[Row])
 
 
+@implementer(ISnapshotView)
+@attrs.define(eq=False)
+class LedgerView:
+    """A dump whose chunks are slow, and sometimes fail."""
+
+    ledger: StreamingLedger
+    rest: bytes
+
+    async def read(self) -> bytes:
+        """Return the next chunk."""
+        await self.ledger.read_chunk()
+        chunk, self.rest = self.rest[:CHUNK_BYTES], self.rest[CHUNK_BYTES:]
+        return chunk
+
+    def close(self) -> None:
+        """Release the view."""
+        self.ledger.views.remove(self)
+
+
+@implementer(IStreamingResourceManager)
+class StreamingLedger(Ledger):
+    """A :class:`Ledger` that streams its snapshots.
+
+    :ivar views: the open views.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.views: list[LedgerView] = []
+
+    async def open_snapshot(self) -> LedgerView:
+        """Fix a view of the rows."""
+        if self.views:
+            self._node.recorder.wrong("open_snapshot while a view is open")
+        self.views.append(LedgerView(self, await self.snapshot()))
+        return self.views[-1]
+
+    async def read_chunk(self) -> None:
+        """Wait for a chunk of a view, or raise OSError."""
+        await self._sleep(self._random.random() * self._call_s)
+        if self.database.fault or (self.database.is_flaky and self._random.random() < READ_FAILS):
+            raise OSError("the connection was lost")
+
+    async def restore_stream(self, reader: ISnapshotReader, seq: int) -> None:
+        """Replace the rows."""
+        if self.views:
+            self._node.recorder.wrong("restore_stream while a view is open")
+        state = b""
+        while chunk := await reader.read():
+            state += chunk
+        await self.restore(state, seq)
+
+
 class Databases(Watcher):
     """A watcher that gives each node a :class:`Ledger`, writes to it, and injects faults into the databases.
 
@@ -157,7 +224,7 @@ class Databases(Watcher):
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
         others = world.further_managers
-        world.further_managers = lambda: [*others(), Ledger()]
+        world.further_managers = lambda: [*others(), StreamingLedger() if self._options.streams else Ledger()]
         world.clock.post(1.0, self._write)
         world.clock.post(1.0, self._inject)
 
@@ -167,16 +234,27 @@ class Databases(Watcher):
             return
         database = self._databases.get(node.node_id)
         if database is None or database.disk is not node.disk:
-            database = self._databases[node.node_id] = SimDatabase(node.disk)
+            database = self._databases[node.node_id] = SimDatabase(node.disk, self._first_rows(node))
+            database.is_flaky = not self._is_stopped
         self._ledgers[node.node_id] = ledger
         ledger.attach(node, database, self._random, self._options.call_s)
         if self._options.backlog_bytes is not None and not self._is_stopped:
             node.driver.view.apply_progress.bytes_max = self._options.backlog_bytes
 
+    def _first_rows(self, node: SimNode) -> list[Row]:
+        """Return the rows of a new disk's database: none, if the node is certain to receive them.
+
+        It is not if it has a log already, or may get one from a witness or before a snapshot exists.
+        """
+        others = [each for each in self.world.nodes.values() if each is not node]
+        is_saved = others and all(each.driver.snapshotter.initial_rows is InitialRows.SAVED for each in others)
+        return [] if is_saved and not node.assembled.environment.stored.last_seq else [INITIAL_ROW]
+
     def stop_faults(self) -> None:
         """Stop the client, end the faults, and lift the shortened limit."""
         self._is_stopped = True
-        for node_id in self._databases:
+        for node_id, database in self._databases.items():
+            database.is_flaky = False
             self._set_fault(node_id, "")
         for node in self.world.alive:
             node.driver.view.apply_progress.bytes_max = BACKLOG_BYTES_MAX
@@ -217,7 +295,7 @@ class Databases(Watcher):
             rows, seq = self._databases[node_id].rows, node.driver.applied
             if rows != longest[: len(rows)]:
                 raise Violation(f"invariant 59: the database of node {node_id} differs from another one")
-            if len(rows) < len(longest) and longest[len(rows)][0] <= seq:
+            if len(rows) < len(longest) and max(longest[len(rows)][0], BOOTSTRAP_SEQ + 1) <= seq:
                 lacking = longest[len(rows)]
                 raise Violation(f"invariant 59: node {node_id} has applied seq {seq}, but its database lacks {lacking}")
 

@@ -22,6 +22,8 @@ NOBODY = ""
 #: The pseudo resource manager that starts a corruption check. A transaction addressed to it changes nothing, but makes
 #: every node checksum its data after that log entry.
 CHECK_MARKER = "(corruption check)"
+#: The payload of such a transaction if the check is also to compare databases. Versions up to 0.7.0 ignore it.
+CHECK_DATABASES = b"databases"
 #: A resource manager's **internal name** is this prefix followed by its name. The ports reject internal names, so a
 #: manager that receives a transaction under its internal name knows that a node created it.
 INTERNAL_PREFIX = "(internal)"

@@ -53,6 +53,9 @@ class BackupTests(HttpCase):
         self.chunks: Iterable[bytes | Exception] = [b"one", b"two"]
         self.begun: list[FakeBackup] = []
 
+    def is_ready(self) -> bool:
+        return True
+
     def begin(self, without_quorum: bool) -> FakeBackup:
         self.without_quorum = without_quorum
         self.begun.append(FakeBackup(self.chunks))

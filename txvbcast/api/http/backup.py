@@ -6,6 +6,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IPushProducer, IReactorTime
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.server import Request
@@ -23,6 +24,9 @@ from txvbcast.security.requirements import OPERATE
 from txvbcast.wire.key_range import EVERYTHING
 
 _log = Logger()
+
+#: The interval at which a waiting backup checks for the node's first snapshot of a database.
+POLL_INTERVAL_S = 0.05
 
 
 @implementer(IPushProducer)
@@ -134,6 +138,13 @@ class BackupRequests:
         for stream in tuple(self._streams):
             stream.close()
 
+    async def _wait_until_ready(self, backups: BackupProvider) -> None:
+        deadline_s = self._clock.seconds() + self._limits.backup_snapshot_s
+        while not backups.is_ready():
+            if self._clock.seconds() >= deadline_s:
+                raise NoQuorum("this node is still taking its first snapshot of a database; try again later")
+            await deferLater(self._clock, POLL_INTERVAL_S)
+
     @route("GET", "/v1/backup", OPERATE)
     async def back_up(self, request: Request) -> bytes | None:
         """Stream a backup of everything that this node has applied."""
@@ -146,6 +157,8 @@ class BackupRequests:
             without_quorum = True
         else:
             without_quorum = False
+        if self._node.applied and not self._backups.is_ready() and request.method != b"HEAD":
+            await self._wait_until_ready(self._backups)
         recheck(request)
         if not self._node.applied:
             raise Problem(

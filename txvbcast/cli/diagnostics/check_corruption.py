@@ -37,6 +37,9 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
 
     A node whose data differs from the majority's stops. Exits with 0 if all nodes agree, with 1 if some differ, and
     with 4 if no difference was found but not every node could be compared.
+
+    The databases of txvbcast.sql managers are compared too, and a difference there stops no node. Resource managers
+    that could not be compared are named on stderr, and do not change the result.
     """
     query = {"timeout_ms": str(round(timeout * 1000))}
     response = session.nodes.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
@@ -47,6 +50,8 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
     session.emit(
         response.to_json(), "\n".join([*lines, f"check at seq {response.field('seq', int)}: {printable(result)}"])
     )
+    if (names := response.to_json().get("not_compared")) and isinstance(names, list) and not session.json:
+        click.echo(printable(f"resource managers that were not compared: {', '.join(map(str, names))}"), err=True)
     return _EXITS.get(result, ExitCode.UNKNOWN)
 
 

@@ -119,10 +119,12 @@ class TakeSnapshot(msgspec.Struct, frozen=True):
 
     :ivar overdue_after: the seq of the latest snapshot, if the log has grown so much since then that the node must not
         skip this one to save time.
+    :ivar is_repair: whether the snapshot is to replace corrupt log entries.
     """
 
     prefix: CompactedPrefix
     overdue_after: int | None = None
+    is_repair: bool = False
 
 
 class ReadSnapshot(msgspec.Struct, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from typing import Union
 
@@ -254,6 +255,26 @@ class SnapshotWanted(msgspec.Struct, frozen=True):
     """The node needs a new snapshot, because the one on its disk is corrupt or is to be rewritten."""
 
 
+class InitialRows(enum.Enum):
+    """Whether a node's snapshot has the rows with which its databases began, and which no log entry has."""
+
+    #: The node has no database, or no prospect of a snapshot.
+    NONE = "none"
+    #: The node's snapshot lacks a database.
+    UNSAVED = "unsaved"
+    SAVED = "saved"
+
+
+class InitialRowsChanged(msgspec.Struct, frozen=True):
+    """The state of a node with databases, at its start and whenever its snapshot has changed or failed.
+
+    :ivar snapshot_after: asks for one snapshot, as soon as an entry after this seq is dispatched.
+    """
+
+    state: InitialRows
+    snapshot_after: int | None = None
+
+
 class SnapshotUnreadable(msgspec.Struct, frozen=True):
     """The response to a ``ReadSnapshot`` effect if the snapshot is corrupt."""
 
@@ -477,7 +498,7 @@ class StopRequested(msgspec.Struct, frozen=True):
 Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
-    SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
+    SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt, InitialRowsChanged,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
     Arriving, Delivered, ApplyProgressed,

@@ -22,6 +22,7 @@ from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import Effect, Install, Persist, Send
 from txvbcast.core.base.hash_chain import Chain
+from txvbcast.core.base.inputs import InitialRows
 from txvbcast.core.base.membership_table import Member, MembershipTable, is_same_disk, with_members, with_standing
 from txvbcast.core.base.signals import IncarnationKept, Signal, SnapshotInstalled, TermContinues
 from txvbcast.errors import LocalProtocolError
@@ -36,6 +37,8 @@ EPOCH_ENDS = 4
 #: When a member gets a new disk, its incarnation number jumps to the next multiple of 2**INCARNATION_BITS. Restarts
 #: with the previous disk can never count that high.
 INCARNATION_BITS = 32
+#: The seq of a cluster's first bootstrap entry. A member with an empty log may get it from START, without a fetch.
+BOOTSTRAP_SEQ = 1
 #: The log stops growing while this many writes, or entries of this size, are waiting for the disk. A disk that hangs
 #: must not exhaust the memory. The values are rough choices, meant to be far above the backlog of a working disk.
 WRITES_MAX = 8192
@@ -137,6 +140,7 @@ class Journal:
     :ivar progress: how far the node's resource managers lag behind that seq.
     :ivar begin: entries up to this seq have been compacted.
     :ivar snapshot_seq: the last entry that the snapshot on disk covers; 0 without a snapshot.
+    :ivar initial_rows: whether that snapshot has the node's databases.
     :ivar marks: the compaction points, in ascending order.
     """
 
@@ -152,6 +156,7 @@ class Journal:
         self.progress = ApplyProgress()
         self.begin = stored.begin
         self.snapshot_seq = 0
+        self.initial_rows = InitialRows.NONE
         self.marks: deque[CompactionPoint] = deque()
         self.chain = Chain()
         self._first = 0  # the seq of the first element of ``_bytes``

@@ -26,9 +26,10 @@ from txvbcast.core.base.compacted_prefix import SnapshotInfo
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import ConfirmDelivery, ReadLog, ReadSnapshot, ReceiveSnapshotChunk, Send
-from txvbcast.core.base.inputs import SnapshotChunkStored, SnapshotRead
+from txvbcast.core.base.inputs import InitialRows, SnapshotChunkStored, SnapshotRead
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.base.signals import Advanced
+from txvbcast.core.queue.new_disks import must_wait, needs_snapshot
 from txvbcast.core.queue.streams import (
     IN_FLIGHT_BYTES_MAX,
     Offer,
@@ -332,8 +333,8 @@ class FetchServer:
             self._pin(peer, fetch.first - 1)  # responses that are in flight may be lost with their link
         if self._refuse(peer, fetch):
             self.context.reach(CoverageProbe.FETCH_REFUSED)
-        elif self._cancelled_reads >= CANCELLED_READS_MAX:
-            return
+        elif self._cancelled_reads >= CANCELLED_READS_MAX or must_wait(self.context, self.journal, peer, fetch):
+            return  # the peer asks again
         elif self._is_being_read(peer, fetch):
             self._send_from_memory(peer, fetch)
         elif fetch.window_bytes and self.may_stream:
@@ -445,7 +446,7 @@ class FetchServer:
             self.context.out.append(ReadSnapshot(self._token, offer.name, 0, chunk_bytes))
         elif isinstance(fetch, FetchSnapshot):
             self.context.out.append(ReadSnapshot(self._token, fetch.name, fetch.offset, chunk_bytes))
-        elif fetch.first <= self.journal.begin:
+        elif fetch.first <= self.journal.begin or needs_snapshot(self.context, self.journal, peer, fetch):
             self.context.reach(CoverageProbe.SNAPSHOT_SENT)
             self.context.out.append(ReadSnapshot(self._token, "", 0, chunk_bytes))
         else:
@@ -534,7 +535,10 @@ class FetchServer:
 
     def _refuse(self, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
         journal = self.journal
-        is_there = fetch.first <= min(fetch.last, journal.tail) if isinstance(fetch, Fetch) else journal.begin > 0
+        if isinstance(fetch, Fetch):
+            is_there = fetch.first <= min(fetch.last, journal.tail)
+        else:
+            is_there = journal.begin > 0 or journal.initial_rows is InitialRows.SAVED
         if fetch.log_epoch == journal.log_epoch and fetch.epoch == journal.promised and is_there:
             return False
         reason = (

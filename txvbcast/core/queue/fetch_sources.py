@@ -5,7 +5,8 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.core.base.context import ReplicaContext
-from txvbcast.core.base.inputs import SnapshotChunkStored
+from txvbcast.core.base.inputs import InitialRows, SnapshotChunkStored
+from txvbcast.core.base.journal import BOOTSTRAP_SEQ, Journal
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES, Transfer
 from txvbcast.errors import StoreError
 from txvbcast.wire.messages import Lag
@@ -36,12 +37,21 @@ class FetchSources:
     """
 
     context: ReplicaContext
+    journal: Journal
     lags: tuple[Lag, ...] | None = None
     avoided: set[int] = attrs.field(factory=set)
     unusable: set[int] = attrs.field(factory=set)
     latest: int = 0
     was_master: bool = False
     spent_s: float = 0.0
+
+    @property
+    def unsuitable(self) -> set[int]:
+        """The members that may be witnesses, if this node may need initial rows, which a witness may lack."""
+        if self.journal.initial_rows is InitialRows.NONE or self.journal.tail > BOOTSTRAP_SEQ:
+            return set()
+        links = self.context.links
+        return {k for k in (*links, *self.context.others) if k not in links or links[k].witness}
 
     def choose(self, master: int, missing: int) -> int:
         """Return the member from which to fetch ``missing`` entries: for many, a follower that is current.
@@ -50,7 +60,7 @@ class FetchSources:
         """
         if missing <= SPARED_ENTRIES and master not in self.avoided:
             return master
-        links, excluded = self.context.links, self.avoided | {master}
+        links, excluded = self.context.links, self.avoided | self.unsuitable | {master}
         behind = {lag.node_id for lag in self.lags or () if lag.entries is None or lag.entries > SPARED_ENTRIES}
         if master in self.avoided:
             return max(links.keys() - excluded, key=lambda k: (k not in behind, k), default=master)

@@ -47,12 +47,14 @@ class CheckReport:
 
     :ivar pending: whether a normal member has yet to send its checksum.
     :ivar enforced: the members' verdicts if the tables that stop no node are left out.
+    :ivar has_one_layout: whether all checksums cover the same tables and databases, with the same columns.
     """
 
     seq: int
     members: tuple[MemberResult, ...]
     pending: bool
     enforced: frozenset[Verdict]
+    has_one_layout: bool = True
 
     @classmethod
     def of(cls, seq: int, members: Collection[int], sums: Mapping[int, SnapshotChecksum], pending: bool) -> CheckReport:
@@ -71,7 +73,8 @@ class CheckReport:
                 verdict = Verdict.OK
             return MemberResult(node, own.checksum, verdict)
 
-        return cls(seq, tuple(map(result, members)), pending, frozenset(enforced.values()))
+        has_one_layout = len({each.complete.place for each in sums.values()}) < 2
+        return cls(seq, tuple(map(result, members)), pending, frozenset(enforced.values()), has_one_layout)
 
     @property
     def verdict(self) -> Verdict:
@@ -99,9 +102,9 @@ class CheckReport:
         if Verdict.UNDECIDED in self.enforced:
             why = "there is no majority"
         elif Verdict.NOT_COMPARABLE in self.enforced:
-            why = "it may be confined to tables that do not provide IScannableRows"
+            why = "it may be confined to databases, or to tables that do not provide IScannableRows"
         else:
-            why = "it is confined to tables that do not provide IScannableRows"
+            why = "it is confined to databases, or to tables that do not provide IScannableRows"
         return nodes and f"{found} different data on {nodes}; {why}, so all keep running"
 
     def to_json(self) -> CorruptionCheckStatus:

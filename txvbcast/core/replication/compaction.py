@@ -11,7 +11,8 @@ from txvbcast.core.base.compacted_prefix import CompactionPoint
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import TakeSnapshot
-from txvbcast.core.base.journal import Journal
+from txvbcast.core.base.inputs import InitialRowsChanged
+from txvbcast.core.base.journal import BOOTSTRAP_SEQ, Journal
 from txvbcast.core.queue.catchup import FetchServer
 from txvbcast.core.replication.follower import Follower
 from txvbcast.core.replication.witness_snapshot import WitnessSnapshots
@@ -31,11 +32,17 @@ OVERDUE_TIMES = 16
 ROW_BYTES = 256
 
 
+def log_bytes(seq: int, payload_bytes: int) -> int:
+    """Return the size of the log up to ``seq`` as it counts towards snapshots, given the size of its payloads."""
+    return payload_bytes + ENTRY_BYTES * seq
+
+
 @attrs.define(eq=False)
 class Compaction:
     """The snapshot and compaction policy of one node.
 
     :ivar passed: how many multiples of ``state_bytes`` had been applied when the last snapshot was taken.
+    :ivar wanted_after: a seq after which the node wants a snapshot at once, because its latest one lacks a database.
     """
 
     context: ReplicaContext
@@ -45,6 +52,7 @@ class Compaction:
     server: FetchServer
     witness_snapshots: WitnessSnapshots
     passed: int = 0
+    wanted_after: int | None = None
 
     def on_loaded(self) -> None:
         """Record that the log now continues from a snapshot on disk."""
@@ -55,6 +63,20 @@ class Compaction:
         """Take a snapshot if one became due while the stored log was replayed."""
         if self.journal.is_bootstrapped:
             self.on_dispatched()
+        self.take_wanted()
+
+    def on_initial_rows(self, event: InitialRowsChanged) -> None:
+        """Record whether the node's snapshot has its databases, and whether it asks for one that does."""
+        self.journal.initial_rows, self.wanted_after = event.state, event.snapshot_after
+        self.take_wanted()
+
+    def take_wanted(self) -> None:
+        """Request the snapshot of :attr:`wanted_after`, if that is possible now."""
+        if self.wanted_after is None or not (self.context.started and self.journal.is_bootstrapped):
+            return
+        if self.journal.dispatched > max(self.wanted_after, BOOTSTRAP_SEQ):
+            self.wanted_after = None
+            self._take_snapshot()
 
     def on_dispatched(self) -> None:
         """Request a snapshot if enough of the log has been applied since the last snapshot."""
@@ -76,8 +98,7 @@ class Compaction:
 
     @property
     def _times(self) -> int:
-        size = self.journal.payload_bytes + ENTRY_BYTES * self.journal.dispatched
-        return size // self.context.config.state_bytes
+        return log_bytes(self.journal.dispatched, self.journal.payload_bytes) // self.context.config.state_bytes
 
     @property
     def _overdue_after(self) -> int | None:
@@ -85,7 +106,7 @@ class Compaction:
         missed = next((mark for mark in journal.marks if mark.seq > journal.snapshot_seq), None)
         if missed is None:
             return None
-        times = 1 + self._times - (missed.payload_bytes + ENTRY_BYTES * missed.seq) // config.state_bytes
+        times = 1 + self._times - log_bytes(missed.seq, missed.payload_bytes) // config.state_bytes
         is_overdue = times >= OVERDUE_TIMES or times * config.state_bytes >= config.queue.max_bytes
         return journal.snapshot_seq if is_overdue else None
 

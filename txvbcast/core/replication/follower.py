@@ -94,7 +94,7 @@ class Follower:
     delivered_s: float = -inf
     proposed: dict[int, tuple[FlightId, float]] = attrs.field(factory=dict)
     arriving: tuple[int, float] = (0, -inf)
-    sources: FetchSources = attrs.Factory(lambda self: FetchSources(self.context), takes_self=True)
+    sources: FetchSources = attrs.Factory(lambda self: FetchSources(self.context, self.journal), takes_self=True)
     interrupted: Transfer | None = None
     transit: TransitTimer = attrs.Factory(lambda self: TransitTimer(self.context), takes_self=True)
 
@@ -310,7 +310,7 @@ class Follower:
             self._ask(transfer, transfer.source)
             return
         self._untie(transfer)
-        others = sorted(self.context.links.keys() - {self.master} - self.sources.unusable)
+        others = sorted(self.context.links.keys() - {self.master} - self.sources.unusable - self.sources.unsuitable)
         turn, in_turn_s = divmod(transfer.silent_s, OTHER_SOURCE_TIMEOUTS * heartbeat.timeout_s)
         if others and turn and in_turn_s < waited_s and not transfer.name:
             self._ask(transfer, others[int(turn) % len(others)])  # the master's disk may hang

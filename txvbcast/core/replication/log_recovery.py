@@ -59,7 +59,7 @@ class LogRecovery:
             self.on_snapshot_impossible()
         elif journal.dispatched > journal.begin and context.now_s - self.asked_s >= context.config.heartbeat.timeout_s:
             self.asked_s = context.now_s  # the request is ignored while another snapshot is being written
-            context.out.append(TakeSnapshot(journal.prefix()))
+            context.out.append(TakeSnapshot(journal.prefix(), is_repair=True))
 
     def on_snapshot_impossible(self) -> None:
         """Stop for a repair from the other members, but only if they hold the corrupt entries and are a quorum."""

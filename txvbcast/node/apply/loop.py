@@ -7,25 +7,22 @@ timer. The effects that depend on it wait in the :class:`~txvbcast.node.apply.ba
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
 
-from txvbcast.core.base import effects, inputs
-from txvbcast.core.base.inputs import Input
+from txvbcast.core.base import effects
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.apply.backlog import ApplyBacklog, Restoration
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.database_checksums import DatabaseChecksums
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.steps import Steps, begin
-
-#: The delay after which a failed snapshot is repeated, even if the log does not grow.
-SNAPSHOT_RETRY_S: Final = 30.0
 
 Handlers = Mapping[type, Callable[[Any], None]]
 
@@ -46,7 +43,6 @@ class ApplyLoop:
     """The resource managers' progress through the log of one node.
 
     :param other_handlers: the handlers of the effects that this class does not execute itself.
-    :param step: passes an input to the replica.
     :param work_off: calls a function that executes effects outside a step of the replica.
     :ivar handlers: the function that executes each type of effect.
     :ivar backlog: the managers' position, and the work that waits for them.
@@ -58,19 +54,16 @@ class ApplyLoop:
         other_handlers: Handlers,
         check: CorruptionCheck,
         clock: Clock,
-        step: Callable[[Input], None],
         work_off: Callable[[Callable[[], None]], None],
     ) -> None:
         self._host = host
         self._check = check
         self._clock = clock
-        self._step = step
         self._work_off = work_off
         self._managers = host.resource_managers
         self.handlers: Handlers = {**other_handlers, effects.Apply: self._apply, effects.TakeSnapshot: self._snapshot}
         self.backlog = ApplyBacklog(self.handlers, self._managers.databases.is_awaited, host.view.apply_progress)
         self._slice_timer: Timer | None = None  # set from the beginning of a backlog until a slice has ended it
-        self._snapshot_retry: Timer | None = None
         self._is_started = False
         self._awaits_database = False
         self._drained: Deferred[None] | None = None
@@ -79,13 +72,12 @@ class ApplyLoop:
         """Start following the managers with a database, and begin to restore them from ``snapshot``."""
         self._is_started = True
         self._managers.databases.listeners.append(self._on_database_change)
-        if snapshot is not None and (rest := begin(self._managers.restore_databases(snapshot))):
+        if snapshot is not None and (rest := begin(self._host.snapshotter.restore_databases(snapshot))):
             self._begin_backlog(0, 0, rest)
 
     def halt(self) -> None:
         """Discard the backlog, and begin no further call of the databases that this loop has used."""
         _cancel(self._slice_timer)
-        _cancel(self._snapshot_retry)
         self._slice_timer = None
         self.backlog.abandon()
         if self._is_started:
@@ -130,7 +122,9 @@ class ApplyLoop:
             return
         host.node_metrics.performed += len(flight.items)
         if result.starts_check:
-            self._check.begin(self._managers.checksum(effect.entry.seq))
+            seq = effect.entry.seq
+            databases = self._managers.checksum_databases(seq) if result.checks_databases else DatabaseChecksums({})
+            self._check.begin(self._managers.checksum(seq), databases)
         if host.view.is_own(flight.id):
             host.submissions.keep_results(flight.id, result)
 
@@ -151,14 +145,8 @@ class ApplyLoop:
         yield from steps
 
     def _snapshot(self, effect: effects.TakeSnapshot) -> None:
-        if rest := begin(self._snapshot_steps(effect)):
+        if rest := begin(self._host.snapshotter.take_in_steps(effect.prefix, effect.overdue_after, effect.is_repair)):
             self._begin_backlog(effect.prefix.seq, effect.prefix.seq, rest)
-
-    def _snapshot_steps(self, effect: effects.TakeSnapshot) -> Steps[None]:
-        yield from self._host.snapshotter.take_in_steps(effect.prefix, effect.overdue_after)
-        _cancel(self._snapshot_retry)
-        if self._managers.snapshot_problem and not self._host.halted:
-            self._snapshot_retry = self._clock.callLater(SNAPSHOT_RETRY_S, self._step, inputs.SnapshotWanted())
 
     # --- the backlog -----------------------------------------------------------------------
 

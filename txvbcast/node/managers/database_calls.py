@@ -14,7 +14,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.errors import StoreError
-from txvbcast.interfaces import IDatabaseStatus, Refused, Tx
+from txvbcast.interfaces import IDatabaseContext, IStreamingResourceManager, Refused, Tx
+from txvbcast.node.managers.database_views import DatabaseView
 from txvbcast.wire.status import SLOW_CALL_MS, DatabaseStatus
 
 log = Logger("txvbcast.node.database_calls")
@@ -26,6 +27,11 @@ CALLS_MAX: Final = 100_000
 BRIEF_OUTAGE_POLLS: Final = 4
 #: The shortest interval between two warnings of a slow call.
 LOG_INTERVAL_S: Final = 300.0
+
+_OPENING: Final = ("open_snapshot", "open_checksum")
+_RESTORING: Final = ("restore", "restore_stream")
+#: The calls that fail during an outage, instead of waiting for its end.
+_DECLINED: Final = ("prepare", "snapshot", *_OPENING)
 
 
 @attrs.define(eq=False)
@@ -43,7 +49,7 @@ class _Call:
     pending_s: float = 0.0
 
 
-@implementer(IDatabaseStatus)
+@implementer(IDatabaseContext)
 class DatabaseCalls:
     """The queued and pending calls of one :class:`~txvbcast.interfaces.IDatabaseResourceManager`.
 
@@ -51,11 +57,18 @@ class DatabaseCalls:
 
     :param on_change: called when a call has ended, or the manager has reported a change.
     :ivar outage: why the database is unavailable, or an empty string.
+    :ivar changes: the number of calls that may have changed the database.
+    :ivar initial_rows: the manager's optional digest of its cluster's initial rows. It is empty while the database is
+        new, because a restore may be about to replace it.
     """
 
     def __init__(self, manager: Any, on_change: Callable[[], None]) -> None:
         self.manager = manager
+        self.cluster_id, self.node_id = "", 0
         self.outage = ""
+        self.changes = 0
+        self.initial_rows = ""
+        self._views: list[DatabaseView] = []
         self._outage_polls = 0
         self._next_warning_s = -math.inf
         self._on_change = on_change
@@ -73,8 +86,8 @@ class DatabaseCalls:
             return
         self.outage = f"the database of resource manager {self.manager.name} is unavailable: {reason}"
         log.warn("{outage}", outage=self.outage)
-        declined = [call for call in self._queue if call.method in ("prepare", "snapshot")]
-        self._queue = deque(call for call in self._queue if call.method not in ("prepare", "snapshot"))
+        declined = [call for call in self._queue if call.method in _DECLINED]
+        self._queue = deque(call for call in self._queue if call.method not in _DECLINED)
         for call in declined:
             self._decline(call, self.outage)
         self._on_change()
@@ -147,9 +160,12 @@ class DatabaseCalls:
         return all(self.outage and call is self._exclusive for call in self._pending)
 
     def call(self, method: str, *arguments: object) -> Deferred[Any]:
-        """Call a method after the earlier calls. The result never fires once the node has halted."""
+        """Call a method after the earlier calls. The result never fires once the node has halted.
+
+        A view is returned as a :class:`DatabaseView`, which a restore or a halt closes.
+        """
         call = _Call(method, arguments)
-        if self.outage and method in ("prepare", "snapshot"):
+        if self.outage and method in _DECLINED:
             self._decline(call, self.outage)
         elif method == "prepare" and len(self._queue) + len(self._pending) >= CALLS_MAX:
             self._decline(call, f"resource manager {self.manager.name} has too many pending calls")
@@ -175,16 +191,38 @@ class DatabaseCalls:
         self._is_advancing = False
 
     def _invoke(self, call: _Call) -> Any:
+        if call.method in _RESTORING:
+            self._close_views()
+        self.changes += call.method == "commit" or call.method in _RESTORING
         return getattr(self.manager, call.method)(*call.arguments)
+
+    def _close_views(self) -> None:
+        while self._views:
+            self._views[0].close()
 
     def _on_ended(self, result: object, call: _Call) -> None:
         del self._pending[call]
         if call is self._exclusive:
             self._exclusive = None
-        if not self._is_halted:
+        if call.method != "prepare" and not isinstance(result, Failure):
+            result = self._on_succeeded(call.method, result)
+        if self._is_halted:
+            self._close_views()
+        else:
             self._deliver(call, result)
         self._advance()
         self._on_change()
+
+    def _on_succeeded(self, method: str, result: object) -> object:
+        if method in ("open_snapshot", "restore_stream") or (method == "start" and self._has_position):
+            self.initial_rows = str(getattr(self.manager, "initial_rows", None) or "")
+        if method in _OPENING:
+            self._views.append(result := DatabaseView(self.manager.name, result, self._views.remove))
+        return result
+
+    @property
+    def _has_position(self) -> bool:
+        return IStreamingResourceManager.providedBy(self.manager) and bool(getattr(self.manager, "applied_seq", 0))
 
     def _deliver(self, call: _Call, result: object) -> None:
         call.result.callback(result)  # first, so that the abort of a late yes is queued before a commit can begin
@@ -196,9 +234,10 @@ class DatabaseCalls:
                 self._decided.discard(flight)
 
     def halt(self) -> None:
-        """Begin no further call, and ignore the results of the pending ones."""
+        """Begin no further call, ignore the results of the pending ones, and close the views."""
         self._is_halted = True
         self._queue.clear()
+        self._close_views()
 
     def cancel(self) -> None:
         """Cancel the pending calls."""

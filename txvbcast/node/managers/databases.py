@@ -63,6 +63,11 @@ class Databases:
         return next((each.outage for each in self.calls.values() if each.outage), "")
 
     @property
+    def initial_rows(self) -> dict[str, str]:
+        """The known digests of the rows with which the databases began, by the name of the manager."""
+        return {name: each.initial_rows for name, each in self.calls.items() if each.initial_rows}
+
+    @property
     def is_idle(self) -> bool:
         """Whether no call is pending."""
         return all(each.is_idle for each in self.calls.values())
@@ -95,13 +100,14 @@ class Databases:
 
     # --- lifecycle ---
 
-    async def start(self) -> None:
+    async def start(self, cluster_id: str, node_id: int) -> None:
         """Start the managers one after another. This never ends if the node halts meanwhile.
 
         :raises StoreError: a manager has failed to start.
         """
         for name, each in self.calls.items():
             self._started.append(each)
+            each.cluster_id, each.node_id = cluster_id, node_id
             try:
                 await each.call("start", each)
             except Exception as error:

@@ -239,6 +239,16 @@ def _combined(
     yield SnapshotChecksum(0, seq, layout, _digest(totals[name] for name in totals if name not in unenforced), complete)
 
 
+def with_databases(checksum: SnapshotChecksum, databases: Mapping[str, tuple[str, int]]) -> SnapshotChecksum:
+    """Add the columns and checksums of databases to the part of ``checksum`` whose difference stops no node."""
+    if not databases:
+        return checksum
+    names, complete = sorted(databases), checksum.complete
+    layout = crc32(_encode([(name, databases[name][0]) for name in names]), complete.rows)
+    total = _digest([complete.checksum, *(databases[name][1] for name in names)])
+    return msgspec.structs.replace(checksum, all=(layout, total))
+
+
 def _digest(totals: Iterable[int]) -> int:
     digest = sha256(b"".join(b"%d " % total for total in totals))
     return int.from_bytes(digest.digest()[:6], "big")  # exact as a JSON number

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from itertools import chain
 from typing import Final
 
@@ -108,15 +108,23 @@ class MergedRows:
                 if some.part not in self._complete:
                     yield PackedRows(some.part, decode_keys(some.rows), some.gone)
             return
-        unpacker, wanted = Unpacker(PACKED_FRAMES), delta.without(self._complete)
-        for extent in wanted:
-            for offset in extent[::READ_BYTES]:
-                count = min(READ_BYTES, extent.stop - offset)
-                for frame in unpacker.feed(await self._read(delta.file, delta.begin + offset, count)):
-                    if isinstance(frame, PackedRows):
-                        yield frame
-        if unpacker.position != sum(map(len, wanted)):
-            unpacker.refuse_end()
+        async for frame in stored_rows(self._read, delta, self._complete):
+            yield frame
+
+
+async def stored_rows(
+    read: Callable[[str, int, int], Awaitable[bytes]], delta: Delta, skipped: Collection[str]
+) -> AsyncIterator[PackedRows]:
+    """Read the rows of a delta from disk, except those of the ``skipped`` parts."""
+    unpacker, wanted = Unpacker(PACKED_FRAMES), delta.without(skipped)
+    for extent in wanted:
+        for offset in extent[::READ_BYTES]:
+            count = min(READ_BYTES, extent.stop - offset)
+            for frame in unpacker.feed(await read(delta.file, delta.begin + offset, count)):
+                if isinstance(frame, PackedRows):
+                    yield frame
+    if unpacker.position != sum(map(len, wanted)):
+        unpacker.refuse_end()
 
 
 def _count(frame: PackedRows) -> int:

@@ -1,0 +1,56 @@
+"""Read a database's dump from a snapshot's files, without holding it in memory."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
+
+from txvbcast.interfaces import ISnapshotReader
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.snapshots.merged_rows import stored_rows
+
+_decode_chunk: Final = msgspec.msgpack.Decoder(tuple[bytes]).decode
+
+
+@implementer(ISnapshotReader)
+class DumpReader:
+    """Reads the latest dump of resource manager ``name`` in the snapshot ``loaded``, whose files must stay on disk.
+
+    :param read: reads a range of a snapshot file, given its name, the offset and the length.
+    """
+
+    def __init__(self, read: Callable[[str, int, int], Awaitable[bytes]], loaded: Loaded, name: str) -> None:
+        self._read = read
+        self._name = name
+        self._delta = next(delta for delta in reversed(loaded.deltas) if name in delta.header.whole)
+        self.rewind()
+
+    def read(self) -> Deferred[bytes]:
+        """Return the next chunk, or empty bytes at the end."""
+        return Deferred.fromCoroutine(self._next())
+
+    def rewind(self) -> None:
+        """Start again with the first chunk."""
+        self._chunks = self._all_chunks()
+        self._error: Exception | None = None
+
+    async def _next(self) -> bytes:
+        chunks = self._chunks
+        if self._error is not None:  # the iterator has ended, which must not look like the end of the dump
+            raise self._error
+        try:
+            return await anext(chunks, b"")
+        except Exception as error:
+            if chunks is self._chunks:
+                self._error = error
+            raise
+
+    async def _all_chunks(self) -> AsyncIterator[bytes]:
+        others = {each.part for each in self._delta.frame_ranges} - {self._name}
+        async for frame in stored_rows(self._read, self._delta, others):
+            for row in frame.rows.values():
+                yield _decode_chunk(row)[0]
