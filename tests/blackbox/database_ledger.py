@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from io import BytesIO
+
 from twisted.internet.task import deferLater
 from zope.interface import implementer
 
@@ -13,6 +15,17 @@ def _later(call, *args):
     from twisted.internet import reactor
 
     return deferLater(reactor, 0.001, call, *args)
+
+
+class View:
+    def __init__(self, state):
+        self._dump = BytesIO(state)
+
+    def read(self):
+        return _later(self._dump.read, 4096)
+
+    def close(self):
+        pass
 
 
 @implementer(IDatabaseResourceManager)
@@ -42,3 +55,12 @@ class DatabaseLedger:
 
     def restore(self, state, seq):
         return _later(self._ledger.restore, state, seq)
+
+    def open_snapshot(self):
+        return self.snapshot().addCallback(View)
+
+    async def restore_stream(self, reader, seq):
+        state = b""
+        while chunk := await reader.read():
+            state += chunk
+        await self.restore(state, seq)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from twisted.plugin import IPlugin
-from zope.interface import implementer
+from zope.interface import alsoProvides, implementer
 
 from txvbcast import interfaces
 from txvbcast.interfaces import IResourceManager, IResourceManagerFactory, Refused, Tx
@@ -78,5 +78,8 @@ class LedgerFactory:
         if options.get("database") and hasattr(interfaces, "IDatabaseResourceManager"):  # not before an upgrade
             from tests.blackbox.database_ledger import DatabaseLedger
 
-            return DatabaseLedger(name)
+            ledger = DatabaseLedger(name)
+            if options["database"] == "streaming" and hasattr(interfaces, "IStreamingResourceManager"):
+                alsoProvides(ledger, interfaces.IStreamingResourceManager)
+            return ledger
         return Ledger(name)

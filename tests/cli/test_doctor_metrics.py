@@ -38,7 +38,7 @@ CONDITIONS: dict[str, list[str]] = {
         "member_linked", "member_disk_registered", "member_linked", "member_standing", "member_linked", "member_voter",
     ],
     "cluster_checks.of_settings": [UPGRADE, "missing_managers"],
-    "cluster_checks._differing_setting": ["settings_differences"] * 3,
+    "cluster_checks._differing_setting": ["settings_differences"] * 4,
     "doctor.of_status": [Exempt("The repair is over, and only its files remain. The event node_repaired counts it.")],
     "doctor._etcd_connections": ["clients etcd_connections_max"],
     "doctor._snapshots": ["snapshot_failing"],

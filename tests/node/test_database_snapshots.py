@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 
 from tests.node.database import Database, StreamingTable, Table
@@ -10,13 +12,15 @@ from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.base.inputs import EntriesCorrupt, InitialRows
 from txvbcast.core.base.membership_table import NEW_DISK
 from txvbcast.core.queue.fetch_sources import SPARED_ENTRIES
+from txvbcast.core.queue.new_disks import must_wait
 from txvbcast.errors import Committed, StoreError
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.sim.node import SimNode
 from txvbcast.store.memory import Disk
+from txvbcast.store.space import required_bytes
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
+from txvbcast.wire.messages import ChangeMember, Fetch, MemberChange, Mode, Role
 
 EVERY = 100_000
 
@@ -48,7 +52,8 @@ class DumpCase(DatabaseCase):
         self.assertEqual(self.databases[node].calls.count("restore"), 1)
 
     def replace_disk(self, node=3):
-        self.world.crash(node)
+        if self.world.nodes[node].running:
+            self.world.crash(node)
         self.world.change_disk(node, Disk(f"{NEW_DISK}second-{node}"))
         self.databases[node] = Database()
         self.world.restart(node)
@@ -172,6 +177,12 @@ class SpacingTests(DumpCase):
         self.assertEqual(self.dumps(), 2)
         self.restart_empty()
 
+    def test_required_disk_space_allows_for_the_log_between_two_dumps(self):
+        self.until(lambda: self.snapshot()["made"])
+        snapshotter, config = self.driver(3).snapshotter, self.driver(3).config
+        required = self.world.nodes[3].assembled.disk_monitor.to_json()["required_bytes"]
+        self.assertGreater(required - required_bytes(snapshotter.data_bytes, config), 5 * EVERY)
+
     def test_snapshots_of_the_other_managers_do_not_wait_while_the_database_is_unchanged(self):
         self.grow_log()
         self.assertEqual((self.dumps(), self.snapshot()["seq"]), (1, self.driver(3).applied))
@@ -203,6 +214,16 @@ class InitialRowsCase(DumpCase):
         change = ChangeMember(MemberChange.ADD, node, f"node{node}", f"127.0.0.1:{8400 + node}", role)
         self.assertIsNone(self.outcome(self.world.change_member(1, change)))
 
+    def lose_quorum_of_disks(self):
+        for node in (2, 3):
+            self.world.crash(node)
+        self.until(lambda: not self.driver(1).view.master)
+        for node in (2, 3):
+            self.replace_disk(node)
+        self.world.run(2.0)
+        for node in (2, 3):
+            self.driver(1).replace_member(node).addErrback(lambda _: None)
+
 
 class InitialRowsTests(InitialRowsCase):
     def test_all_nodes_snapshot_at_the_same_seq_and_keep_their_log(self):
@@ -221,8 +242,7 @@ class InitialRowsTests(InitialRowsCase):
     def test_members_whose_disks_were_lost_with_the_quorum_get_the_rows(self):
         self.write(1)
         self.settle()
-        self.replace_disk(2)
-        self.replace_disk(3)
+        self.lose_quorum_of_disks()
         self.settle()
         self.assertEqual(self.databases[3].rows, [b"initial", b"0"])
 
@@ -263,11 +283,24 @@ class PendingFirstSnapshotTests(InitialRowsCase):
         self.settle()
         self.assertEqual(self.databases[4].rows, [b"initial", b"0", b"1"])
 
-    def test_members_that_a_new_quorum_needs_do_not_wait(self):
-        self.replace_disk(2)
-        self.replace_disk(3)
-        self.until(self.world.quiet)
+    def test_writes_do_not_wait_with_the_members_whose_disks_were_lost_with_the_quorum(self):
+        self.lose_quorum_of_disks()
+        self.until(lambda: self.driver(1).view.master)
         self.write(1)
+        self.databases[1].release()
+        self.settle()
+
+    def test_candidates_voters_and_bootstrap_members_never_wait(self):
+        self.join()
+        self.world.run(2.0)
+        replica = self.driver(1).replica
+        journal, epoch = replica.journal, replica.journal.log_epoch
+        waits = partial(must_wait, replica.context, journal)
+        self.assertEqual([waits(peer, Fetch(epoch, epoch, 1, 2)) for peer in (2, 4)], [False, True])
+        self.assertEqual([waits(4, Fetch(epoch + 1, epoch, 1, 2)), waits(4, Fetch(epoch, epoch, 3, 4))], [False] * 2)
+        members = tuple(attrs.evolve(member, voter=True) for member in journal.table.members)
+        journal.dispatched_table = attrs.evolve(journal.table, members=members)
+        self.assertFalse(waits(4, Fetch(epoch, epoch, 1, 2)))
 
 
 class FailedFirstSnapshotTests(InitialRowsCase):

@@ -33,10 +33,14 @@ INTERVAL_TIMES: Final = 5
 FIXED_BYTES: Final = 192 << 20
 
 
-def required_bytes(data_bytes: int, config: ProtocolConfig) -> int:
-    """Return the disk space that a node needs for ``data_bytes`` of data and key history, by the manual's sum."""
+def required_bytes(data_bytes: int, config: ProtocolConfig, dump_bytes: int = 0) -> int:
+    """Return the disk space that a node needs for ``data_bytes`` of data and key history, by the manual's sum.
+
+    :param dump_bytes: the size of the largest streamed dump, by which the log grows before the next one.
+    """
+    log_bytes = max(config.queue.max_bytes, dump_bytes)
     snapshot_bytes = (WITNESS_DATA_TIMES if config.witness else DATA_TIMES) * data_bytes
-    return round(snapshot_bytes) + INTERVAL_TIMES * config.state_bytes + FIXED_BYTES + config.queue.max_bytes
+    return round(snapshot_bytes) + INTERVAL_TIMES * config.state_bytes + FIXED_BYTES + log_bytes
 
 
 def used_bytes(directory: Path) -> int:

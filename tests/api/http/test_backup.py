@@ -44,7 +44,7 @@ class FakeBackup:
 class BackupTests(HttpCase):
     """``GET /v1/backup``.  The test case is also the node's backup provider."""
 
-    limits = HttpLimits(backups_max=1, backup_stall_s=0.1)
+    limits = HttpLimits(backups_max=1, backup_stall_s=0.1, backup_snapshot_s=1.0)
 
     def setUp(self) -> None:
         self.backups = self
@@ -52,9 +52,10 @@ class BackupTests(HttpCase):
         self.node.submit("kv", put_payload("key", b"value"))
         self.chunks: Iterable[bytes | Exception] = [b"one", b"two"]
         self.begun: list[FakeBackup] = []
+        self.readiness = iter(())
 
     def is_ready(self) -> bool:
-        return True
+        return next(self.readiness, True)
 
     def begin(self, without_quorum: bool) -> FakeBackup:
         self.without_quorum = without_quorum
@@ -64,6 +65,18 @@ class BackupTests(HttpCase):
     def make(self) -> HttpApi:
         kv = self.node.service(self.clock)
         return HttpApi(self.node, 1, self.clock, kv, limits=self.limits, backups=self.backups, access=self.node.users)
+
+    async def test_backup_waits_for_the_first_snapshot_of_a_database(self) -> None:
+        self.readiness = iter([False] * 3)
+        self.assertEqual((await self.ask("GET", "/v1/backup"))[:2], (200, b"onetwo"))
+        self.assertEqual(list(self.readiness), [])
+
+    async def test_backup_fails_if_that_snapshot_takes_too_long_but_head_does_not_wait(self) -> None:
+        self.readiness = repeat(False)
+        self.assertEqual((await self.ask("HEAD", "/v1/backup"))[0], 200)
+        code, body, _ = await self.ask("GET", "/v1/backup")
+        self.assertEqual((code, self.begun), (503, []))
+        self.assertIn("first snapshot of a database", body["detail"])
 
     async def test_backup_is_sent_whole_with_its_seq(self) -> None:
         code, body, headers = await self.ask("GET", "/v1/backup")

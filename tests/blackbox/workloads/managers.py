@@ -42,10 +42,10 @@ def embedded_records(api: Api) -> list[Record]:
 
 
 def use_database(lab: Lab) -> None:
-    """Give the embedded ledger of node 2 the interface of a manager with a database."""
-    managers = lab[2].settings()["resource_managers"]
-    options = {"options": {"database": True}}
-    lab[2].configure(resource_managers=[each | options if each["name"] == "embedded" else each for each in managers])
+    """Give the embedded ledgers of nodes 2 and 3 the interface of a manager with a database. Node 3 streams."""
+    for node, kind in ((lab[2], "whole"), (lab[3], "streaming")):
+        managers, options = node.settings()["resource_managers"], {"options": {"database": kind}}
+        node.configure(resource_managers=[each | options if each["name"] == "embedded" else each for each in managers])
 
 
 class Managers(Workload):
