@@ -14,6 +14,7 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
+import psycopg
 from twisted.logger import Logger
 from twisted.trial import unittest
 
@@ -22,6 +23,7 @@ from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.cluster.forked import can_fork, fork
 from tests.postgres_bank.audit import audit
 from tests.postgres_bank.compaction import write_until_compacted
+from tests.postgres_bank.dumps import load_dump, take_dump
 from tests.postgres_bank.programs import postgres_programs
 from tests.postgres_bank.transfers import ABORTED, COMMITTED, TIMEOUT_S, Transfers, submit
 from tests.tiers import extended, sensitive
@@ -126,6 +128,41 @@ class MisbehaviourTests(BankCase):
                 os.kill(session, signal.SIGCONT)
             wait_current(self.nodes)
         self.assertEqual(audit(self.nodes, load.ended), [])
+
+    def test_others_commit_while_a_database_is_read_only_or_restored_under_its_node(self) -> None:
+        *others, third = self.nodes
+
+        def wait_outage(reason: str) -> None:
+            wait_until(reason, lambda: reason in third.log.read_text())
+            load.wait_commits(others)
+
+        def set_read_only(value: str) -> None:
+            third.database.query(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
+            third.database.query("SELECT pg_reload_conf()")
+
+        with Transfers(others, 10_000) as load:
+            load.wait_commits(others)
+            dump = take_dump(third.database)
+            set_read_only("on")
+            wait_outage("read-only")
+            set_read_only("off")
+            wait_current(self.nodes)
+            load_dump(third.database, dump)
+            wait_outage("lost commits")
+            third.kill()
+            third.start()
+        self.assertEqual(audit(self.nodes, load.ended), [])
+
+    def test_restarted_node_is_not_blocked_by_its_predecessors_session(self) -> None:
+        node = self.nodes[2]
+        ((name,),) = node.database.query(
+            "SELECT application_name FROM pg_stat_activity JOIN pg_locks USING (pid) WHERE locktype = 'advisory'"
+        )
+        node.kill()
+        with closing(psycopg.connect(node.database.dsn, autocommit=True, application_name=name)) as orphan:
+            orphan.execute("SELECT pg_advisory_lock(1)")
+            node.start()
+            self.assertEqual(audit(self.nodes, []), [])
 
     def test_removed_user_cannot_write_through_a_node_whose_commit_is_pending(self) -> None:
         first, _, stuck = self.nodes

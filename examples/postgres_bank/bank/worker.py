@@ -10,13 +10,16 @@ from psycopg import Error, OperationalError
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock, succeed
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
 from txvbcast.interfaces import IDatabaseStatus
 
-from .ledger import Ledger
+from .ledger import VETOES, Ledger
 
 T = TypeVar("T")
+
+log = Logger("bank")
 
 POLL_INTERVAL_S = 0.25
 #: A frozen database raises no error, so it counts as unavailable once a call has taken this long.
@@ -36,6 +39,7 @@ class Worker:
         self._reactor: Any = reactor
         self._ledger = ledger
         self._status = status
+        self._outage = ""
         self._lock = DeferredLock()
         self._polling = succeed(None)
         self._pool = DaemonPool(1, 1)
@@ -51,7 +55,7 @@ class Worker:
         self._pool.stop()
 
     async def attempt(self, call: Callable[[], T], patience_s: float = PATIENCE_S) -> T:
-        """Run a call once, and raise ``OperationalError`` if the database is down."""
+        """Run a call once, and raise ``OperationalError`` if the database is down or unusable."""
         async with self._lock:
             return await self._run(call, patience_s)
 
@@ -76,18 +80,27 @@ class Worker:
         try:
             result = await deferToThreadPool(self._reactor, self._pool, self._in_thread, call)
         except OperationalError as error:
-            self._status.unavailable(str(error).partition("\n")[0])
+            self._report_outage(str(error).partition("\n")[0])
             raise
         finally:
             if overdue.active():
                 overdue.cancel()
+        self._outage = ""
         self._status.available()
         return result
+
+    def _report_outage(self, reason: str) -> None:
+        if reason != self._outage:  # the node logs only the first report, but the latest says what to do
+            log.warn("cannot use the database: {reason}", reason=reason)
+        self._outage = reason
+        self._status.unavailable(reason)
 
     def _in_thread(self, call: Callable[[], T]) -> T:
         try:
             self._ledger.connect()
             return call()
-        except Error:
+        except Error as error:
             self._ledger.disconnect()  # the next connection finds out how far the call got
-            raise
+            if isinstance(error, (OperationalError, *VETOES)):
+                raise
+            raise OperationalError(str(error)) from error  # such as a missing table or permission
