@@ -16,6 +16,7 @@ from tests.tiers import extended
 from txvbcast.testing import check_manager
 
 TRANSFERS = (b"a 1 2 3", b"b 2 1 5", b"c 3 4 60", b"malformed")
+CONFLICTS = [(b"a 1 2 60", b"b 1 3 60"), (b"a 1 2 3", b"b 2 1 5")]
 
 
 @extended
@@ -33,5 +34,5 @@ class CheckTests(unittest.TestCase):
         def make(directory: Path) -> Bank:
             return Bank("bank", database_of(directory))
 
-        check_manager(make, TRANSFERS, seeds=[0], directory=self.mktemp(), locks=True, timeout=60)
+        check_manager(make, TRANSFERS, seeds=[0], directory=self.mktemp(), locks=True, timeout=60, conflicts=CONFLICTS)
         self.assertEqual(server.query("SELECT gid FROM pg_prepared_xacts"), [])

@@ -6,6 +6,7 @@ import contextlib
 import enum
 import functools
 import gc
+import itertools
 import reprlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -15,7 +16,8 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, implementer, providedBy
 
-from txvbcast.interfaces import IBatchResourceManager, IDatabaseResourceManager, IDatabaseStatus, Run, Tx
+from txvbcast.interfaces import IBatchResourceManager, IDatabaseContext, IDatabaseResourceManager, Run, Tx
+from txvbcast.testing.dumps import MemoryReader, MemoryView
 from txvbcast.testing.real_time import Describe, RealTime
 from txvbcast.wire.messages import Label, Mode
 
@@ -33,7 +35,12 @@ _REPLACED: Final = (
     "commit_in_slices",
     "abort",
     "snapshot",
+    "open_snapshot",
+    "restore_stream",
 )
+#: A view that returns more than this has no end.
+_DUMP_BYTES_MAX: Final = 2**28
+_CHUNKS_MAX: Final = 1_000_000
 
 #: The advice for a manager that mishandles :attr:`Votes.LATE`.
 LATE_REMEDY: Final = "let commit() cancel that prepare(), or provide IDatabaseResourceManager"
@@ -53,7 +60,7 @@ class Votes(enum.Enum):
     ABORTED = enum.auto()
 
 
-@implementer(IDatabaseStatus)
+@implementer(IDatabaseContext)
 class Guard:
     """Makes each call of one manager synchronous, which keeps the simulation deterministic.
 
@@ -61,6 +68,7 @@ class Guard:
 
     :param close: releases the manager's connections.
     :ivar prepared: the transactions that have a yes vote and no outcome, by flight and index.
+    :ivar has_open_view: whether the check keeps a view open, which may explain a hang.
     """
 
     def __init__(self, manager: Any, time: RealTime, close: Callable[[Any], object] | None) -> None:
@@ -68,12 +76,20 @@ class Guard:
         self.votes = Votes.NORMAL
         self.prepared: dict[tuple[str, int], Tx] = {}
         self.has_database = IDatabaseResourceManager.providedBy(manager)
+        self.has_open_view = False
+        self.cluster_id = ""
+        self.node_id = 0
         self._time = time
         self._close = close
         self._withheld: dict[tuple[str, int], Tx] = {}  # the node has a yes vote that the manager did not give
         self._is_started = False
         self._outage = ""
         self._returned: Deferred[None] = succeed(None)  # fires at the end of the outage
+
+    @property
+    def has_hung(self) -> bool:
+        """Whether a call of this or another manager was given up, so that results mean nothing."""
+        return self._time.error is not None
 
     # --- the manager's reports ---
 
@@ -91,8 +107,9 @@ class Guard:
 
     # --- the node's calls ---
 
-    def start(self, database_status: IDatabaseStatus) -> None:
+    def start(self, context: IDatabaseContext) -> None:
         """Start the manager. An error ends the check."""
+        self.cluster_id, self.node_id = context.cluster_id, context.node_id
         self._is_started = self._time.error is None
         try:
             self.call("start", self)
@@ -155,6 +172,21 @@ class Guard:
         state = self.call("snapshot")
         return b"none" if self._time.error else state
 
+    def open_snapshot(self) -> MemoryView:
+        """Read the manager's view at once, so that it never overlaps with a view of the check."""
+        return MemoryView(self.dump())
+
+    def restore_stream(self, reader: Any, seq: int) -> Deferred[None]:
+        """Read the node's dump first, which takes virtual time, and then let the manager restore it."""
+
+        async def restore() -> None:
+            chunks = []
+            while chunk := await reader.read():
+                chunks.append(chunk)
+            self.call("restore_stream", MemoryReader(b"".join(chunks)), seq)
+
+        return Deferred.fromCoroutine(restore())
+
     def call(self, method: str, *arguments: object) -> Any:
         """Call a method of the manager, and wait for its result if a node would."""
         if self._time.error and method != "changed_rows":
@@ -177,6 +209,51 @@ class Guard:
             for tx, each in zip(txs, pending, strict=True)
         ]
         return [False] * len(txs) if self._time.error else list(votes)
+
+    def dump(self) -> bytes:
+        """Open a view of a streaming manager, read it to its end, and close it."""
+        self._await_database("open_snapshot")
+        view = self.call("open_snapshot")
+        try:
+            dump = self.read_view(view)
+        finally:
+            self.close_view(view)
+        return b"none" if self._time.error else dump
+
+    def read_view(self, view: Any, chunks: int | None = None) -> bytes:
+        """Read that many chunks from the manager's view, or all that remain."""
+        dump = bytearray()
+        for count in itertools.islice(itertools.count(), chunks):
+            if self._time.error:
+                break
+            with self._time.watching(*self._limit("the view's read")):
+                pending = maybeDeferred(view.read)
+            chunk = _unwrap(self._time.wait(pending, *self._limit("the view's read")))
+            if self._time.error or chunk == b"":
+                break
+            if not isinstance(chunk, (bytes, bytearray)):
+                raise TypeError(f"read() returned {reprlib.repr(chunk)} instead of bytes")
+            dump += chunk
+            if len(dump) > _DUMP_BYTES_MAX or count > _CHUNKS_MAX:
+                raise ValueError(f"the dump has no end after {len(dump)} bytes; read() must finally return b''")
+        return bytes(dump)
+
+    def close_view(self, view: Any) -> None:
+        """Close the manager's view, even after a hang, so that calls which wait for it can end."""
+        if view is not None:
+            with self._time.watching(*self._limit("the view's close")):
+                view.close()
+
+    def vote_together(self, txs: Sequence[Tx]) -> list[object]:
+        """Like :meth:`vote`, but give a batch manager the transactions, which are of one flight, in one call."""
+        if not IBatchResourceManager.providedBy(self.manager):
+            return self.vote(txs)
+        indices, payloads, first = [tx.index for tx in txs], [tx.payload for tx in txs], txs[0]
+        labels = [Label(len(txs), first.rm)]
+        try:
+            return self.prepare_many(Run(first.rm, first.mode, first.flight, 0, indices, payloads, labels))
+        except Exception:  # noqa: BLE001 - a node counts it as a refusal of all
+            return [Failure()] * len(txs)
 
     def release(self) -> None:
         """Abort everything prepared, even after a hang, so that calls which wait for its locks can end."""
@@ -240,6 +317,8 @@ class Guard:
             text += f" (its database is reported unavailable: {self._outage})"
         if self.votes is Votes.LATE:
             return f"{text}, when a commit() overtook its prepare(); {LATE_REMEDY}"
+        if self.has_open_view and not method.startswith("prepare"):
+            return f"{text}, while a view is open; a view must not block later calls, so give it its own connection"
         if not self.prepared:
             return f"{text}; look for a lock that was never released, or raise timeout if the call is only slow"
         first, *others = self.prepared.values()

@@ -1,4 +1,4 @@
-"""Find reservations that a resource manager keeps for no transaction.
+"""Find reservations that a resource manager keeps for no transaction, or fails to make.
 
 Reservations may be anywhere, so they are observed through votes: an idle manager is asked to prepare one payload again
 and again, until it refuses. With a leftover reservation, it refuses earlier.
@@ -32,6 +32,16 @@ _COMMIT: Final = "commit()", "release in commit() all that prepare() reserves"
 _LATE: Final = "a commit() that overtook its prepare()", f"no abort() follows, so {LATE_REMEDY}"
 _RESTART: Final = "a restart", "a stop or a crash calls no abort(), so release all reservations at startup"
 
+#: The remedies for a yes to a conflicting payload at the first attempt, at the second, and within one flight.
+_FIRST_REMEDY: Final = (
+    "reserve in prepare() all that the transaction reads or writes, until its commit() or abort(), and return "
+    "Refused(reason, retry=True) if another transaction has reserved any of it"
+)
+_SECOND_REMEDY: Final = "it had refused that payload just before, so keep a refusal from releasing other reservations"
+_FLIGHT_REMEDY: Final = (
+    "identify a transaction by (tx.flight, tx.index), and check and reserve in one step, because votes can overlap"
+)
+
 
 @attrs.define
 class ReservationCheck:
@@ -47,6 +57,7 @@ class ReservationCheck:
     reference: int
     compare: Callable[[], None]
     _numbers: Iterator[int] = attrs.field(factory=itertools.count)
+    _accepted: set[bytes] = attrs.field(factory=set)
 
     def check_aborts(self, payloads: Sequence[bytes]) -> None:
         """Prepare conflicting transactions, one by one and with overlapping calls, and abort them."""
@@ -77,6 +88,46 @@ class ReservationCheck:
             self.compare()
             self._require(payload, capacity, *_RESTART)
             self.commit(payload, Votes.NORMAL)
+
+    def check_conflicts(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        """Require that the manager refuses either payload of each pair while the other is prepared.
+
+        :raises ValueError: it refuses a payload anyway, so its refusal would prove nothing.
+        """
+        for payload in dict.fromkeys(itertools.chain(*pairs)):
+            self._accept_alone(payload)
+            self._abort_all(self.node)
+        for first, second in dict.fromkeys(each for pair in pairs for each in (pair, pair[::-1])):
+            self._check_conflict(first, second)
+
+    def _check_conflict(self, first: bytes, second: bytes) -> None:
+        guard = self._guard(self.node)
+        one, other = reprlib.repr(first), reprlib.repr(second)
+        self._accept_alone(first)
+        for remedy in (_FIRST_REMEDY, _SECOND_REMEDY):
+            if guard.vote([self._tx(second)]) == [True]:
+                raise Evidence(f"prepare({other}) returned True while {one} was prepared; {remedy}", "conflict")
+        self._abort_all(self.node)
+        tx = self._tx(first)
+        votes = guard.vote_together([tx, attrs.evolve(tx, payload=second, index=1)])
+        if votes == [True, True] and not guard.has_hung:
+            raise Evidence(f"it accepted {one} and {other} in one flight; {_FLIGHT_REMEDY}", "conflict")
+        self._abort_all(self.node)
+
+    def _accept_alone(self, payload: bytes) -> None:
+        guard = self._guard(self.node)
+        for delay_s in (0.0, *_GRACE_S):
+            if delay_s:
+                self.guards.time.idle(delay_s)
+            (vote,) = guard.vote([self._tx(payload)])
+            if vote is True or guard.has_hung:
+                self._accepted.add(payload)
+                return
+        refusal = f"refuses {reprlib.repr(payload)} ({vote.reason if isinstance(vote, Refused) else repr(vote)})"
+        if payload in self._accepted:
+            event, remedy = _ABORT
+            raise Evidence(f"after {event}, node {self.node} {refusal}; {remedy}", "reservation")
+        raise ValueError(f"a new manager {refusal}; each payload in conflicts must be accepted while none is prepared")
 
     def commit(self, payload: bytes, votes: Votes) -> None:
         """Submit a transaction, of whose vote the node's manager sees what ``votes`` says."""

@@ -62,6 +62,8 @@ class ObservedManager(ResourceManagers):
         log_observer: ILogObserver,
     ) -> None:
         super().__init__([manager], log_observer=log_observer)
+        # A test's log hardly ever grows by the size of a dump, so snapshot_every would have no effect.
+        self.dumps.is_too_soon = lambda log_bytes: False  # type: ignore[method-assign]
         self.manager = manager
         self.results: dict[int, Sequence[tuple[bytes, bytes]]] = {}
         self.is_restored = False

@@ -14,6 +14,7 @@ import attrs
 import msgspec
 
 from txvbcast.interfaces import IIncrementalResourceManager
+from txvbcast.testing.dumps import snapshot_method, take_snapshot
 from txvbcast.testing.simulation import ObservedManager
 
 #: Values that are nested more deeply are not compared, which also ends cycles.
@@ -44,12 +45,13 @@ def observations(instance: ObservedManager) -> Iterator[tuple[str, object]]:
 
 
 def _snapshot(instance: ObservedManager) -> bytes:
+    method = snapshot_method(instance.manager)
     try:
-        snapshot = instance.manager.snapshot()
+        snapshot = take_snapshot(instance.manager)
     except Exception as error:
-        raise SnapshotFailed(f"snapshot() raised {error!r}") from error
+        raise SnapshotFailed(f"{method} raised {error!r}") from error
     if not isinstance(snapshot, (bytes, bytearray)) or not snapshot:
-        raise SnapshotFailed(f"snapshot() returned {reprlib.repr(snapshot)} instead of non-empty bytes")
+        raise SnapshotFailed(f"{method} returned {reprlib.repr(snapshot)} instead of non-empty bytes")
     return bytes(snapshot)
 
 
