@@ -106,6 +106,11 @@ class OrderTests(DatabaseCallsCase):
         self.assertEqual([refusal.retry for (refusal,) in self.votes[1:]], [True, True])
         self.assert_calls("prepare", "abort")
 
+    def test_status_shows_the_latest_reason_of_an_outage(self) -> None:
+        self.database.go_down()
+        self.database.status.unavailable("it has lost commits")
+        self.assertIn("it has lost commits", self.database.status.to_json()["outage"])
+
     def test_votes_beyond_the_limit_are_refused(self) -> None:
         self.patch(database_calls, "CALLS_MAX", 2000)
         self.begin_abort()

@@ -201,7 +201,8 @@ def _database(database: DatabaseStatus) -> Finding:
     if not trouble:
         return Finding(OK, about, "available")
     if database["outage"]:
-        return Finding(WARNING, about, trouble, "start the database; this node then catches up and returns by itself")
+        advice = "start the database, or do what the reason says; this node then catches up and returns by itself"
+        return Finding(WARNING, about, trouble, advice)
     advice = "look for a lock or an overload in the database; transactions on all nodes may be waiting for this call"
     return Finding(WARNING, about, trouble, advice)
 

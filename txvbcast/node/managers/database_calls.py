@@ -82,10 +82,12 @@ class DatabaseCalls:
 
     def unavailable(self, reason: str) -> None:
         """Record an outage, and decline the queued calls that need not wait for its end."""
-        if self.outage:
-            return
+        earlier = self.outage
         self.outage = f"the database of resource manager {self.manager.name} is unavailable: {reason}"
-        log.warn("{outage}", outage=self.outage)
+        if self.outage == earlier:  # a later reason may name another remedy
+            return
+        if not earlier:
+            log.warn("{outage}", outage=self.outage)
         declined = [call for call in self._queue if call.method in _DECLINED]
         self._queue = deque(call for call in self._queue if call.method not in _DECLINED)
         for call in declined:
