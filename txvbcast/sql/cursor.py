@@ -1,0 +1,86 @@
+"""The cursor through which ``apply`` uses the database."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any, Final
+
+from txvbcast.sql.session import Session
+
+#: The start of a statement that cannot end the transaction, after any parentheses and plain comments.
+_ALLOWED: Final = re.compile(
+    r"(?:[\s(]|--[^\r\n]*\r?\n|/\*(?!M?!)(?:(?!/\*|\*/).)*\*/)*"
+    r"(?:SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH|VALUES)\b",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+class Cursor:
+    """A subset of PEP 249's cursor that is the same for all databases. It is valid until ``apply`` returns.
+
+    Placeholders are ``%s``, and rows are tuples. The first error of a statement decides the transaction's outcome, even
+    if ``apply`` catches it, because some databases cannot continue after an error.
+
+    :ivar rowcount: the number of rows that the last statement matched or returned.
+    :ivar description: one sequence for each column of the last statement's rows, which begins with the column's name.
+        It is None if the statement returns no rows.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self.rowcount = -1
+        self.description: Sequence[Sequence[Any]] | None = None
+        self._session = session
+        self._rows: Iterator[tuple[Any, ...]] = iter(())
+        self._error: Exception | None = None
+
+    def execute(self, sql: str, parameters: Sequence[object] | None = None) -> Cursor:
+        """Run one statement that reads or writes rows, and return this cursor.
+
+        :param parameters: a value for each ``%s``. If they are given, a percent sign must be written as ``%%``.
+        :raises ValueError: the statement is of another kind, such as ``COMMIT`` or ``CREATE TABLE``.
+        """
+        if self._error is not None:
+            raise self._error
+        try:
+            if not _ALLOWED.match(sql):
+                raise ValueError(
+                    f"apply() cannot run {sql.strip()[:40]!r}; "
+                    "use only SELECT, INSERT, UPDATE, DELETE, REPLACE, MERGE, WITH and VALUES"
+                )
+            if parameters is not None and not isinstance(parameters, tuple | list):
+                raise TypeError(f"the parameters are a {type(parameters).__name__}; pass a tuple or a list")
+            reply = self._session.execute(sql, parameters)
+        except Exception as error:
+            self._error = error
+            raise
+        self._rows, self.rowcount, self.description = iter(reply.rows), reply.rowcount, reply.description
+        return self
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[object]]) -> Cursor:
+        """Run a statement once for each sequence of parameters, and set ``rowcount`` to the total."""
+        self.rowcount = sum(self.execute(sql, parameters).rowcount for parameters in rows)
+        self._rows, self.description = iter(()), None
+        return self
+
+    def fetchone(self) -> tuple[Any, ...] | None:
+        """Return the next row, or None if there is none."""
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int = 1) -> list[tuple[Any, ...]]:
+        """Return up to ``size`` further rows."""
+        return list(islice(self._rows, size))
+
+    def fetchall(self) -> list[tuple[Any, ...]]:
+        """Return the remaining rows."""
+        return list(self._rows)
+
+    def __iter__(self) -> Iterator[tuple[Any, ...]]:
+        return self._rows
+
+
+def invalidate(cursor: Cursor) -> Exception | None:
+    """Make a cursor reject further statements, and return the first error that it has raised, if any."""
+    error, cursor._error = cursor._error, ValueError("the cursor was used after apply() had returned")
+    return error

@@ -1,0 +1,252 @@
+"""A node's database as its worker thread sees it: votes, commits and the position, on one connection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from msgspec.structs import replace
+from twisted.logger import Logger
+
+from txvbcast.interfaces import Tx
+from txvbcast.sql import results
+from txvbcast.sql.cursor import Cursor, invalidate
+from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.position import RESULT_BYTES_MAX, InitialRows, Position, PositionRow
+from txvbcast.sql.results import Veto
+from txvbcast.sql.schema import Table, layout_of, unsupported
+from txvbcast.sql.session import Row, Session
+
+log = Logger("txvbcast.sql")
+
+#: A starting node ends this many views of its predecessor. A node has at most a dump and a few checksums open.
+VIEWS_EVICTED: Final = 4
+
+
+class Database:
+    """The blocking operations on a manager's database. They raise :class:`~txvbcast.sql.faults.Fault` if it fails.
+
+    :ivar position: where the database must be. Every operation checks that, and so notices lost commits.
+    :ivar initial: the cluster's initial rows, or, until the position has those, the rows found at the start.
+    """
+
+    session: Session
+    row: PositionRow
+    initial: InitialRows
+
+    def __init__(
+        self,
+        new_session: Callable[[], Session],
+        owner: tuple[str, str, int],
+        tables: Sequence[str],
+        apply: Callable[[Cursor, bytes], object],
+    ) -> None:
+        """:param owner: the manager's name, and the IDs of its cluster and node."""
+        self.new_session, self.owner, self.tables, self.name = new_session, owner, tables, owner[0]
+        self.position = Position()
+        self._apply = apply
+        self._is_connected = False
+        self._in_doubt: Position | None = None  # the position of a COMMIT that was not confirmed
+        self._last_result = b""
+        self._columns: set[tuple[str, str]] = set()
+
+    # --- the connection ---
+
+    @contextmanager
+    def connected(self) -> Iterator[Session]:
+        """Provide the session. After an error, only a new session is known to be in a clean state."""
+        try:
+            if not self._is_connected:
+                self._connect()
+            with self.session.translating():
+                yield self.session
+        except BaseException:
+            self.disconnect()
+            raise
+
+    def _connect(self) -> None:
+        session = self.session = self.new_session()
+        self._is_connected = True
+        self.row = PositionRow(session, *self.owner)
+        with session.translating():
+            session.connect()
+            session.claim(self.row.role("main"))  # so no earlier COMMIT is still in progress
+
+    def disconnect(self) -> None:
+        """Close the session. The next operation opens another."""
+        if self._is_connected:
+            self._is_connected = False
+            self.session.close()
+
+    def sever(self) -> None:
+        """Make the pending operation fail. Any thread may call this."""
+        if hasattr(self, "session"):
+            self.session.sever()
+
+    # --- the position ---
+
+    def start(self) -> int:
+        """Check the tables, read or create the position, and return the last log entry that is applied completely.
+
+        :raises StoreError: the database cannot be used by this node.
+        """
+        self.disconnect()
+        with self.connected() as session:
+            for number in range(VIEWS_EVICTED):
+                session.evict(self.row.role(f"view {number}"))
+            session.validate(self.tables)
+            self.row.create()
+            applied_seq, self.position = self.row.read()
+            self._last_result = self.position.result
+            self.verify(session.query(self.row.select))
+            session.begin_view(self.tables)
+            tables = describe(session, self.tables)
+            # Until the rows belong to the cluster, an operator may still load others between two starts.
+            self.initial = self.position.initial or InitialRows(session.digest(tables), layout_of(tables))
+        self.disconnect()  # the view has changed the session's settings
+        self._columns = _columns_of(tables)
+        self._warn_of_defaults(tables)
+        return applied_seq
+
+    def _warn_of_defaults(self, tables: Sequence[Table]) -> None:
+        for table in tables:
+            for column in table.columns:
+                if column.has_volatile_default:
+                    log.warn(
+                        "resource manager {rm}: the default of column {column!r} of table {table!r} ({default}) "
+                        "differs between nodes; apply() must always set this column",
+                        rm=self.name, table=table.name, column=column.name, default=column.default,
+                    )  # fmt: skip
+
+    def verify(self, rows: Sequence[Row]) -> None:
+        """Check the rows of the position's query, which also tell whether an unconfirmed COMMIT has succeeded."""
+        if self._in_doubt is not None and self.row.mark_in(rows) == self._in_doubt.mark:
+            self._advance(self._in_doubt)
+        self.row.expect(rows, self.position)
+        self._in_doubt = None
+
+    def store(self, applied_seq: int, position: Position) -> None:
+        """Commit the open transaction together with a new position."""
+        self._in_doubt = position
+        self.session.commit(self.row.update(applied_seq, self.position, _storable(position)))
+        self._advance(position)
+
+    def _advance(self, position: Position) -> None:
+        assert position.initial is not None
+        self.position, self.initial, self._in_doubt = _storable(position), position.initial, None
+        self._last_result = position.result
+
+    def check(self) -> None:
+        """Raise unless the database is writable and at the expected position. This locks nothing."""
+        with self.connected() as session:
+            self.verify(session.query(self.row.select))
+            session.rollback()
+
+    def settle(self) -> None:
+        """Record that the rows found at the start are the cluster's initial rows, unless it has some already."""
+        with self.connected() as session:
+            self.verify(session.begin(self.row.select))
+            if self.position.initial is None:
+                self.store(0, Position(initial=self.initial))
+            else:
+                session.rollback()
+
+    # --- transactions ---
+
+    def rehearse(self, payload: bytes) -> Veto | Fault | None:
+        """Run a payload and roll it back. Return None if it succeeds, and otherwise its veto or its SQL error."""
+        with self.connected() as session:
+            self.verify(session.begin(self.row.select))
+            try:
+                self._run(payload)
+                with session.translating():
+                    session.rollback(check_constraints=True)
+                return None
+            except Exception as error:  # raised below, so that a malformed payload costs no connection
+                if isinstance(error, Fault) and error.kind is Kind.SERVER:
+                    raise
+                session.rollback()
+                problem = error
+            if isinstance(problem, Fault) and problem.kind is Kind.STATEMENT and self._has_lost_columns():
+                raise Fault(Kind.SERVER, f"a table has lost columns: {problem}")
+        if isinstance(problem, Veto | Fault):
+            return problem
+        raise problem
+
+    def _has_lost_columns(self) -> bool:
+        """Return whether a column has disappeared since the start or the last call."""
+        before, self._columns = self._columns, set()
+        self._columns = _columns_of([self.session.describe(name) for name in self.tables])
+        self.session.rollback()
+        return not before <= self._columns
+
+    def commit(self, tx: Tx) -> bytes:
+        """Apply a transaction together with its position, unless that has been done, and return its result."""
+        with self.connected() as session:
+            self.verify(session.begin(self.row.select))
+            here, last = (tx.seq, tx.index), (self.position.seq, self.position.index)
+            if here <= last:
+                session.rollback()
+                return self._last_result if here == last else b""
+            try:
+                with session.translating():  # COMMIT checks the deferred constraints
+                    return self._finish(tx, self._run(tx.payload))
+            except Veto as veto:
+                reason = str(veto)
+            except Fault as fault:
+                if not fault.is_deterministic:
+                    raise
+                # The server's message depends on its version, language and database name, but results must be equal.
+                reason = fault.kind.value
+                text = "resource manager {rm}: transaction {seq}.{index} failed after its vote: {error}"
+                log.info(text, rm=self.name, seq=tx.seq, index=tx.index, error=str(fault))
+            session.rollback()
+            self.verify(session.begin(self.row.select))
+            return self._finish(tx, results.failure(reason))
+
+    def _finish(self, tx: Tx, result: bytes) -> bytes:
+        # The entry may hold further transactions, so only the one before it is known to be complete.
+        self.store(tx.seq - 1, Position(tx.seq, tx.index, result, self.initial))
+        return result
+
+    def _run(self, payload: bytes) -> bytes:
+        """Call ``apply``, and return its framed result. A statement's error counts even if ``apply`` has caught it."""
+        cursor = Cursor(self.session)
+        raised: Exception | None = None
+        try:
+            value = self._apply(cursor, payload)
+        except Exception as error:  # noqa: BLE001 - raised below, unless a statement's error takes precedence
+            raised = error
+        failed = invalidate(cursor)
+        if isinstance(failed, self.session.errors):
+            fault = self.session.fault(failed)
+            if not (fault.is_deterministic and isinstance(raised, Veto)):
+                raise fault from failed
+        elif failed is not None:
+            raised = failed
+        if isinstance(raised, self.session.errors):  # it is not from the database, so it must not be translated
+            raise RuntimeError(f"apply() raised {raised!r}") from raised
+        if raised is not None:
+            raise raised
+        return results.success(value)
+
+
+def describe(session: Session, names: Sequence[str]) -> list[Table]:
+    """Return the stored columns of these tables.
+
+    :raises StoreError: a table has none.
+    """
+    tables = [session.describe(name) for name in names]
+    for table in tables:
+        if not table.columns:
+            raise unsupported(table.name, "does not exist or has no stored columns")
+    return tables
+
+
+def _columns_of(tables: Sequence[Table]) -> set[tuple[str, str]]:
+    return {(table.name, name) for table in tables for name in table.names}
+
+
+def _storable(position: Position) -> Position:
+    return position if len(position.result) <= RESULT_BYTES_MAX else replace(position, result=b"")

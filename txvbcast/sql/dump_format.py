@@ -1,0 +1,89 @@
+"""The format of a dump, which snapshots and backups store. docs/development/sql.md specifies it."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Generator, Sequence
+from typing import Final
+
+import msgspec
+
+from txvbcast.errors import StoreError
+from txvbcast.interfaces import ISnapshotReader
+from txvbcast.sql.position import Position
+from txvbcast.sql.schema import Layout, Table, layout_of
+from txvbcast.sql.session import Session
+
+MAGIC: Final = b"txvbcast-sql"
+VERSION: Final = 1
+
+_START: Final = struct.Struct(f">{len(MAGIC)}sI")
+#: The number of a frame's table, counted from 1, and the length of its body.
+_FRAME: Final = struct.Struct(">II")
+#: The header and the end belong to no table.
+_NO_TABLE: Final = 0
+
+
+class Header(msgspec.Struct, frozen=True):
+    """The first frame of a dump."""
+
+    dialect: str
+    position: Position
+    tables: Layout
+
+
+def write(session: Session, position: Position, tables: Sequence[Table]) -> Generator[bytes, None, None]:
+    """Yield the dump of a session's view in chunks."""
+    header = Header(session.dialect, position, layout_of(tables))
+    yield _START.pack(MAGIC, VERSION) + _frame(_NO_TABLE, msgspec.json.encode(header))
+    for number, table in enumerate(tables, 1):
+        for block in session.dump(table):
+            yield _frame(number, block)
+    yield _frame(_NO_TABLE, b"")
+
+
+def _frame(number: int, body: bytes) -> bytes:
+    return _FRAME.pack(number, len(body)) + body
+
+
+class DumpParser:
+    """Reads a dump from its start. The methods raise ``StoreError`` if it is invalid."""
+
+    def __init__(self, reader: ISnapshotReader) -> None:
+        self._reader = reader
+        self._buffer = bytearray()
+        self._names: list[str] = []
+
+    async def header(self) -> Header:
+        """Read the header. This must be the first call."""
+        magic, version = _START.unpack(await self._take(_START.size))
+        if magic != MAGIC:
+            raise StoreError("the snapshot was not written by an SqlManager; give this manager another name")
+        if version != VERSION:
+            raise StoreError(f"the dump has format {version}, but this version reads only {VERSION}; upgrade txvbcast")
+        try:
+            header = msgspec.json.decode((await self._next_frame())[1], type=Header)
+        except msgspec.DecodeError as error:
+            raise StoreError(f"the dump's header is corrupt: {error}") from error
+        self._names = list(header.tables)
+        return header
+
+    async def block(self) -> tuple[str, bytes] | None:
+        """Return the next block of rows with the name of its table, or None at the end."""
+        number, body = await self._next_frame()
+        if number > len(self._names):
+            raise StoreError(f"the dump is corrupt: it has rows of table {number}, but only {len(self._names)} tables")
+        return None if number == _NO_TABLE else (self._names[number - 1], body)
+
+    async def _next_frame(self) -> tuple[int, bytes]:
+        number, length = _FRAME.unpack(await self._take(_FRAME.size))
+        return number, await self._take(length)
+
+    async def _take(self, count: int) -> bytes:
+        while len(self._buffer) < count:
+            if not (chunk := await self._reader.read()):
+                raise StoreError("the dump is truncated")
+            self._buffer += chunk
+        taken = bytes(self._buffer[:count])
+        del self._buffer[:count]
+        return taken

@@ -1,0 +1,222 @@
+"""The base class of resource managers that keep their state in SQL tables."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from functools import partial
+from io import BytesIO
+from typing import Any, ClassVar, Self
+
+import attrs
+from twisted.internet.defer import Deferred, succeed
+from twisted.plugin import IPlugin
+from zope.interface import directlyProvides, implementer
+
+from txvbcast.interfaces import (
+    IDatabaseContext,
+    IResourceManagerFactory,
+    ISnapshotReader,
+    IStreamingResourceManager,
+    PrepareAnswer,
+    Refused,
+    Tx,
+)
+from txvbcast.sql.cursor import Cursor
+from txvbcast.sql.database import Database
+from txvbcast.sql.dump_format import DumpParser
+from txvbcast.sql.position import TABLE
+from txvbcast.sql.restore import Restore
+from txvbcast.sql.results import Veto
+from txvbcast.sql.session import BLOCK_BYTES
+from txvbcast.sql.supervisor import Supervisor
+from txvbcast.sql.url import session_factory
+from txvbcast.sql.views import View, Views
+from txvbcast.sql.votes import Voter
+
+
+@attrs.frozen
+class _Parts:
+    database: Database
+    supervisor: Supervisor
+    voter: Voter
+    views: Views
+
+
+@implementer(IStreamingResourceManager)
+class SqlManager:
+    """A resource manager that replicates tables of SQLite, PostgreSQL or MariaDB. Each node has its own database.
+
+    A subclass sets ``plugin`` and ``tables``, and defines :meth:`keys` and :meth:`apply`. It is then a Twisted plugin
+    and its own factory. The node calls all other methods.
+
+    :cvar plugin: the name that selects the subclass in ``resource_managers[].plugin``.
+    :cvar tables: the exact names of all tables that ``apply`` reads or writes. They must exist when the node starts.
+    """
+
+    plugin: ClassVar[str]
+    tables: Sequence[str] = ()
+    required_mode = "2pc"
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        if hasattr(cls, "plugin"):
+            directlyProvides(cls, IPlugin, IResourceManagerFactory)
+
+    def __init__(self, name: str, url: str) -> None:
+        """Create a manager, without connecting to its database.
+
+        :param name: the name by which transactions address it.
+        :param url: the database, as ``sqlite:///…``, ``postgresql://…`` or ``mariadb://…``.
+        :raises ValueError: the URL or the subclass is invalid, or the driver is not installed.
+        """
+        self.name = name
+        self.applied_seq = 0
+        self.__new_session = session_factory(url)
+        self.__started: _Parts | None = None
+        _check_subclass(self)
+
+    @classmethod
+    def make(cls, name: str, options: Mapping[str, object]) -> Self:
+        """Create a manager from its configuration, whose only option is ``url``."""
+        if set(options) != {"url"}:
+            raise ValueError(f"expected only the option url; given options: {', '.join(map(str, options)) or 'none'}")
+        return cls(name, str(options["url"]))
+
+    # --- the application ---
+
+    def keys(self, payload: bytes) -> Iterable[Hashable]:
+        """Return the keys of everything that a payload reads or writes, whether or not those rows exist.
+
+        Transactions with a common key are voted on one after the other. This runs in the reactor thread.
+
+        :raises Veto: the payload is invalid.
+        """
+        raise NotImplementedError
+
+    def apply(self, cursor: Cursor, payload: bytes) -> bytes | None:
+        """Apply a payload, and return its result. The effect and the result may depend only on the payload and rows.
+
+        This runs in a thread, once for each vote, which is rolled back, and again for the commit.
+
+        :raises Veto: the payload must not be applied.
+        """
+        raise NotImplementedError
+
+    # --- the node ---
+
+    @property
+    def initial_rows(self) -> str | None:
+        """A digest of the rows with which the cluster began, as this database knows it, or None before the start."""
+        initial = getattr(self.__started and self.__started.database, "initial", None)
+        return None if initial is None else str(initial.digest)
+
+    @property
+    def __parts(self) -> _Parts:
+        if self.__started is None:
+            raise RuntimeError(f"resource manager {self.name} has not been started")
+        return self.__started
+
+    async def start(self, database_status: IDatabaseContext) -> None:  # type: ignore[override]
+        """Wait for the database, check its tables and its owner, and set ``applied_seq``."""
+        from twisted.internet import reactor  # importing a plugin must not install a reactor
+
+        owner = (self.name, str(database_status.cluster_id), int(database_status.node_id))
+        database = Database(self.__new_session, owner, tuple(self.tables), self.apply)
+        supervisor = Supervisor(reactor, database, database_status)
+        self.__started = _Parts(
+            database, supervisor, Voter(reactor, database, supervisor), Views(reactor, database, supervisor)
+        )
+        self.applied_seq = await supervisor.persist(lambda: supervisor.run(database.start), is_long=True)
+
+    async def stop(self) -> None:
+        """Close all connections."""
+        if self.__started is not None:
+            await self.__started.supervisor.stop()
+
+    async def prepare(self, tx: Tx) -> PrepareAnswer:
+        """Reserve a transaction's keys, run it, and roll it back."""
+        try:
+            keys = self.keys(tx.payload)
+            if isinstance(keys, str | bytes):
+                raise TypeError(f"keys() returned the single key {keys[:40]!r}; it must return a list of keys")
+            unique = frozenset(keys)
+        except Veto as veto:
+            return Refused(str(veto))
+        return await self.__parts.voter.vote(tx, unique)
+
+    async def commit(self, tx: Tx) -> bytes:
+        """Apply a transaction together with its position, and return a result for :func:`~txvbcast.sql.read_result`."""
+        parts = self.__parts
+        result = await parts.supervisor.persist(lambda: parts.supervisor.run(lambda: parts.database.commit(tx)))
+        parts.voter.release(tx)
+        self.applied_seq = max(self.applied_seq, tx.seq - 1)
+        return result
+
+    def abort(self, tx: Tx) -> None:
+        """Release a transaction's keys."""
+        self.__parts.voter.release(tx)
+
+    async def open_snapshot(self) -> View:
+        """Fix a view for a dump."""
+        return await self.__parts.views.open(self.__parts.database.settle)
+
+    async def open_checksum(self) -> View:
+        """Fix a view for a checksum. The result has the members ``columns``, ``compute()`` and ``close()``."""
+        return await self.__parts.views.open(self.__parts.database.check)
+
+    async def restore_stream(self, reader: ISnapshotReader, seq: int) -> None:
+        """Replace the rows with a dump, unless they are current."""
+        database, supervisor = self.__parts.database, self.__parts.supervisor
+
+        async def attempt() -> None:
+            reader.rewind()
+            parser = DumpParser(reader)
+            restore = Restore(database, await parser.header(), seq)
+            if await supervisor.run(restore.begin):
+                while block := await parser.block():
+                    await supervisor.run(partial(restore.load, *block))
+            await supervisor.run(restore.commit)
+
+        try:
+            await supervisor.persist(attempt, is_long=True)
+        except BaseException:
+            supervisor.run(database.disconnect)  # roll back
+            raise
+        self.applied_seq = seq
+
+    async def snapshot(self) -> bytes:
+        """Return a whole dump. A node uses :meth:`open_snapshot` instead."""
+        view, chunks = await self.open_snapshot(), []
+        try:
+            while chunk := await view.read():
+                chunks.append(chunk)
+        finally:
+            view.close()
+        return b"".join(chunks)
+
+    async def restore(self, state: bytes, seq: int) -> None:
+        """Restore a whole dump. A node uses :meth:`restore_stream` instead."""
+        await self.restore_stream(_BytesReader(state), seq)
+
+
+@implementer(ISnapshotReader)
+class _BytesReader:
+    def __init__(self, state: bytes) -> None:
+        self._file = BytesIO(state)
+
+    def read(self) -> Deferred[bytes]:
+        return succeed(self._file.read(BLOCK_BYTES))
+
+    def rewind(self) -> None:
+        self._file.seek(0)
+
+
+def _check_subclass(manager: SqlManager) -> None:
+    kind, tables = type(manager), manager.tables
+    if not isinstance(tables, tuple | list) or not tables or not all(isinstance(each, str) and each for each in tables):
+        raise ValueError(f"{kind.__name__}.tables is {tables!r}; expected a tuple of table names, such as ('seats',)")
+    if len({*tables, TABLE}) <= len(tables):
+        raise ValueError(f"{kind.__name__}.tables is {tables!r}; name each table once, and leave out {TABLE}")
+    for method in ("keys", "apply"):
+        if getattr(kind, method) is getattr(SqlManager, method):
+            raise ValueError(f"{kind.__name__} must define {method}()")

@@ -1,0 +1,281 @@
+"""The dialect for MariaDB, with PyMySQL."""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+import pymysql
+from pymysql.constants import CLIENT, ER
+from pymysql.cursors import SSCursor
+
+from txvbcast.sql import row_blocks
+from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.schema import Column, Table, check_foreign_keys, missing, unsupported
+from txvbcast.sql.session import CONNECT_TIMEOUT_S, Reply, Row, Session
+
+#: MariaDB cannot disable triggers, so they must test this variable, which is set during a restore.
+RESTORING: Final = "@txvbcast_restoring"
+
+_URL_OPTIONS: Final = ("unix_socket", "ssl_ca", "ssl_cert", "ssl_key")
+
+#: The kinds of those errors whose SQLSTATE is too general or misleading.
+_KINDS_BY_NUMBER: Final = {
+    1052: Kind.STATEMENT,  # an ambiguous column, although its SQLSTATE is that of a constraint
+    # Several rows from a subquery or for INTO, a truncated value, an invalid string or argument, and SIGNAL.
+    **dict.fromkeys((1172, 1242, 1265, 1300, 1411, 1644), Kind.DATA),
+    **dict.fromkeys((1205, 1213), Kind.LOCK),
+    # A full disk or table, a failed engine or commit, no memory, a read-only server, and a killed statement or session.
+    **dict.fromkeys((1021, 1114, 1030, 1180, 1037, 1038, 1041, 1036, 1290, 1792, 1836, 1317, 1927), Kind.SERVER),
+}
+_KINDS_BY_CLASS: Final = {"22": Kind.DATA, "23": Kind.CONSTRAINT, "08": Kind.SERVER}
+
+#: Settings that must not depend on a server's configuration. MariaDB counts waits for locks in whole seconds.
+_SET_UP: Final = (
+    "SET sql_mode = 'STRICT_ALL_TABLES,ERROR_FOR_DIVISION_BY_ZERO', time_zone = '+00:00', autocommit = 1, "
+    "tx_isolation = 'READ-COMMITTED', completion_type = 'NO_CHAIN', foreign_key_checks = 1, unique_checks = 1, "
+    "check_constraint_checks = 1, sql_safe_updates = 0, sql_select_limit = 18446744073709551615, "
+    "innodb_lock_wait_timeout = 0, lock_wait_timeout = 0, max_statement_time = 0, net_write_timeout = 3600, "
+    "wait_timeout = 28800, idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, "
+    "idle_write_transaction_timeout = 0"
+)
+
+
+def session_factory(url: str) -> Callable[[], Session]:
+    """Return a function that creates sessions for a ``mariadb://`` URL."""
+    try:
+        parts = urlsplit(url)
+        port, options = parts.port, dict(parse_qsl(parts.query, strict_parsing=bool(parts.query)))
+        if len(parts.path) < 2 or parts.fragment or not set(options) <= set(_URL_OPTIONS):
+            raise ValueError
+    except ValueError:
+        raise ValueError(
+            "url is invalid; expected mariadb://USER:PASSWORD@HOST:PORT/DATABASE, "
+            f"with no options but {', '.join(_URL_OPTIONS)}"
+        ) from None
+    parameters = {
+        "host": parts.hostname or "localhost",
+        "port": port or 3306,
+        "user": unquote(parts.username) if parts.username else None,
+        "password": unquote(parts.password or "").encode(),
+        "database": unquote(parts.path[1:]),
+        "ssl_verify_cert": "ssl_ca" in options,
+        "ssl_verify_identity": "ssl_ca" in options,
+        "ssl_disabled": list(options) == ["unix_socket"],
+    }
+    return partial(MariadbSession, {**parameters, **options})
+
+
+class MariadbSession(Session):
+    """A connection to MariaDB. Blocks of rows hold each value as the server's text, or as bytes if it is binary."""
+
+    dialect = "mariadb"
+    errors = (pymysql.MySQLError, OSError)
+    read_only_sql = "@@read_only NOT IN ('0', 'OFF') OR @@tx_read_only OR @@innodb_read_only"
+    position_types = ("VARCHAR(255)", "MEDIUMTEXT", "ENGINE=InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin")
+
+    def __init__(self, parameters: dict[str, Any]) -> None:
+        super().__init__()
+        self._parameters = parameters
+        self._connection: Any = None
+        self._streaming: Any = None
+        self._is_connected = False
+
+    def connect(self) -> None:
+        self._connection = pymysql.connect(
+            **self._parameters, charset="utf8mb4", client_flag=CLIENT.FOUND_ROWS, autocommit=None, defer_connect=True
+        )
+        # PyMySQL's own timeout does not cover the handshake, so that must be possible to sever.
+        with self._open_socket() as opened:
+            opened.settimeout(None)
+            self._adopt(opened.dup())
+            self._connection.connect(opened.dup())
+        self._cursor = self._connection.cursor()
+        self.query(_SET_UP)
+        ((self._packet_bytes,),) = self.query("SELECT @@max_allowed_packet")
+        self._is_connected = True
+
+    def _open_socket(self) -> socket.socket:
+        if path := self._parameters.get("unix_socket"):
+            with socket.socket(socket.AF_UNIX) as local:
+                local.settimeout(CONNECT_TIMEOUT_S)
+                local.connect(path)
+                return local.dup()
+        remote = socket.create_connection((self._parameters["host"], self._parameters["port"]), CONNECT_TIMEOUT_S)
+        remote.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return remote
+
+    def claim(self, role: str) -> None:
+        self.evict(role)
+        if not self.query(f"SELECT GET_LOCK({self._key(role)}, 1)")[0][0]:  # an evicted session needs a moment to exit
+            raise Fault(Kind.LOCK, "an earlier session of this node has not ended yet")
+
+    def evict(self, role: str) -> None:
+        ((holder,),) = self.query(f"SELECT NULLIF(IS_USED_LOCK({self._key(role)}), CONNECTION_ID())")
+        try:
+            if holder is not None:
+                self.query(f"KILL CONNECTION {int(holder)}")
+        except pymysql.MySQLError as error:
+            if error.args[0] != ER.NO_SUCH_THREAD:
+                raise
+
+    def _key(self, role: str) -> str:
+        """Return the name of a lock as SQL. All databases of a server share these names."""
+        return "'txvbcast-" + hashlib.sha256(f"{self._parameters['database']}/{role}".encode()).hexdigest()[:32] + "'"
+
+    def close(self) -> None:
+        if self._streaming is not None:
+            # PyMySQL cannot abandon a result: its finalizers would try to read the rest from the closed connection.
+            if self._connection._result is not None:
+                self._connection._result.unbuffered_active = False
+            self._streaming.connection = None
+        if self._connection is not None:
+            with suppress(*self.errors):
+                self._connection.close()
+        super().close()
+
+    def classify(self, error: Exception) -> Kind:
+        if not self._is_connected or not self._connection.open or isinstance(error, OSError):
+            return Kind.SERVER
+        state = getattr(error, "sqlstate", None) or ""
+        return _KINDS_BY_NUMBER.get(error.args[0]) or _KINDS_BY_CLASS.get(state[:2], Kind.STATEMENT)
+
+    def fault(self, error: Exception) -> Fault:
+        if isinstance(error, pymysql.MySQLError) and len(error.args) == 2:
+            return Fault(self.classify(error), f"{error.args[1] or 'the connection is closed'} (error {error.args[0]})")
+        return super().fault(error)
+
+    def quote(self, name: str) -> str:
+        return "`" + name.replace("`", "``") + "`"
+
+    def literal(self, text: str) -> str:
+        return super().literal(text.replace("\\", "\\\\"))
+
+    def query(self, sql: str) -> Sequence[Row]:
+        self._cursor.execute(sql)
+        rows: Sequence[Row] = self._cursor.fetchall()
+        return rows
+
+    def execute(self, sql: str, parameters: Sequence[object] | None) -> Reply:
+        statement = self._cursor.mogrify(sql, parameters)
+        # The server would close the connection, so a large payload would look like an outage on every node.
+        if (size := len(statement.encode())) + 2 > self._packet_bytes:
+            raise pymysql.ProgrammingError(
+                ER.NET_PACKET_TOO_LARGE, f"a statement of {size} bytes exceeds max_allowed_packet"
+            )
+        return Reply(self.query(statement), self._cursor.rowcount, self._cursor.description)
+
+    def begin(self, select: str) -> Sequence[Row]:
+        if self._connection.get_autocommit():  # without it, a transaction needs no round trip for BEGIN
+            self._connection.autocommit(False)
+        return self.query(f"{select} FOR UPDATE")
+
+    def commit(self, update: str) -> None:
+        self.query(update)
+        self.query("COMMIT")
+
+    def rollback(self, *, check_constraints: bool = False) -> None:
+        self.query("ROLLBACK")  # MariaDB defers no constraint
+
+    def _about(self, name: str, prefix: str = "table") -> str:
+        """Return a condition for one table's rows in ``information_schema``, which otherwise ignores case."""
+        exact = f"BINARY {prefix}_name = BINARY {self.literal(name)}"
+        return f"{prefix}_schema = DATABASE() AND {prefix}_name = {self.literal(name)} AND {exact}"
+
+    def has_table(self, name: str) -> bool:
+        return bool(self.query(f"SELECT 1 FROM information_schema.tables WHERE {self._about(name)}"))
+
+    def describe(self, name: str) -> Table:
+        rows = self.query(
+            "SELECT column_name, column_type, TRIM(CONCAT_WS(' ', NULLIF(column_default, 'NULL'), extra)) "
+            f"FROM information_schema.columns WHERE {self._about(name)} AND is_generated = 'NEVER'"
+        )
+        if not rows:  # information_schema leaves out a table that is locked, so let the server say what is wrong
+            self.query(f"SELECT 1 FROM {self.quote(name)} LIMIT 0")
+        return Table(name, [Column(*row) for row in rows])
+
+    def validate(self, names: Sequence[str]) -> None:
+        for name in names:
+            if not self.has_table(name):
+                raise missing(name)
+            self.query(f"SELECT 1 FROM {self.quote(name)} LIMIT 0")  # a locked table would seem to have no engine
+            ((kind, engine),) = self.query(
+                f"SELECT table_type, engine FROM information_schema.tables WHERE {self._about(name)}"
+            )
+            if kind != "BASE TABLE":
+                raise unsupported(name, f"is of type {kind}", "list only ordinary tables")
+            if engine != "InnoDB":
+                raise unsupported(name, f"uses the engine {engine}", "run ALTER TABLE ... ENGINE=InnoDB")
+        for table, trigger, body in self.query(
+            "SELECT event_object_table, trigger_name, action_statement FROM information_schema.triggers "
+            "WHERE event_object_schema = DATABASE() AND event_manipulation <> 'UPDATE'"
+        ):
+            if table in names and RESTORING not in (body or "").lower():
+                raise unsupported(
+                    table,
+                    f"has the trigger {trigger!r}, which would fire in a restore",
+                    f"enclose its body in IF {RESTORING} IS NULL THEN ... END IF, and grant TRIGGER to the node's user",
+                )
+        check_foreign_keys(names, self._references())
+
+    def _references(self) -> Iterator[tuple[str, str]]:
+        for here, child_schema, child, parent_schema, parent in self.query(
+            "SELECT DATABASE(), constraint_schema, table_name, unique_constraint_schema, referenced_table_name "
+            "FROM information_schema.referential_constraints"
+        ):
+            yield (
+                child if child_schema == here else f"{child_schema}.{child}",
+                parent if parent_schema == here else f"{parent_schema}.{parent}",
+            )
+
+    def begin_view(self, names: Sequence[str]) -> None:
+        self.query("SET tx_isolation = 'REPEATABLE-READ', lock_wait_timeout = 1")
+        self.query("START TRANSACTION WITH CONSISTENT SNAPSHOT")
+
+    def _exact(self, column: Column) -> str:
+        """Return an expression whose text restores a column's value exactly. A FLOAT prints only six digits."""
+        name = self.quote(column.name)
+        return f"CAST({name} AS DOUBLE)" if column.type.startswith("float") else name
+
+    def dump(self, table: Table) -> Iterator[bytes]:
+        self._streaming = self._connection.cursor(SSCursor)
+        decoders, self._connection.decoders = self._connection.decoders, {}  # keep the server's text
+        try:
+            self._streaming.execute(
+                f"SELECT {', '.join(map(self._exact, table.columns))} FROM {self.quote(table.name)}"
+            )
+        finally:
+            self._connection.decoders = decoders
+        yield from row_blocks.pack(iter(self._streaming.fetchone, None))
+
+    def sum_rows(self, table: Table) -> tuple[int, int]:
+        values = ", ".join(f"IFNULL(MD5({self._comparable(column)}), '')" for column in table.columns)
+        ((count, total),) = self.query(
+            f"SELECT COUNT(*), SUM(CAST(CONV(LEFT(MD5(CONCAT_WS(',', {values})), 15), 16, 10) AS UNSIGNED)) "
+            f"FROM {self.quote(table.name)}"
+        )
+        return count, int(total or 0)
+
+    def _comparable(self, column: Column) -> str:
+        """Return an expression for a column's bytes that does not depend on its character set."""
+        kind = column.type.partition("(")[0].partition(" ")[0]
+        if kind.endswith(("char", "text")) or kind in ("enum", "set"):
+            return f"CONVERT({self.quote(column.name)} USING utf8mb4)"
+        return f"CAST({self._exact(column)} AS BINARY)"
+
+    def begin_restore(self, select: str, names: Sequence[str]) -> Sequence[Row]:
+        self.query(
+            f"SET {RESTORING} = 1, foreign_key_checks = 0, "
+            "sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES'"
+        )
+        return self.begin(select)
+
+    def load(self, table: Table, dumped: Sequence[str], block: bytes) -> None:
+        rows = row_blocks.unpack(block, dumped, table.names)
+        values = ",".join(self._cursor.mogrify("%s", (row,)) for row in rows)
+        self.execute(f"INSERT INTO {self.quote(table.name)} ({self.column_list(table)}) VALUES {values}", None)

@@ -1,0 +1,243 @@
+"""The dialect for PostgreSQL, with psycopg 3."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, Final
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.pq import TransactionStatus
+
+from txvbcast.errors import StoreError
+from txvbcast.sql.faults import Kind
+from txvbcast.sql.schema import Column, Table, check_foreign_keys, missing, unsupported
+from txvbcast.sql.session import BLOCK_BYTES, CONNECT_TIMEOUT_S, LOCK_TIMEOUT_MS, Reply, Row, Session
+
+#: The kinds of error, by SQLSTATE or its class. The P000x codes come from RAISE and SELECT INTO STRICT in PL/pgSQL.
+_KINDS: Final = {
+    **dict.fromkeys(("21", "22", "P0001", "P0002", "P0003"), Kind.DATA),
+    **dict.fromkeys(("23", "44"), Kind.CONSTRAINT),
+    **dict.fromkeys(("40", "55P03"), Kind.LOCK),
+    **dict.fromkeys(("08", "25", "28", "3D", "53", "57", "58", "F0", "XX"), Kind.SERVER),
+}
+
+#: Settings that must not depend on a server's configuration. Those that a version lacks are left out.
+_SETTINGS: Final = {
+    "array_nulls": "on",
+    "bytea_output": "hex",
+    "DateStyle": "ISO, MDY",
+    "default_transaction_isolation": "read committed",
+    "extra_float_digits": "3",
+    "idle_in_transaction_session_timeout": "0",
+    "idle_session_timeout": "0",
+    "IntervalStyle": "postgres",
+    "lock_timeout": str(LOCK_TIMEOUT_MS),
+    "row_security": "off",  # a policy then causes an error, and does not hide rows
+    "standard_conforming_strings": "on",
+    "statement_timeout": "0",
+    "TimeZone": "UTC",
+    "transaction_timeout": "0",
+    "xmloption": "content",
+}
+_SET_UP: Final = (
+    "SELECT set_config(name, wanted, false) FROM pg_settings JOIN (VALUES "
+    + ", ".join(f"('{name}', '{value}')" for name, value in _SETTINGS.items())
+    + ") AS fixed (name, wanted) USING (name);"
+    "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"
+)
+#: The text of a money value depends on the locale.
+_PORTABLE_MONEY: Final = "SET LOCAL lc_monetary = 'C'"
+
+
+def session_factory(url: str) -> Callable[[], Session]:
+    """Return a function that creates sessions for a libpq URL."""
+    try:
+        given = conninfo_to_dict(url)
+    except (psycopg.Error, ValueError):
+        raise ValueError("url is invalid; expected postgresql://USER:PASSWORD@HOST:PORT/DATABASE?OPTIONS") from None
+    defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "application_name": "txvbcast"}
+    return partial(PostgresqlSession, {**defaults, **given, "client_encoding": "UTF8"})
+
+
+class PostgresqlSession(Session):
+    """A connection to PostgreSQL. Blocks of rows are in the text format of ``COPY``."""
+
+    dialect = "postgresql"
+    errors = (psycopg.Error,)
+    read_only_sql = "current_setting('transaction_read_only')::boolean"
+
+    _connection: psycopg.Connection[Row]
+
+    def __init__(self, parameters: dict[str, Any]) -> None:
+        super().__init__()
+        self._parameters = parameters
+
+    def connect(self) -> None:
+        # Prepared statements would not pay: psycopg discards them at each rollback, and so after each vote.
+        self._connection = psycopg.connect(**self._parameters, autocommit=True, prepare_threshold=None)
+        self._adopt(socket.socket(fileno=os.dup(self._connection.fileno())))
+        self._cursor = self._connection.cursor()
+        self.query(_SET_UP)
+
+    def claim(self, role: str) -> None:
+        self.evict(role)
+        # An evicted session needs a moment to exit.
+        self.query(f"BEGIN; SET LOCAL lock_timeout = 1000; SELECT pg_advisory_lock({self._key(role)}); COMMIT")
+
+    def evict(self, role: str) -> None:
+        self.query(
+            "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 "
+            "AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) "
+            f"AND (classid::bigint << 32 | objid::bigint) = {self._key(role)} AND pid <> pg_backend_pid()"
+        )
+
+    def _key(self, role: str) -> int:
+        return int.from_bytes(hashlib.sha256(role.encode()).digest()[:8], "big") >> 1
+
+    def close(self) -> None:
+        if hasattr(self, "_connection"):
+            self._connection.close()
+        super().close()
+
+    def classify(self, error: Exception) -> Kind:
+        if not hasattr(self, "_connection") or self._connection.closed:
+            return Kind.SERVER
+        if state := getattr(error, "sqlstate", None):
+            return _KINDS.get(state) or _KINDS.get(state[:2], Kind.STATEMENT)
+        return Kind.DATA if isinstance(error, psycopg.DataError) else Kind.STATEMENT
+
+    def query(self, sql: str) -> Sequence[Row]:
+        cursor = self._cursor.execute(sql)
+        while cursor.nextset():
+            pass
+        return cursor.fetchall() if cursor.pgresult and cursor.pgresult.nfields else ()
+
+    def execute(self, sql: str, parameters: Sequence[object] | None) -> Reply:
+        # Without parameters, psycopg uses the protocol that allows several statements, except in a pipeline.
+        with self._connection.pipeline() if not parameters and ";" in sql else nullcontext():
+            cursor = self._cursor.execute(sql, parameters)
+        description = cursor.description
+        return Reply(cursor.fetchall() if description is not None else (), cursor.rowcount, description)
+
+    def begin(self, select: str) -> Sequence[Row]:
+        return self.query(f"BEGIN; {select} FOR UPDATE")
+
+    def commit(self, update: str) -> None:
+        self.query(f"{update}; COMMIT")
+
+    def rollback(self, *, check_constraints: bool = False) -> None:
+        if self._connection.pgconn.transaction_status != TransactionStatus.IDLE:
+            self.query("SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK" if check_constraints else "ROLLBACK")
+
+    def _oid(self, name: str) -> str:
+        return f"to_regclass({self.literal(self.quote(name))})"
+
+    def has_table(self, name: str) -> bool:
+        return bool(self.query(f"SELECT {self._oid(name)} IS NOT NULL")[0][0])
+
+    def describe(self, name: str) -> Table:
+        rows = self.query(
+            "SELECT attname, format_type(atttypid, atttypmod), CASE WHEN attidentity <> '' THEN 'identity' "
+            "ELSE coalesce(pg_get_expr(adbin, adrelid), typdefault, '') END "
+            "FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid "
+            "LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) "
+            f"WHERE attrelid = {self._oid(name)} AND attnum > 0 AND NOT attisdropped AND attgenerated = ''"
+        )
+        return Table(name, [Column(*row) for row in rows])
+
+    def _family(self, name: str) -> str:
+        """Return a query for the OIDs of a table and its partitions."""
+        return f"SELECT {self._oid(name)} UNION SELECT relid FROM pg_partition_tree({self._oid(name)})"
+
+    def validate(self, names: Sequence[str]) -> None:
+        listed: dict[int, str] = {}
+        for name in names:
+            if not self.has_table(name):
+                raise missing(name)
+            self._validate_table(name)
+            listed.update({oid: name for (oid,) in self.query(f"SELECT each::oid FROM ({self._family(name)}) f(each)")})
+        keys = self.query(
+            "SELECT conrelid, conrelid::regclass::text, confrelid, confrelid::regclass::text "
+            "FROM pg_constraint WHERE contype = 'f'"
+        )
+        check_foreign_keys(names, [(listed.get(key[0]) or key[1], listed.get(key[2]) or key[3]) for key in keys])
+        if self._has_triggers(names):
+            self._check_replica_role()
+
+    def _validate_table(self, name: str) -> None:
+        oid, family = self._oid(name), self._family(name)
+        checks = (
+            (f"pg_class WHERE oid IN ({family}) AND relkind NOT IN ('r', 'p')",
+             "is a view, a foreign table or another relation that is not an ordinary table", "list its base tables"),
+            (f"pg_class WHERE oid IN ({family}) AND relpersistence <> 'p'",
+             "is unlogged, so a crash would empty it", "run ALTER TABLE ... SET LOGGED"),
+            (f"pg_inherits JOIN pg_class ON oid = inhparent WHERE inhrelid = {oid} OR oid = {oid} AND relkind = 'r'",
+             "is a partition or uses inheritance", "list only ordinary tables and the roots of partitioned ones"),
+            (f"pg_class WHERE oid = {oid} AND row_security_active(oid)",
+             "has row-level security, which could hide rows from a dump", "give the node's role BYPASSRLS"),
+            (f"pg_trigger WHERE tgrelid IN ({family}) AND tgenabled IN ('A', 'R')",
+             "has an ALWAYS or REPLICA trigger, which would fire in a restore", "run ALTER TABLE ... ENABLE TRIGGER"),
+            (f"pg_rewrite WHERE ev_class IN ({family})", "has a rule, which could change a restore", "use a trigger"),
+        )  # fmt: skip
+        for source, problem, remedy in checks:
+            if self.query(f"SELECT 1 FROM {source}"):
+                raise unsupported(name, problem, remedy)
+
+    def _has_triggers(self, names: Sequence[str]) -> bool:
+        """Return whether a table has a trigger. Foreign keys are implemented by triggers too."""
+        return any(self.query(f"SELECT 1 FROM pg_trigger WHERE tgrelid IN ({self._family(name)})") for name in names)
+
+    def _check_replica_role(self) -> None:
+        try:
+            self.query("SELECT set_config('session_replication_role', 'replica', true)")
+        except psycopg.errors.InsufficientPrivilege:
+            raise StoreError(
+                "the tables have foreign keys or triggers, which the node's role may not disable for a restore; run: "
+                f"GRANT SET ON PARAMETER session_replication_role TO {self.quote(self._connection.info.user)}"
+            ) from None
+
+    def begin_view(self, names: Sequence[str]) -> None:
+        # TRUNCATE and a rewriting ALTER TABLE would make a table look empty to an older view, so they must wait.
+        self.query(
+            f"BEGIN ISOLATION LEVEL REPEATABLE READ; {_PORTABLE_MONEY}; "
+            f"LOCK TABLE {', '.join(map(self.quote, names))} IN ACCESS SHARE MODE; SELECT 1"
+        )
+
+    def dump(self, table: Table) -> Iterator[bytes]:
+        block = bytearray()
+        with self._cursor.copy(
+            f"COPY (SELECT {self.column_list(table)} FROM {self.quote(table.name)}) TO STDOUT"
+        ) as copy:
+            for row in copy:
+                block += row
+                if len(block) >= BLOCK_BYTES:
+                    yield bytes(block)
+                    block.clear()
+        if block:
+            yield bytes(block)
+
+    def sum_rows(self, table: Table) -> tuple[int, int]:
+        digits = f"encode(sha256(convert_to(ROW({self.column_list(table)})::text, 'UTF8')), 'hex')"
+        ((count, total),) = self.query(
+            f"SELECT count(*), sum(('x' || left({digits}, 15))::bit(60)::bigint) FROM {self.quote(table.name)}"
+        )
+        return count, int(total or 0)
+
+    def begin_restore(self, select: str, names: Sequence[str]) -> Sequence[Row]:
+        if self._has_triggers(names):
+            self.query("SET session_replication_role = replica")
+        return self.query(f"BEGIN; {_PORTABLE_MONEY}; {select} FOR UPDATE")
+
+    def load(self, table: Table, dumped: Sequence[str], block: bytes) -> None:
+        if list(dumped) != table.names:
+            indices = [dumped.index(name) for name in table.names]
+            rows = (line.split(b"\t") for line in block.split(b"\n")[:-1])  # COPY escapes both within values
+            block = b"".join(b"\t".join([row[index] for index in indices]) + b"\n" for row in rows)
+        with self._cursor.copy(f"COPY {self.quote(table.name)} ({self.column_list(table)}) FROM STDIN") as copy:
+            copy.write(block)

@@ -1,0 +1,126 @@
+"""Replace a database's rows with a dump, unless they are current or would be lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from twisted.logger import Logger
+
+from txvbcast.errors import StoreError
+from txvbcast.sql.database import Database, describe
+from txvbcast.sql.dump_format import Header
+from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.position import TABLE, InitialRows
+from txvbcast.sql.schema import Table
+from txvbcast.sql.session import Session
+
+log = Logger("txvbcast.sql")
+
+
+class Restore:
+    """The blocking steps of one attempt to restore a dump. Together, they are one transaction.
+
+    They raise ``Fault`` if another attempt may succeed, and ``StoreError`` if the dump does not suit the database.
+    """
+
+    def __init__(self, database: Database, header: Header, seq: int) -> None:
+        self._database, self._header, self._seq = database, header, seq
+        self._targets: dict[str, Table] = {}
+
+    @contextmanager
+    def _step(self) -> Iterator[Session]:
+        try:
+            with self._database.connected() as session:
+                yield session
+        except Fault as fault:
+            if fault.kind in (Kind.SERVER, Kind.LOCK):
+                raise
+            raise StoreError(
+                f"the dump cannot be loaded: {fault}; give the tables the same definitions and permissions as on the "
+                "other nodes, and give each added column a default"
+            ) from fault
+
+    def begin(self) -> bool:
+        """Begin the transaction. Return True after emptying the tables, or False if they already equal the dump."""
+        database, header = self._database, self._header
+        database.disconnect()  # an earlier attempt may have left its transaction open
+        database.check()
+        with self._step() as session:
+            if header.dialect != session.dialect:
+                raise StoreError(
+                    f"the dump is from {header.dialect}, but this database is {session.dialect}; "
+                    "all nodes must use the same kind of database"
+                )
+            session.validate(database.tables)
+            database.verify(session.begin_restore(database.row.select, database.tables))
+            tables = describe(session, database.tables)
+            if self._is_current(session, tables):
+                return False
+            self._match(tables)
+            for name in self._targets:
+                session.query(f"DELETE FROM {session.quote(name)}")
+            return True
+
+    def _is_current(self, session: Session, tables: list[Table]) -> bool:
+        own, dumped = self._database.position, self._header.position
+        shared = [table for table in tables if table.name in self._header.tables]
+        if session.is_empty([table.name for table in shared]):
+            return False  # the position would be wrong if an operator has emptied only the tables
+        if own.mark == dumped.mark:
+            return True
+        if own.seq:
+            return False
+        assert dumped.initial is not None
+        if own.mark[2] != dumped.initial.digest:
+            self._require_initial_rows(session, shared, dumped.initial)
+        # Columns that were added since the cluster began have not been compared.
+        return not dumped.seq and self._header.tables == dumped.initial.columns
+
+    def _require_initial_rows(self, session: Session, tables: list[Table], initial: InitialRows) -> None:
+        compared = [table.only(initial.columns.get(table.name, table.names)) for table in tables]
+        if (digest := session.digest([table for table in compared if table.columns])) != initial.digest:
+            raise StoreError(
+                f"the database has rows (digest {digest}) that are not those with which the cluster began "
+                f"(digest {initial.digest}), and a restore would delete them; save what you need, empty the tables "
+                f"{', '.join(table.name for table in tables)}, delete this manager's row from {TABLE}, and restart "
+                "the node, which then loads the cluster's rows"
+            )
+
+    def _match(self, tables: list[Table]) -> None:
+        """Choose the columns to load, which are those that both the dump and the database have."""
+        for name in self._header.tables.keys() - {table.name for table in tables}:
+            self._warn(f"skipping table {name!r} of the dump, which is not in 'tables'")
+        for table in tables:
+            if (dumped := self._header.tables.get(table.name)) is None:
+                self._warn(f"keeping the rows of table {table.name!r}, which the dump lacks")
+                continue
+            surplus, lacking = sorted(set(dumped) - set(table.names)), sorted(set(table.names) - set(dumped))
+            if surplus and lacking:
+                raise StoreError(
+                    f"table {table.name!r} has the columns {lacking} where the dump has {surplus}, so a renamed column "
+                    f"might lose its values; add the columns {surplus} to the table, and restart the node"
+                )
+            if surplus:
+                self._warn(f"skipping the columns {surplus} of the dump, which table {table.name!r} lacks")
+            if lacking:
+                self._warn(
+                    f"using the defaults for the columns {lacking} of table {table.name!r}, which the dump lacks"
+                )
+            self._targets[table.name] = table.only(dumped)
+
+    def _warn(self, difference: str) -> None:
+        text = "resource manager {rm}: restoring seq {seq}: {difference}"
+        log.warn(text, rm=self._database.name, seq=self._seq, difference=difference)
+
+    def load(self, name: str, block: bytes) -> None:
+        """Insert a block of a table's rows."""
+        if name in self._targets:
+            with self._step() as session:
+                session.load(self._targets[name], self._header.tables[name], block)
+
+    def commit(self) -> None:
+        """Commit the rows together with the dump's position."""
+        with self._step():
+            self._database.store(self._seq, self._header.position)
+        self._database.disconnect()  # this session has triggers and foreign keys disabled

@@ -1,0 +1,107 @@
+"""Descriptions of the replicated tables, and digests of their rows."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+import attrs
+
+from txvbcast.errors import StoreError
+
+#: The digest of tables that have no rows, whatever their columns.
+EMPTY: Final = "empty"
+
+#: Column names by table name.
+Layout = dict[str, list[str]]
+
+_QUOTED: Final = re.compile(r"'(?:[^']|'')*'")
+_VOLATILE: Final = re.compile(
+    r"\b(?:current_(?:date|time|timestamp)|localtime(?:stamp)?|auto_?increment|identity)\b"
+    r"|\b(?:nextval|now|curdate|curtime|sysdate|timeofday|rand|sys_guid|unixepoch|julianday|strftime|date|time|datetime"
+    r"|utc_\w+|(?:clock|statement|transaction|unix)_timestamp|\w*random\w*|\w*uuid\w*)\(",
+    re.IGNORECASE,
+)
+
+
+@attrs.frozen
+class Column:
+    """A stored column. Generated columns are never described, because each database computes them.
+
+    :ivar default: the SQL that gives the column a value if a statement does not.
+    """
+
+    name: str
+    type: str
+    default: str = ""
+
+    @property
+    def has_volatile_default(self) -> bool:
+        """Whether the default comes from a sequence, a clock or random numbers, and so differs between nodes."""
+        return bool(_VOLATILE.search(_QUOTED.sub("''", self.default)))
+
+
+def _by_name(columns: Iterable[Column]) -> tuple[Column, ...]:
+    return tuple(sorted(columns, key=lambda column: column.name))
+
+
+@attrs.frozen
+class Table:
+    """A replicated table, with its columns in the order of their names."""
+
+    name: str
+    columns: tuple[Column, ...] = attrs.field(converter=_by_name)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the columns."""
+        return [column.name for column in self.columns]
+
+    def only(self, names: Iterable[str]) -> Table:
+        """Return this table without the columns that are not in ``names``."""
+        wanted = set(names)
+        return Table(self.name, [column for column in self.columns if column.name in wanted])
+
+
+def layout_of(tables: Iterable[Table]) -> Layout:
+    """Return the column names of each table."""
+    return {table.name: table.names for table in tables}
+
+
+def digest_of(sums: Mapping[Table, tuple[int, int]]) -> str:
+    """Return 16 hexadecimal digits, or :data:`EMPTY`, given each table's row count and sum of row hashes."""
+    filled = sorted([table.name, table.names, *total] for table, total in sums.items() if total[0])
+    return _hash(filled) if filled else EMPTY
+
+
+def signature_of(dialect: str, tables: Sequence[Table]) -> str:
+    """Return a string that is equal for two databases exactly if their digests can be compared."""
+    return f"{dialect}/1/" + _hash(sorted([each.name, [[c.name, c.type] for c in each.columns]] for each in tables))
+
+
+def unsupported(table: str, problem: str, remedy: str = "remove it from 'tables'") -> StoreError:
+    """Return the error for a table that cannot be replicated."""
+    return StoreError(f"table {table!r} {problem}; {remedy}")
+
+
+def missing(table: str) -> StoreError:
+    """Return the error for a table that the database lacks."""
+    return unsupported(table, "does not exist", "create it before the node starts, or check its spelling and case")
+
+
+def check_foreign_keys(tables: Sequence[str], references: Iterable[tuple[str, str]]) -> None:
+    """Reject a foreign key between a replicated table and another, given as pairs of child and parent."""
+    for child, parent in references:
+        if (child in tables) != (parent in tables):
+            raise unsupported(
+                child,
+                f"has a foreign key to {parent!r}, but only one of them is replicated, so nodes could disagree on it",
+                f"add {parent if child in tables else child!r} to 'tables', or drop the foreign key",
+            )
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]

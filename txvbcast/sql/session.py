@@ -1,0 +1,190 @@
+"""The base class of the dialects: one blocking connection, and everything that differs between databases."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, ClassVar, Final
+
+import attrs
+
+from txvbcast.errors import reason_of
+from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.schema import Table, digest_of
+
+#: The approximate size of a block of rows. A larger one holds the GIL for longer, and a smaller one needs more calls.
+BLOCK_BYTES: Final = 256 * 1024
+#: A rough limit for establishing a connection.
+CONNECT_TIMEOUT_S: Final = 5
+#: The longest wait for another application's lock. All later votes and commits of the node wait meanwhile.
+LOCK_TIMEOUT_MS: Final = 50
+
+#: A connection whose peer has vanished fails after about 25 s if it is idle, and after 60 s if it is sending.
+_TCP_OPTIONS: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 60_000}
+
+Row = tuple[Any, ...]
+
+
+@attrs.frozen
+class Reply:
+    """The response to one of the application's statements, with the meanings that PEP 249 gives to these names."""
+
+    rows: Sequence[Row] = ()
+    rowcount: int = -1
+    description: Sequence[Sequence[Any]] | None = None
+
+
+class Session(ABC):
+    """A connection to the database. One thread uses it, but any thread may call :meth:`sever`.
+
+    The methods raise the driver's exceptions, which :meth:`translating` converts.
+    """
+
+    #: The name of the dialect, as stored in dumps.
+    dialect: ClassVar[str]
+    #: The exceptions that :meth:`classify` accepts.
+    errors: ClassVar[tuple[type[Exception], ...]]
+    #: An SQL expression that is true if the server accepts no writes.
+    read_only_sql: ClassVar[str]
+    #: The SQL type of a manager's name, the type of a long ASCII string, and the options of the position table.
+    position_types: ClassVar[tuple[str, str, str]] = ("TEXT", "TEXT", "")
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._socket: socket.socket | None = None
+
+    # --- the connection ---
+
+    @abstractmethod
+    def connect(self) -> None:
+        """Connect, and fix the settings on which results depend."""
+
+    @abstractmethod
+    def claim(self, role: str) -> None:
+        """Take a lock that lasts as long as this session, after ending the session that holds it, if any."""
+
+    @abstractmethod
+    def evict(self, role: str) -> None:
+        """End the session that has claimed ``role``, if any."""
+
+    def close(self) -> None:
+        """Disconnect, which rolls back an open transaction. This never raises."""
+        with self._lock:
+            if self._socket is not None:
+                self._socket.close()
+                self._socket = None
+
+    def sever(self) -> None:
+        """Make the pending call fail at once. This does not block."""
+        with self._lock, suppress(OSError):
+            if self._socket is not None:
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+    def _adopt(self, duplicate: socket.socket) -> None:
+        """Keep a duplicate of the driver's socket, whose own descriptor may be closed and reused at any time."""
+        with self._lock:
+            self._socket = duplicate
+        if duplicate.family != socket.AF_UNIX:
+            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in _TCP_OPTIONS.items():
+                if hasattr(socket, name):
+                    duplicate.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+    # --- errors ---
+
+    @abstractmethod
+    def classify(self, error: Exception) -> Kind:
+        """Return the meaning of one of :attr:`errors`."""
+
+    def fault(self, error: Exception) -> Fault:
+        """Convert one of :attr:`errors`."""
+        return Fault(self.classify(error), reason_of(error).partition("\n")[0])
+
+    @contextmanager
+    def translating(self) -> Iterator[None]:
+        """Raise the driver's errors within the block as :class:`~txvbcast.sql.faults.Fault`."""
+        try:
+            yield
+        except self.errors as error:
+            raise self.fault(error) from error
+
+    # --- statements ---
+
+    def quote(self, name: str) -> str:
+        """Return an identifier as SQL."""
+        return '"' + name.replace('"', '""') + '"'
+
+    def literal(self, text: str) -> str:
+        """Return a string as SQL."""
+        return "'" + text.replace("'", "''") + "'"
+
+    @abstractmethod
+    def query(self, sql: str) -> Sequence[Row]:
+        """Run a statement of this package, and return its rows."""
+
+    @abstractmethod
+    def execute(self, sql: str, parameters: Sequence[object] | None) -> Reply:
+        """Run exactly one statement of the application."""
+
+    @abstractmethod
+    def begin(self, select: str) -> Sequence[Row]:
+        """Begin a transaction, lock the rows of ``select`` and return them."""
+
+    @abstractmethod
+    def commit(self, update: str) -> None:
+        """Run a last statement, and commit durably."""
+
+    @abstractmethod
+    def rollback(self, *, check_constraints: bool = False) -> None:
+        """End the transaction, if any. With ``check_constraints``, first raise if a deferred constraint is violated."""
+
+    # --- the schema ---
+
+    @abstractmethod
+    def has_table(self, name: str) -> bool:
+        """Return whether a table exists."""
+
+    @abstractmethod
+    def describe(self, name: str) -> Table:
+        """Return a table's stored columns, or none if it does not exist."""
+
+    @abstractmethod
+    def validate(self, names: Sequence[str]) -> None:
+        """Raise ``StoreError`` unless these tables exist and can be replicated."""
+
+    # --- whole tables ---
+
+    @abstractmethod
+    def begin_view(self, names: Sequence[str]) -> None:
+        """Begin a transaction that reads these tables as they are now, and blocks no writer."""
+
+    @abstractmethod
+    def dump(self, table: Table) -> Iterator[bytes]:
+        """Yield a table's rows in blocks."""
+
+    @abstractmethod
+    def sum_rows(self, table: Table) -> tuple[int, int]:
+        """Return the number of a table's rows, and the sum of their hashes."""
+
+    @abstractmethod
+    def begin_restore(self, select: str, names: Sequence[str]) -> Sequence[Row]:
+        """Like :meth:`begin`, but disable triggers and foreign keys for the rest of the session."""
+
+    @abstractmethod
+    def load(self, table: Table, dumped: Sequence[str], block: bytes) -> None:
+        """Insert the columns of ``table`` from a block that has the columns ``dumped``."""
+
+    def digest(self, tables: Sequence[Table]) -> str:
+        """Return a digest of all rows, which does not depend on their order."""
+        return digest_of({table: self.sum_rows(table) for table in tables})
+
+    def is_empty(self, names: Sequence[str]) -> bool:
+        """Return whether none of these tables has a row."""
+        return not any(self.query(f"SELECT 1 FROM {self.quote(name)} LIMIT 1") for name in names)
+
+    def column_list(self, table: Table) -> str:
+        """Return a table's column names as SQL."""
+        return ", ".join(map(self.quote, table.names))

@@ -1,0 +1,218 @@
+"""The dialect for SQLite, with apsw."""
+
+from __future__ import annotations
+
+import datetime
+import hashlib
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from decimal import Decimal
+from functools import lru_cache, partial
+from typing import Any, Final
+from urllib.parse import unquote
+from uuid import UUID
+
+import apsw
+import msgspec
+
+from txvbcast.errors import StoreError
+from txvbcast.sql import row_blocks
+from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.schema import Column, Table, check_foreign_keys, missing, unsupported
+from txvbcast.sql.session import LOCK_TIMEOUT_MS, Reply, Row, Session
+
+#: The servers' drivers accept parameters of these types. SQLite receives their text.
+_AS_TEXT: Final = (Decimal, UUID, datetime.date, datetime.time)
+_STATEMENT_ERRORS: Final = (apsw.SQLError, apsw.BindingsError, apsw.RangeError, apsw.ExecTraceAbort)
+_NOT_KEYWORDS: Final = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+
+
+def session_factory(url: str) -> Callable[[], Session]:
+    """Return a function that creates sessions for a ``sqlite:///`` URL."""
+    path = url.removeprefix("sqlite://")
+    if not path.startswith("/") or not path.strip("/") or "?" in path:
+        raise ValueError("url is invalid; expected sqlite:///ABSOLUTE/PATH, without options")
+    return partial(SqliteSession, "/" + unquote(path).lstrip("/"))
+
+
+class SqliteSession(Session):
+    """A connection to an SQLite file. Blocks of rows hold each value with its storage class."""
+
+    dialect = "sqlite"
+    errors = (apsw.Error, OverflowError)
+    read_only_sql = "0"  # BEGIN IMMEDIATE reports it
+
+    def __init__(self, path: str) -> None:
+        super().__init__()
+        self._path = path
+        self._is_open = False
+        self._is_severed = False
+
+    def connect(self) -> None:
+        self._file_id = self._identify_file()
+        self._connection = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READWRITE)
+        self._is_open = True
+        self._connection.set_busy_timeout(LOCK_TIMEOUT_MS)
+        if self._connection.readonly("main"):
+            raise Fault(Kind.SERVER, f"{self._path} is read-only")
+        if self.query("PRAGMA journal_mode = WAL") != [("wal",)]:  # otherwise a dump would block commits
+            raise StoreError(f"{self._path} cannot use a write-ahead log; move it to a local file system")
+        self.query("PRAGMA synchronous = FULL; PRAGMA foreign_keys = ON; PRAGMA journal_size_limit = 67108864")
+
+    def _identify_file(self) -> tuple[int, int]:
+        try:
+            status = os.stat(self._path)
+        except OSError as error:
+            raise Fault(Kind.SERVER, f"cannot open {self._path}: {error.strerror}") from error
+        return status.st_dev, status.st_ino
+
+    def claim(self, role: str) -> None:
+        pass  # the kernel releases the locks of a process that has ended
+
+    def evict(self, role: str) -> None:
+        pass
+
+    def close(self) -> None:
+        with self._lock:
+            was_open, self._is_open = self._is_open, False
+        if was_open:
+            with suppress(apsw.Error):
+                self._connection.close(True)
+
+    def sever(self) -> None:
+        with self._lock:
+            self._is_severed = True
+            if self._is_open:
+                self._connection.interrupt()
+
+    def classify(self, error: Exception) -> Kind:
+        if isinstance(error, apsw.ConstraintError):
+            return Kind.CONSTRAINT
+        if isinstance(error, apsw.MismatchError | apsw.TooBigError | OverflowError):
+            return Kind.DATA
+        if isinstance(error, apsw.BusyError | apsw.LockedError):
+            return Kind.LOCK
+        return Kind.STATEMENT if isinstance(error, _STATEMENT_ERRORS) else Kind.SERVER
+
+    def query(self, sql: str) -> Sequence[Row]:
+        if self._is_severed:  # an interrupt only affects a running statement
+            raise Fault(Kind.SERVER, "the connection is closed")
+        # SQLite would continue to use a file that has been deleted or replaced.
+        if not self._connection.in_transaction and self._identify_file() != self._file_id:
+            raise Fault(Kind.SERVER, f"{self._path} was replaced")
+        return self._connection.execute(sql).fetchall()
+
+    def execute(self, sql: str, parameters: Sequence[object] | None) -> Reply:
+        values: Any = None
+        if parameters is not None:
+            sql = _with_question_marks(sql)
+            values = [str(each) if isinstance(each, _AS_TEXT) else each for each in parameters]
+        descriptions: list[Any] = []
+
+        def on_compiled(cursor: apsw.Cursor, statement: str, _: object) -> bool:
+            if cursor.has_vdbe:  # not just a comment
+                descriptions.append(cursor.description)
+            return len(descriptions) <= 1
+
+        cursor = self._connection.cursor()
+        cursor.exec_trace = on_compiled
+        try:
+            rows = cursor.execute(sql, values).fetchall()
+        except apsw.SQLError as error:
+            # Malformed JSON and an overflow have the same code as an unknown column, but occur after compilation.
+            if descriptions and self._compiles(sql, values):
+                raise apsw.MismatchError(str(error)) from error
+            raise
+        except apsw.ExecTraceAbort:
+            raise apsw.SQLError("cannot execute several statements at once") from None
+        description = descriptions[0] or None
+        return Reply(rows, len(rows) if description else self._connection.changes(), description)
+
+    def _compiles(self, sql: str, values: Any) -> bool:
+        """Compile a statement again, because a cached one is only checked against the schema when it runs."""
+        cursor = self._connection.cursor()
+        cursor.exec_trace = lambda *_: False
+        try:
+            cursor.execute(sql, values, can_cache=False)
+        except apsw.ExecTraceAbort:
+            return ";" not in _NOT_KEYWORDS.sub("", sql).rstrip("; \t\r\n")
+        except apsw.SQLError:
+            pass
+        return False
+
+    def begin(self, select: str) -> Sequence[Row]:
+        return self.query(f"BEGIN IMMEDIATE; {select}")
+
+    def commit(self, update: str) -> None:
+        self.query(f"{update}; COMMIT")
+
+    def rollback(self, *, check_constraints: bool = False) -> None:
+        if check_constraints and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
+            raise apsw.ConstraintError("FOREIGN KEY constraint failed")
+        if self._connection.in_transaction:
+            self.query("ROLLBACK")
+
+    def has_table(self, name: str) -> bool:
+        return bool(self.query(f"SELECT 1 FROM sqlite_schema WHERE name = {self.literal(name)} AND name = tbl_name"))
+
+    def describe(self, name: str) -> Table:
+        source = self.query(f"SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = {self.literal(name)}")
+        counts = any(re.search(r"(?i)\bautoincrement\b", _NOT_KEYWORDS.sub(" ", sql)) for (sql,) in source)
+        rows = self.query(
+            f"SELECT name, upper(type), dflt_value, pk FROM pragma_table_xinfo({self.literal(name)}) WHERE hidden = 0"
+        )
+        return Table(name, [Column(n, t, "AUTOINCREMENT" if pk and counts else sql or "") for n, t, sql, pk in rows])
+
+    def validate(self, names: Sequence[str]) -> None:
+        kinds: dict[str, str] = dict(self.query("SELECT name, type FROM pragma_table_list WHERE schema = 'main'"))
+        for name in names:
+            if name not in kinds:
+                raise missing(name)
+            if kinds[name] != "table":
+                raise unsupported(name, f"is of type {kinds[name]}", "list only ordinary tables")
+        references = self.query(
+            'SELECT child.name, coalesce(parent.name, "table") '
+            "FROM sqlite_schema AS child JOIN pragma_foreign_key_list(child.name) "
+            "LEFT JOIN sqlite_schema AS parent ON parent.name = \"table\" COLLATE NOCASE WHERE child.type = 'table'"
+        )
+        check_foreign_keys(names, references)
+
+    def begin_view(self, names: Sequence[str]) -> None:
+        self.query("BEGIN; SELECT 1 FROM sqlite_schema LIMIT 1")
+
+    def _rows(self, table: Table) -> Iterator[Row]:
+        # Unless it is qualified, the quoted name of a missing column is taken for a string.
+        columns = ", ".join(f"t.{self.quote(name)}" for name in table.names)
+        try:
+            yield from self._connection.execute(f"SELECT {columns} FROM {self.quote(table.name)} AS t")
+        except UnicodeDecodeError:
+            raise unsupported(table.name, "has text that is not valid UTF-8", "store it as a BLOB") from None
+
+    def dump(self, table: Table) -> Iterator[bytes]:
+        return row_blocks.pack(self._rows(table))
+
+    def sum_rows(self, table: Table) -> tuple[int, int]:
+        count = total = 0
+        for row in map(msgspec.msgpack.Encoder().encode, self._rows(table)):
+            count += 1
+            total += int.from_bytes(hashlib.sha256(row).digest()[:8], "big")
+        return count, total
+
+    def begin_restore(self, select: str, names: Sequence[str]) -> Sequence[Row]:
+        self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+        self.query("PRAGMA foreign_keys = OFF")
+        return self.begin(select)
+
+    def load(self, table: Table, dumped: Sequence[str], block: bytes) -> None:
+        marks = ", ".join("?" * len(table.columns))
+        self._connection.executemany(  # OR ABORT overrides a table's ON CONFLICT clause, which could drop rows
+            f"INSERT OR ABORT INTO {self.quote(table.name)} ({self.column_list(table)}) VALUES ({marks})",
+            row_blocks.unpack(block, dumped, table.names),
+        )
+
+
+@lru_cache(maxsize=256)
+def _with_question_marks(sql: str) -> str:
+    return re.sub("%[%s]", lambda match: "?" if match[0] == "%s" else "%", sql)

@@ -1,0 +1,229 @@
+"""Run a database's operations in a thread, and tell the node whether the database is available."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from typing import Any, Final, TypeVar
+
+from twisted.internet.defer import Deferred, TimeoutError
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txvbcast.errors import reason_of
+from txvbcast.interfaces import IDatabaseStatus
+from txvbcast.sql.database import Database
+from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.session import Session
+from txvbcast.sql.worker import Worker
+
+log = Logger("txvbcast.sql")
+
+T = TypeVar("T")
+
+#: The interval of checks and retries. Waits are counted in ticks, so that a pause of the node does not count.
+TICK_S: Final = 0.25
+#: After this many ticks without a response, a second connection tests whether the server is frozen or only slow.
+PING_TICKS: Final = 2
+#: A server that responds to neither for this long is unavailable. Less would mistake a busy machine for a frozen one.
+SILENT_TICKS: Final = 6
+#: Its connections are then given up after this long, because their host may be gone.
+SEVER_TICKS: Final = 40
+#: A vote or commit that takes this long is an outage even if the server responds. It is not interrupted.
+SLOW_TICKS: Final = 40
+#: An outage that a vote has found lasts this long, so that the transaction's next attempt proceeds without this node.
+#: Votes are refused for good after a second of outage.
+HOLD_TICKS: Final = 4
+#: An operation that meets a lock is repeated this often and at this interval, before that is an outage.
+LOCK_RETRIES: Final = 15
+LOCK_RETRY_S: Final = 0.02
+#: The longest wait for the connection to close.
+STOP_S: Final = 2.0
+
+
+class Supervisor:
+    """The reactor's side of a :class:`~txvbcast.sql.database.Database`.
+
+    :ivar outage: why the database is unavailable, or an empty string.
+    :ivar on_sever: called when the server's connections are given up.
+    """
+
+    def __init__(self, reactor: Any, database: Database, status: IDatabaseStatus) -> None:
+        self.outage = ""
+        self.on_sever: set[Callable[[], None]] = set()
+        self._reactor, self._database, self._status = reactor, database, status
+        self._worker = Worker(reactor, f"sql-{database.name}", self._on_done)
+        self._pinger = Worker(reactor, f"sql-{database.name}-ping")
+        self._ping: Session | None = None
+        self._attempts: dict[Deferred[Any], None] = {}  # the calls that must not wait for a frozen server, in order
+        self._fault = ""  # the error of the last operation
+        self._logged: set[str] = set()  # the reasons given during this outage
+        self._hold_ticks = 0
+        self._busy_ticks = 0  # since the pending call began
+        self._silent_ticks = 0  # since the server last responded
+        self._was_active = False  # whether a call has succeeded since the last tick
+        self._is_started = False
+        self._is_persisting = False
+        self._is_long = False
+        self._is_stopped = False
+        self._timer = reactor.callLater(TICK_S, self._on_tick)
+
+    # --- operations ---
+
+    def run(self, call: Callable[[], T]) -> Deferred[T]:
+        """Run a step of an operation that was passed to :meth:`persist`."""
+        return self._worker.run(call)
+
+    async def persist(self, operation: Callable[[], Awaitable[T]], *, is_long: bool = False) -> T:
+        """Repeat an operation until it ends without a ``Fault``.
+
+        :param is_long: whether it may take any time, provided that the server responds.
+        """
+        self._is_persisting, self._is_long, locks = True, is_long, 0
+        try:
+            while True:
+                try:
+                    result = await operation()
+                except Fault as fault:
+                    locks += 1
+                    is_brief = fault.kind is Kind.LOCK and locks <= LOCK_RETRIES
+                    if not is_brief:
+                        self._set_fault(str(fault))
+                    await deferLater(self._reactor, LOCK_RETRY_S if is_brief else TICK_S)
+                else:
+                    self._is_started = True
+                    self._on_success()
+                    return result
+        finally:
+            self._is_persisting = self._is_long = False
+
+    async def attempt(self, call: Callable[[], T]) -> T:
+        """Run a call once. Raise ``Fault`` if it fails, or as soon as the database is found to be unavailable."""
+        if self.outage:
+            raise Fault(Kind.SERVER, self.outage)
+        try:
+            return await self.unless_frozen(self._worker.run(call))
+        except Fault as fault:
+            if fault.kind is not Kind.LOCK and not self.outage:
+                self.suspect(str(fault))
+            raise
+
+    async def unless_frozen(self, pending: Deferred[T]) -> T:
+        """Wait for a worker's call, but raise ``Fault`` as soon as the server is found to be frozen."""
+        self._attempts[pending] = None
+        try:
+            return await pending
+        finally:
+            del self._attempts[pending]
+
+    def suspect(self, reason: str) -> None:
+        """Report a short outage. If its cause persists, the next commit fails too, and prolongs it."""
+        self._hold_ticks = HOLD_TICKS
+        self._set_fault(reason)
+
+    async def stop(self) -> None:
+        """Stop checking, and disconnect."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        self._timer.cancel()
+        if self._worker.pending:
+            self._database.sever()
+        self._sever_others()
+        self._fail_attempts("the node is stopping")
+        self._pinger.stop(lambda: None)
+        closed: Deferred[None] = Deferred()  # a timeout of the worker's own Deferred would skip the call
+        self._worker.stop(self._database.disconnect).chainDeferred(closed)
+        with suppress(TimeoutError):
+            await closed.addTimeout(STOP_S, self._reactor)
+
+    # --- availability ---
+
+    def _on_done(self, has_succeeded: bool) -> None:
+        if has_succeeded or self._busy_ticks < PING_TICKS:  # a prompt error is a response too
+            self._silent_ticks = 0
+        self._busy_ticks = 0
+        self._was_active |= has_succeeded
+
+    def _on_tick(self) -> None:
+        self._timer = self._reactor.callLater(TICK_S, self._on_tick)
+        self._hold_ticks = max(0, self._hold_ticks - 1)
+        if self._worker.pending:
+            self._watch_pending_call()
+        elif self._is_started and not self._is_persisting and (self.outage or not self._was_active):
+            self._worker.run(self._database.check).addCallbacks(lambda _: self._on_success(), self._on_check_failed)
+        self._was_active = False
+        self._report()
+
+    def _watch_pending_call(self) -> None:
+        self._busy_ticks += 1
+        self._silent_ticks += 1
+        if self._silent_ticks % SEVER_TICKS == 0:
+            self._database.sever()
+            self._sever_others()
+        if self._silent_ticks >= PING_TICKS and not self._pinger.pending:
+            self._ping = session = self._database.new_session()
+            self._pinger.run(lambda: _ping(session)).addBoth(self._on_ping_ended, self._silent_ticks)
+
+    def _sever_others(self) -> None:
+        if self._ping is not None:
+            self._ping.sever()
+        for sever in tuple(self.on_sever):
+            sever()
+
+    def _on_ping_ended(self, outcome: object, began_ticks: int) -> None:
+        # A prompt error, such as "too many connections", shows that the server is alive. A timeout does not.
+        if not isinstance(outcome, Failure) or self._silent_ticks - began_ticks < PING_TICKS:
+            self._silent_ticks = 0
+
+    def _on_check_failed(self, failure: Failure) -> None:
+        self._set_fault(reason_of(failure.value))
+
+    def _on_success(self) -> None:
+        if not self._hold_ticks:
+            self._set_fault("")
+
+    def _set_fault(self, reason: str) -> None:
+        self._fault = reason
+        self._report()
+
+    def _report(self) -> None:
+        if self._is_stopped:
+            return
+        is_silent = self._silent_ticks >= SILENT_TICKS
+        is_slow = self._busy_ticks >= SLOW_TICKS and not self._is_long
+        reason = self._fault
+        if is_silent:
+            reason = "the server does not respond"
+        elif is_slow:
+            reason = reason or f"a statement has been running for over {SLOW_TICKS * TICK_S:.0f} s"
+        if reason != self.outage:
+            self._announce(reason)
+        if is_silent or is_slow:
+            self._fail_attempts(reason, spare_first=not is_silent)
+
+    def _announce(self, reason: str) -> None:
+        self.outage = reason
+        if not reason:
+            self._logged.clear()
+            self._status.available()
+            return
+        if self._logged and reason not in self._logged:  # the node logs only the first reason of an outage
+            text = "the database of resource manager {rm} is still unavailable: {reason}"
+            log.warn(text, rm=self._database.name, reason=reason)
+        if len(self._logged) > 100:
+            self._logged.clear()
+        self._logged.add(reason)
+        self._status.unavailable(reason)
+
+    def _fail_attempts(self, reason: str, *, spare_first: bool = False) -> None:
+        """Fail the waiting attempts. The first may be spared, because repeating a slow vote would not help."""
+        for pending in tuple(self._attempts)[spare_first:]:
+            if not pending.called:
+                pending.errback(Fault(Kind.SERVER, reason))
+
+
+def _ping(session: Session) -> None:
+    with closing(session), session.translating():
+        session.connect()

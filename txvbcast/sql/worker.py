@@ -1,0 +1,59 @@
+"""A thread for the blocking calls of one database connection."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from txvbcast.runtime.threads import start_thread
+
+T = TypeVar("T")
+
+
+class Worker:
+    """Runs calls one at a time and in order. Its thread is a daemon, so a node can exit while its database hangs.
+
+    :param on_done: called in the reactor thread whenever a call has ended, with whether it succeeded.
+    :ivar pending: the number of calls that have not ended, including cancelled ones.
+    """
+
+    def __init__(self, reactor: Any, name: str, on_done: Callable[[bool], None] = lambda _: None) -> None:
+        self.pending = 0
+        self._reactor, self._on_done = reactor, on_done
+        self._queue: SimpleQueue[tuple[Callable[[], Any], Deferred[Any]] | None] = SimpleQueue()
+        start_thread(threading.Thread(target=self._work, name=name, daemon=True))
+
+    def run(self, call: Callable[[], T]) -> Deferred[T]:
+        """Queue a call. If the Deferred is cancelled or fired before the call begins, the call is skipped."""
+        result: Deferred[T] = Deferred()
+        self.pending += 1
+        self._queue.put((call, result))
+        return result
+
+    def stop(self, last: Callable[[], None]) -> Deferred[None]:
+        """End the thread after the queued calls and ``last``."""
+        result = self.run(last)
+        self._queue.put(None)
+        return result
+
+    def _work(self) -> None:
+        while job := self._queue.get():
+            self._reactor.callFromThread(self._deliver, job[1], None if job[1].called else _outcome_of(job[0]))
+
+    def _deliver(self, result: Deferred[Any], outcome: object) -> None:
+        self.pending -= 1
+        self._on_done(not result.called and not isinstance(outcome, Failure))
+        if not result.called:
+            result.callback(outcome)
+
+
+def _outcome_of(call: Callable[[], object]) -> object:
+    try:
+        return call()
+    except BaseException:  # noqa: BLE001 - the caller receives it
+        return Failure()
