@@ -14,7 +14,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -71,6 +71,15 @@ class Server:
 
     def kill(self) -> None:
         """End the server without a clean shutdown, even if it is frozen."""
+
+    def fill_disk(self) -> Path:
+        """Use up the free space of the server's own file system, and return the file that holds it."""
+        assert self.directory.is_mount(), "pass disk_mib to temporary_server"
+        filler = self.directory / "filler"
+        with suppress(OSError), filler.open("wb", buffering=0) as file:
+            while True:
+                file.write(bytes(1 << 20))
+        return filler
 
     def create_database(self, *statements: str) -> Database:
         """Create a database, and run ``statements`` in it."""
@@ -287,13 +296,19 @@ def _find(program: str, package: str, *directories: Path) -> str:
 
 
 @contextmanager
-def temporary_server(dialect: str) -> Iterator[Any]:
+def temporary_server(dialect: str, disk_mib: int | None = None) -> Iterator[Any]:
     """Run a new server of one of :data:`DIALECTS` for the duration of the block, and then delete it.
 
-    :raises SkipTest: the server is not installed.
+    :param disk_mib: the size of a file system of its own, which :meth:`Server.fill_disk` can fill. That needs root.
+    :raises SkipTest: the server is not installed, or the file system cannot be mounted.
     """
     # $TMPDIR may be closed to the server's user, or too long for the path of a socket.
-    with tempfile.TemporaryDirectory(prefix=f"txvbcast-{dialect}-", dir="/tmp") as directory:
+    with tempfile.TemporaryDirectory(prefix=f"txvbcast-{dialect}-", dir="/tmp") as directory, ExitStack() as stack:
+        if disk_mib is not None:
+            mount = ["mount", "-t", "tmpfs", "-o", f"size={disk_mib}m,mode=700", "tmpfs", directory]
+            if subprocess.run(mount, capture_output=True, check=False).returncode:
+                raise SkipTest("a small file system cannot be mounted here")
+            stack.callback(subprocess.run, ["umount", "-l", directory], check=True)
         server = {"sqlite": Sqlite, "postgresql": Postgresql, "mariadb": Mariadb}[dialect](Path(directory))
         try:
             server.create()

@@ -176,8 +176,7 @@ class Database:
 
     def _has_lost_columns(self) -> bool:
         """Return whether a column has disappeared since the start or the last call."""
-        before, self._columns = self._columns, set()
-        self._columns = _columns_of([self.session.describe(name) for name in self.tables])
+        before, self._columns = self._columns, _columns_of([self.session.describe(name) for name in self.tables])
         self.session.rollback()
         return not before <= self._columns
 

@@ -100,9 +100,15 @@ class PositionRow:
                 f"database, or, if node {node_id} does not use this one, take it over with: "
                 f"UPDATE {TABLE} SET node_id = {self._owner[1]} {self._where}"
             )
+        survivor = ""
+        if node_id == self._owner[1] and cluster_id.partition("/")[0] == self._owner[0].partition("/")[0]:
+            survivor = (
+                "if this node is the survivor of 'vbcast members force-quorum', run: "
+                f"UPDATE {TABLE} SET cluster_id = {self._session.literal(self._owner[0])} {self._where}; otherwise, "
+            )
         return (
             f"the database belongs to node {node_id} of cluster {cluster_id}, not to cluster {self._owner[0]}; "
-            f"if that cluster no longer uses it, take it over with: DELETE FROM {TABLE} {self._where}; "
+            f"{survivor}if that cluster no longer uses it, take it over with: DELETE FROM {TABLE} {self._where}; "
             "also empty the replicated tables, unless a new cluster is to begin with their rows"
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, Final
 
+import attrs
 from twisted.logger import Logger
 
 from txvbcast.interfaces import PrepareAnswer, Refused, Tx
@@ -15,14 +16,30 @@ from txvbcast.sql.supervisor import Supervisor
 
 log = Logger("txvbcast.sql")
 
-#: This many failed votes with one cause are an outage. With fewer, every brief lock would make the node absent.
-STRIKES: Final = 3
-#: Locks are counted for this long. It exceeds the time that a coordinator needs for that many attempts.
-LOCK_WINDOW_S: Final = 2.0
-#: A payload causes at most one outage in this time, however often its client submits it.
-STATEMENT_WINDOW_S: Final = 60.0
-#: The number of causes that are counted at once.
+#: Votes that fail for one cause are an outage after this many failures and this time. With less, a brief lock or a
+#: slow coordinator would make the node absent. With more, transactions would reach their deadlines first.
+STREAK_COUNT: Final = 3
+STREAK_S: Final = 1.0
+#: A streak ends after this long without a failure. It exceeds a coordinator's usual delay between two attempts.
+GAP_S: Final = 2.0
+#: A payload with an SQL error causes at most one outage in this time, however often its client submits it.
+QUIET_S: Final = 60.0
+#: The number of causes that are remembered at once.
 CAUSES_MAX: Final = 1000
+
+
+@attrs.define
+class _Streak:
+    """Consecutive failures with one cause.
+
+    :ivar refusal: the coordinator's own answer, until it has been repeated.
+    """
+
+    began_s: float
+    until_s: float
+    count: int = 0
+    has_caused_outage: bool = False
+    refusal: Refused | None = None
 
 
 class Voter:
@@ -33,21 +50,22 @@ class Voter:
         self._node_id = database.owner[2]
         self._keys: dict[tuple[str, int], frozenset[Hashable]] = {}
         self._reserved: set[Hashable] = set()
-        self._strikes: dict[Hashable, tuple[int, float]] = {}  # the count and its expiry, by cause
+        self._streaks: dict[Hashable, _Streak] = {}
 
     async def vote(self, tx: Tx, keys: frozenset[Hashable]) -> PrepareAnswer:
         """Vote on a transaction. After a yes, its keys stay reserved until :meth:`release`."""
         self.release(tx)
+        if self._streaks and (refusal := self._take_refusal(tx)):
+            return refusal
         if not self._reserved.isdisjoint(keys):
             return Refused("another transaction has reserved one of its keys", retry=True)
         self._keys[tx.flight, tx.index] = keys
         self._reserved |= keys
         answer: PrepareAnswer = False
         try:
-            problem = await self._supervisor.attempt(lambda: self._database.rehearse(tx.payload))
-            answer = True if problem is None else self._refuse(tx, problem)
+            answer = self._answer(tx, await self._supervisor.attempt(lambda: self._database.rehearse(tx.payload)))
         except Fault as fault:
-            answer = self._refuse_for_now(fault)
+            answer = self._refuse_for_now(tx, fault)
         finally:
             if answer is not True:
                 self.release(tx)
@@ -57,38 +75,72 @@ class Voter:
         """Release a transaction's keys, if it has reserved any."""
         self._reserved -= self._keys.pop((tx.flight, tx.index), frozenset())
 
-    def _refuse(self, tx: Tx, problem: Veto | Fault) -> Refused:
+    def _answer(self, tx: Tx, problem: Veto | Fault | None) -> PrepareAnswer:
+        if isinstance(problem, Fault) and problem.kind is Kind.LOCK:
+            return self._refuse_for_now(tx, problem)
+        self._streaks.pop(Kind.LOCK, None)
+        if problem is None:
+            return True
         if isinstance(problem, Veto):
             return Refused(str(problem))
         if problem.is_deterministic:
             return Refused(f"{problem.kind.value}: {problem}")
-        if problem.kind is Kind.LOCK:
-            return self._refuse_for_now(problem)
-        # A bug in apply() fails on every node, and must make none absent. A wrong schema fails on one, and must veto
-        # nothing. The coordinator tells them apart: it ends the transaction if it has the error itself, so another node
-        # sees the payload again only if the fault is its own.
-        reason = f"SQL error on node {self._node_id}: {problem}"
-        cause = hash((tx.request_id, tx.payload))
-        is_coordinator = tx.flight.partition(".")[0] == str(self._node_id)
-        strikes = self._strike((is_coordinator, cause), STATEMENT_WINDOW_S)
-        if strikes == 1:
-            log.warn("resource manager {rm} failed to vote: {error}", rm=self._database.name, error=str(problem))
-        if strikes == STRIKES and not is_coordinator:
-            self._supervisor.suspect(str(problem))
-        return Refused(reason, retry=not is_coordinator)
+        return self._refuse_statement(tx, problem)
 
-    def _refuse_for_now(self, fault: Fault) -> Refused:
-        if fault.kind is Kind.LOCK and self._strike(Kind.LOCK, LOCK_WINDOW_S) >= STRIKES:
-            self._supervisor.suspect(f"another session holds a lock: {fault}")
+    def _refuse_for_now(self, tx: Tx, fault: Fault) -> Refused:
+        if fault.kind is Kind.LOCK:
+            # A locked row holds up one transaction. A locked table holds up all, so that each is retried rarely.
+            streaks = self._count((Kind.LOCK, _identity(tx))), self._count(Kind.LOCK)
+            if any(map(self._is_lasting, streaks)):
+                self._supervisor.suspect(f"another session holds a lock: {fault}")
         return Refused(f"the database of node {self._node_id} is unavailable: {fault}", retry=True)
 
-    def _strike(self, cause: Hashable, window_s: float) -> int:
-        """Count a failure, and return how many with this cause there have been in the current window."""
-        now_s: float = self._clock.seconds()
-        strikes, until_s = self._strikes.pop(cause, (0, now_s))
-        if until_s <= now_s:
-            strikes, until_s = 0, now_s + window_s
-        self._strikes[cause] = strikes + 1, until_s
-        if len(self._strikes) > CAUSES_MAX:
-            del self._strikes[next(iter(self._strikes))]
-        return strikes + 1
+    def _refuse_statement(self, tx: Tx, fault: Fault) -> Refused:
+        """Refuse a transaction for an SQL error that may be this node's fault or the application's.
+
+        A bug in ``apply`` fails on every node, and must make none absent. A wrong schema fails on one, and must veto
+        nothing. The coordinator tells them apart: it ends the transaction if it has the error itself, so another node
+        keeps seeing the transaction only if the fault is its own.
+        """
+        if self._count(str(fault)).count == 1:
+            log.warn("resource manager {rm} failed to vote: {error}", rm=self._database.name, error=str(fault))
+        refusal = Refused(f"SQL error on node {self._node_id}: {fault}", retry=not self._is_coordinator(tx))
+        streak = self._count(_identity(tx))
+        if not refusal.retry:
+            streak.refusal = refusal
+        elif self._is_lasting(streak) and not streak.has_caused_outage:
+            streak.has_caused_outage, streak.until_s = True, self._clock.seconds() + QUIET_S
+            self._supervisor.suspect(str(fault))
+        return refusal
+
+    def _take_refusal(self, tx: Tx) -> Refused | None:
+        """Repeat the coordinator's final refusal at once, because a faster temporary one may have overtaken it."""
+        streak = self._streaks.get(_identity(tx))
+        if streak is None or not self._is_coordinator(tx):
+            return None
+        refusal, streak.refusal = streak.refusal, None
+        return refusal if self._clock.seconds() < streak.until_s else None
+
+    def _is_coordinator(self, tx: Tx) -> bool:
+        return tx.flight.partition(".")[0] == str(self._node_id)
+
+    def _count(self, cause: Hashable) -> _Streak:
+        now_s = self._clock.seconds()
+        streak = self._streaks.pop(cause, None)
+        if streak is None or streak.until_s <= now_s:
+            streak = _Streak(now_s, now_s)
+        streak.count += 1
+        if not streak.has_caused_outage:
+            streak.until_s = now_s + GAP_S
+        self._streaks[cause] = streak
+        if len(self._streaks) > CAUSES_MAX:
+            del self._streaks[next(iter(self._streaks))]
+        return streak
+
+    def _is_lasting(self, streak: _Streak) -> bool:
+        return streak.count >= STREAK_COUNT and bool(self._clock.seconds() >= streak.began_s + STREAK_S)
+
+
+def _identity(tx: Tx) -> int:
+    """Return a number by which a transaction is recognized in another flight."""
+    return hash((tx.request_id, tx.payload))

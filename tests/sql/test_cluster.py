@@ -1,0 +1,90 @@
+"""Three embedded nodes, of which one has a faulty database or all have a faulty payload."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from twisted.internet.defer import DeferredList, gatherResults
+
+from tests.cluster.running import set_long_heartbeat_timeout
+from tests.polling import until
+from tests.sql.servers import run
+from tests.sql.support import SOLD, Seats, SqlCase, Statements, for_dialects, rows_of, statements
+from tests.tiers import extended
+from txvbcast import Service
+from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port, is_settled
+from txvbcast.errors import Aborted
+
+PRICE = "ALTER TABLE seats ADD COLUMN price INT"
+#: A transaction that a fault blocks would fail only after this long, and a passing one needs about a second.
+TIMEOUT_S = 30
+
+
+@for_dialects(globals(), "sqlite", "postgresql")
+@extended
+class Cluster(SqlCase):
+    timeout = 120
+
+    async def form(self, databases, kind=Seats):
+        base_port, claim = claim_base_port(3)
+        self.addCleanup(claim.close)
+        paths = write_cluster(Path(self.mktemp()), 3, ["127.0.0.1"], base_port, "sql", insecure=True)
+        set_long_heartbeat_timeout(paths)
+        self.databases, self.halts = databases, []
+        self.nodes = [
+            Service(load(path), [kind("seats", database.url)], on_halt=self.halts.append)
+            for path, database in zip(paths, databases, strict=True)
+        ]
+        self.addCleanup(lambda: gatherResults([node.stopService() for node in self.nodes]))
+        for node in self.nodes:
+            node.startService()
+        await gatherResults([node.listening for node in self.nodes])
+        await until(self.is_settled)
+
+    def is_settled(self):
+        return is_settled([node.status() for node in self.nodes])
+
+    def send(self, node_id, payload):
+        return self.nodes[node_id - 1].submit("seats", payload, timeout=TIMEOUT_S)
+
+    async def assert_converges(self, count):
+        await until(lambda: all(len(rows_of(each)) == count for each in self.databases) and self.is_settled())
+        self.assertEqual(
+            ([rows_of(each) for each in self.databases], self.halts), ([rows_of(self.databases[0])] * 3, [])
+        )
+
+    async def test_one_of_several_rivals_gets_the_seat(self):
+        await self.form([self.seats(SOLD) for _ in range(3)])
+        rivals = [self.send(1 + number % 3, b"a2 rival%d" % number) for number in range(9)]
+        outcomes = await DeferredList(rivals, consumeErrors=True)
+        self.assertEqual([each.result for is_committed, each in outcomes if is_committed], [b"ok:sold a2"])
+        await self.assert_converges(2)
+
+    async def test_column_that_one_node_never_had_vetoes_nothing(self):
+        await self.form([self.seats(PRICE), self.seats(PRICE), self.seats()], Statements)
+        committed = await self.send(1, statements("INSERT INTO seats (seat, owner, price) VALUES ('a1', 'ann', 3)"))
+        self.assertEqual(committed.result, b"ok:")
+        self.databases[2].query(PRICE)
+        await self.assert_converges(1)
+
+    async def test_lock_on_the_coordinators_database_vetoes_nothing(self):
+        await self.form([self.seats() for _ in range(3)])
+        other = self.connect(self.databases[2])
+        run(other, "BEGIN", "INSERT INTO seats VALUES ('a1', 'other')")
+        sending = self.send(3, b"a1 ann")
+        await until(lambda: sending.called or rows_of(self.databases[0]))
+        self.assertEqual((await self.send(2, b"a2 bob")).result, b"ok:sold a2")
+        run(other, "ROLLBACK")
+        self.assertEqual((await sending).result, b"ok:sold a1")
+        await self.assert_converges(2)
+
+    async def test_payload_with_an_sql_error_is_aborted_and_makes_no_node_absent(self):
+        await self.form([self.seats() for _ in range(3)], Statements)
+        for number in range(12):
+            sending = self.send(1 + number % 3, statements(f"SELECT price, {number} FROM seats"))
+            await self.assert_fails(sending, "SQL error on node", "price", error=Aborted)
+            self.assertEqual([node.status()["databases"][0]["outage"] for node in self.nodes], [None] * 3)
+        await self.send(1, statements(SOLD))
+        await self.assert_converges(1)
