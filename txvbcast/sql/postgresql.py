@@ -20,11 +20,12 @@ from txvbcast.sql.schema import Column, Table, check_foreign_keys, missing, unsu
 from txvbcast.sql.session import BLOCK_BYTES, CONNECT_TIMEOUT_S, LOCK_TIMEOUT_MS, Reply, Row, Session
 
 #: The kinds of error, by SQLSTATE or its class. The P000x codes come from RAISE and SELECT INTO STRICT in PL/pgSQL.
+#: XX000 is left out, because extensions also report invalid input with it.
 _KINDS: Final = {
     **dict.fromkeys(("21", "22", "P0001", "P0002", "P0003"), Kind.DATA),
     **dict.fromkeys(("23", "44"), Kind.CONSTRAINT),
     **dict.fromkeys(("40", "55P03"), Kind.LOCK),
-    **dict.fromkeys(("08", "25", "28", "3D", "53", "57", "58", "F0", "XX"), Kind.SERVER),
+    **dict.fromkeys(("25", "53", "57", "58", "F0", "XX001", "XX002"), Kind.SERVER),
 }
 
 #: Settings that must not depend on a server's configuration. Those that a version lacks are left out.
