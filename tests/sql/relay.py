@@ -19,14 +19,16 @@ class Relay:
     :ivar requests: the number of writes that it has forwarded to the server.
     """
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, *, over_tcp: bool = False) -> None:
         self.lose_commit = ""
         self.requests = 0
         self._target = database.server.socket_path
         self._directory = tempfile.TemporaryDirectory(dir="/tmp")
         self.url = database.url.replace(str(self._target.parent), self._directory.name)
-        self._listener = socket.socket(socket.AF_UNIX)
-        self._listener.bind(str(Path(self._directory.name, self._target.name)))
+        self._listener = socket.socket(socket.AF_INET if over_tcp else socket.AF_UNIX)
+        self._listener.bind(("127.0.0.1", 0) if over_tcp else str(Path(self._directory.name, self._target.name)))
+        if over_tcp:
+            self.url = database.url.partition("?")[0].replace("@", f"@127.0.0.1:{self._listener.getsockname()[1]}")
         self._listener.listen()
         self._sockets = [self._listener]
         self._silenced: set[socket.socket] = set()

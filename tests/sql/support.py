@@ -19,7 +19,7 @@ from tests.sql.servers import DIALECTS, Database, temporary_server
 from tests.tiers import extended
 from txvbcast.errors import StoreError
 from txvbcast.interfaces import IDatabaseContext, Refused, Tx
-from txvbcast.sql import SqlManager, Veto
+from txvbcast.sql import SqlManager, Veto, supervisor
 from txvbcast.wire.messages import Mode
 
 SEATS = "CREATE TABLE seats (seat VARCHAR(10) PRIMARY KEY, owner VARCHAR(10) NOT NULL CHECK (owner <> 'nobody'))"
@@ -111,6 +111,8 @@ class SqlCase:
         self.server = shared_server(self.dialect)
         self._flights, self._seqs = count(1), count(10)
         self.logged: list[str] = []
+        for limit in ("SILENT_TICKS", "SEVER_TICKS", "SLOW_TICKS"):  # a busy machine must cause no outage
+            self.patch(supervisor, limit, 10**6)
 
         def observe(event: dict[str, Any]) -> None:
             if event.get("log_namespace") == "txvbcast.sql":

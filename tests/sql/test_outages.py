@@ -14,7 +14,7 @@ from tests.sql.relay import Relay
 from tests.sql.servers import run, temporary_server
 from tests.sql.support import SOLD, Seats, SqlCase, Statements, applying, for_dialects, rows_of, statements
 from tests.sql.test_dumps import Reader, many_seats
-from tests.tiers import extended
+from tests.tiers import extended, sensitive
 from txvbcast.errors import StoreError
 from txvbcast.sql import supervisor, votes
 
@@ -32,10 +32,6 @@ class OutageCase(SqlCase):
     async def assert_recovers(self, manager):
         await until(lambda: not manager.context.outage)
         self.assertEqual(await self.submit(manager, b"z9 zoe"), b"ok:sold z9")
-
-    def quicken(self):
-        """Shorten the waits that a test has to sit out."""
-        self.patch(supervisor, "TICK_S", 0.03)
 
 
 @for_dialects(globals())
@@ -130,17 +126,22 @@ class Outage(OutageCase):
         await until(lambda: "lost commits" in manager.context.outage)
 
     async def test_slow_vote_is_not_interrupted_and_is_an_outage_only_after_long(self):
-        self.quicken()
         proceed, calls = threading.Event(), []
         self.addCleanup(proceed.set)
-        manager = await self.start(self.seats(), applying(lambda *_: calls.append(proceed.wait(WAIT_S))))
-        self.patch(supervisor, "SILENT_TICKS", supervisor.SLOW_TICKS - 5)  # the pings may be slow on a busy machine
+
+        def apply(cursor, payload):
+            calls.append(payload)
+            proceed.wait(WAIT_S)
+
+        manager = await self.start(self.seats(), applying(apply))
         slow, queued = begin(manager.prepare(self.tx(b"1"))), begin(manager.prepare(self.tx(b"2")))
+        await until(lambda: calls)
+        self.patch(supervisor, "SLOW_TICKS", 3)
         self.assert_refused(await queued, "has been running", retry=True)
         proceed.set()
         self.assertIs(await slow, True)
         await until(lambda: not manager.context.outage)
-        self.assertEqual(calls, [True])
+        self.assertEqual(calls, [b"1"])
 
 
 @for_dialects(globals())
@@ -196,8 +197,8 @@ class File(OutageCase):
 
 @for_dialects(globals(), "postgresql", "mariadb")
 class Server(OutageCase):
-    def relay(self, database):
-        relay = Relay(database)
+    def relay(self, database, **options):
+        relay = Relay(database, **options)
         self.addCleanup(relay.close)
         return relay
 
@@ -214,12 +215,12 @@ class Server(OutageCase):
             await self.assert_recovers(manager)
 
     async def test_frozen_server_fails_votes_and_reads_but_not_commits(self):
-        self.patch(supervisor, "SEVER_TICKS", 10)
         manager = await self.start(self.seats(many_seats(self.dialect, 100_000)))
         view, sums = await manager.open_snapshot(), await manager.open_checksum()
         await view.read()
         self.addCleanup(self.server.thaw)
         self.server.freeze()
+        patches = self.patch(supervisor, "SILENT_TICKS", 3), self.patch(supervisor, "SEVER_TICKS", 6)
         reading, computing, tx = view.read(), sums.compute(), self.tx(b"a1 ann")
         self.assert_refused(await manager.prepare(tx), "does not respond", retry=True)
         await self.assert_fails(manager.open_snapshot(), "does not respond")
@@ -227,6 +228,8 @@ class Server(OutageCase):
         await self.assert_fails(reading, "cannot read")
         await self.assert_fails(computing, "cannot read")
         self.assertNoResult(committing)
+        for patch in patches:
+            patch.restore()
         self.server.thaw()
         self.assertEqual(await committing, b"ok:sold a1")
         await self.assert_recovers(manager)
@@ -300,7 +303,7 @@ class Server(OutageCase):
                 inside.set()
                 proceed.wait(WAIT_S)
 
-        relay = self.relay(database := self.seats("CREATE TABLE other (n INT)"))
+        relay = self.relay(database := self.seats("CREATE TABLE other (n INT)"), over_tcp=True)
         neighbour, other = await self.start(self.seats()), self.connect(database)
         if self.dialect == "postgresql":
             run(other, "SELECT pg_advisory_lock(1)")
@@ -332,6 +335,7 @@ class Server(OutageCase):
         await self.submit(manager, b"a2 ann")
         self.assertEqual(relay.requests - before - 2 * 2, self.pick(postgresql=4, mariadb=5))
 
+    @sensitive
     async def test_slow_statement_on_a_responsive_server_is_no_outage(self):
         manager = await self.start(self.seats(), Statements)
         sleep = self.pick(postgresql="pg_sleep", mariadb="SLEEP")

@@ -212,6 +212,15 @@ class Account(SqlCase):
         await manager.restore(dump := await source.snapshot(), 5)
         self.assertEqual(await manager.snapshot(), dump)
 
+    async def test_ordinary_user_notices_unsupported_tables(self):
+        url = self.create_user(self.seats("CREATE TABLE t (seat VARCHAR(10) REFERENCES seats (seat))"))
+        await self.assert_fails(self.launch(url)[1], "has a foreign key")
+        statement, problem = self.pick(
+            postgresql=("ALTER TABLE seats ENABLE ROW LEVEL SECURITY", "row-level security"),
+            mariadb=("CREATE TRIGGER g BEFORE INSERT ON seats FOR EACH ROW SET NEW.owner = 'x'", "the trigger 'g'"),
+        )
+        await self.assert_fails(self.launch(self.create_user(self.seats(statement)))[1], problem)
+
     async def test_failed_login_is_an_outage_that_does_not_show_the_password(self):
         manager, starting = self.launch(self.server.url_of(self.seats().name, "stranger:secret"))
         await until(lambda: manager.context.outage)
