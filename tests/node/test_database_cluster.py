@@ -20,6 +20,7 @@ from txvbcast.builtin.users import UsersManager
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.elections.health import Concern
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
+from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.database_check import ForeignDatabase
@@ -295,6 +296,11 @@ class OutageTests(DatabaseCase):
                 self.assertTrue(self.driver(2).absences.is_announced(node))
             self.databases[node].come_back()
             self.settle()
+
+    def test_manager_learns_whether_the_coordinator_of_a_transaction_votes_too(self) -> None:
+        self.stop_databases(3)
+        transactions = [Tx("table", b"", Mode.TWO_PHASE, f"{origin}.1.1", 0) for origin in (1, 2, 3)]
+        self.assertEqual([*map(self.databases[1].status.coordinator_also_votes, transactions)], [False, True, False])
 
     def test_absence_lasts_until_the_database_has_caught_up(self) -> None:
         self.stop_databases(3)

@@ -91,6 +91,9 @@ class Context:
     def available(self) -> None:
         self.outage = ""
 
+    def coordinator_also_votes(self, tx: Tx) -> bool:
+        return not tx.flight.startswith(f"{self.node_id}.")
+
 
 _servers = ExitStack()
 atexit.register(_servers.close)

@@ -12,6 +12,7 @@ from tests.sql.servers import run
 from tests.sql.support import SOLD, Seats, SqlCase, Statements, for_dialects, rows_of, statements
 from tests.tiers import extended
 from txvbcast import Service
+from txvbcast.cli.diagnostics.cluster_checks import of_settings
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port, is_settled
@@ -69,6 +70,16 @@ class Cluster(SqlCase):
         self.databases[2].query(PRICE)
         await self.assert_converges(1)
 
+    async def test_doctor_and_corruption_check_report_founders_with_different_rows(self):
+        await self.form([self.seats(SOLD), self.seats(SOLD), self.seats()])
+        await until(lambda: self.nodes[0].status()["settings"]["differences"])
+        await until(lambda: len(self.nodes[0].status()["settings"]["differences"][0]["values"]) == 3)
+        (finding,) = of_settings(self.nodes[0].status())
+        self.assertEqual((finding.state, finding.about), ("warning", "database of seats"))
+        self.assertRegex(finding.detail, "different rows.* on nodes 1, 2; empty on node 3$")
+        report = await self.nodes[0].driver.check_corruption(TIMEOUT_S)
+        self.assertEqual((report["result"], report["not_compared"], self.halts), ("undecided", [], []))
+
     async def test_lock_on_the_coordinators_database_vetoes_nothing(self):
         await self.form([self.seats() for _ in range(3)])
         other = self.connect(self.databases[2])
@@ -83,7 +94,7 @@ class Cluster(SqlCase):
     async def test_payload_with_an_sql_error_is_aborted_and_makes_no_node_absent(self):
         await self.form([self.seats() for _ in range(3)], Statements)
         for number in range(12):
-            sending = self.send(1 + number % 3, statements(f"SELECT price, {number} FROM seats"))
+            sending = self.send(1 + number % 3, statements("SELECT price FROM seats"))
             await self.assert_fails(sending, "SQL error on node", "price", error=Aborted)
             self.assertEqual([node.status()["databases"][0]["outage"] for node in self.nodes], [None] * 3)
         await self.send(1, statements(SOLD))

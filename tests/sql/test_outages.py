@@ -16,7 +16,7 @@ from tests.sql.support import SOLD, Seats, SqlCase, Statements, applying, for_di
 from tests.sql.test_dumps import Reader, many_seats
 from tests.tiers import extended, sensitive
 from txvbcast.errors import StoreError
-from txvbcast.sql import supervisor, votes
+from txvbcast.sql import supervisor
 
 begin = Deferred.fromCoroutine
 
@@ -80,19 +80,14 @@ class Outage(OutageCase):
         database.query(add)
         self.assertEqual(await committing, b"ok:read")
 
-    async def test_sql_error_is_final_on_the_coordinator_and_elsewhere_an_outage_when_it_recurs(self):
-        self.patch(votes, "STREAK_S", 0.1)
+    async def test_sql_error_in_a_vote_is_left_to_the_coordinator_and_is_an_outage_only_in_the_commit(self):
         manager, payload = await self.start(self.seats(), Statements), statements("SELECT price FROM seats")
         self.assert_refused(await manager.prepare(self.tx(payload)), "price", retry=False)
-        self.assert_refused(self.successResultOf(begin(manager.prepare(self.tx(payload)))), "price", retry=False)
+        self.assertIs(await manager.prepare(tx := self.tx(payload, origin=12)), True)
         self.assertEqual(manager.context.outages, [])
-        while not manager.context.outage:
-            self.assert_refused(await manager.prepare(self.tx(payload, origin=12)), "price", retry=True)
-        self.assertIn("price", manager.context.outage)
-        await until(lambda: not manager.context.outage)
-        for _ in range(5):
-            self.assert_refused(await manager.prepare(self.tx(payload, origin=12)), "price", retry=True)
-        self.assertEqual(len(manager.context.outages), 1)
+        (committing,) = await self.assert_waits(manager, manager.commit(tx), "price")
+        committing.cancel()
+        await self.assert_fails(committing, error=CancelledError)
 
     async def lose_a_commit(self):
         manager = await self.start(database := self.seats())

@@ -124,7 +124,10 @@ class SqlManager:
         database = Database(self.__new_session, owner, tuple(self.tables), self.apply)
         supervisor = Supervisor(reactor, database, database_status)
         self.__started = _Parts(
-            database, supervisor, Voter(reactor, database, supervisor), Views(reactor, database, supervisor)
+            database,
+            supervisor,
+            Voter(reactor, database, supervisor, database_status),
+            Views(reactor, database, supervisor),
         )
         self.applied_seq = await supervisor.persist(lambda: supervisor.run(database.start), is_long=True)
 

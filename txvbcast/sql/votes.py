@@ -8,7 +8,7 @@ from typing import Any, Final
 import attrs
 from twisted.logger import Logger
 
-from txvbcast.interfaces import PrepareAnswer, Refused, Tx
+from txvbcast.interfaces import IDatabaseContext, PrepareAnswer, Refused, Tx
 from txvbcast.sql.database import Database
 from txvbcast.sql.faults import Fault, Kind
 from txvbcast.sql.results import Veto
@@ -16,37 +16,30 @@ from txvbcast.sql.supervisor import Supervisor
 
 log = Logger("txvbcast.sql")
 
-#: Votes that fail for one cause are an outage after this many failures and this time. With less, a brief lock or a
+#: Votes that meet a lock are an outage after this many failures and this time. With less, a brief lock or a
 #: slow coordinator would make the node absent. With more, transactions would reach their deadlines first.
 STREAK_COUNT: Final = 3
 STREAK_S: Final = 1.0
 #: A streak ends after this long without a failure. It exceeds a coordinator's usual delay between two attempts.
 GAP_S: Final = 2.0
-#: A payload with an SQL error causes at most one outage in this time, however often its client submits it.
-QUIET_S: Final = 60.0
 #: The number of causes that are remembered at once.
 CAUSES_MAX: Final = 1000
 
 
 @attrs.define
 class _Streak:
-    """Consecutive failures with one cause.
-
-    :ivar refusal: the coordinator's own answer, until it has been repeated.
-    """
+    """Consecutive failures with one cause."""
 
     began_s: float
     until_s: float
     count: int = 0
-    has_caused_outage: bool = False
-    refusal: Refused | None = None
 
 
 class Voter:
     """The votes of one manager, and the keys that they have reserved."""
 
-    def __init__(self, clock: Any, database: Database, supervisor: Supervisor) -> None:
-        self._clock, self._database, self._supervisor = clock, database, supervisor
+    def __init__(self, clock: Any, database: Database, supervisor: Supervisor, context: IDatabaseContext) -> None:
+        self._clock, self._database, self._supervisor, self._context = clock, database, supervisor, context
         self._node_id = database.owner[2]
         self._keys: dict[tuple[str, int], frozenset[Hashable]] = {}
         self._reserved: set[Hashable] = set()
@@ -55,8 +48,6 @@ class Voter:
     async def vote(self, tx: Tx, keys: frozenset[Hashable]) -> PrepareAnswer:
         """Vote on a transaction. After a yes, its keys stay reserved until :meth:`release`."""
         self.release(tx)
-        if self._streaks and (refusal := self._take_refusal(tx)):
-            return refusal
         if not self._reserved.isdisjoint(keys):
             return Refused("another transaction has reserved one of its keys", retry=True)
         self._keys[tx.flight, tx.index] = keys
@@ -85,7 +76,7 @@ class Voter:
             return Refused(str(problem))
         if problem.is_deterministic:
             return Refused(f"{problem.kind.value}: {problem}")
-        return self._refuse_statement(tx, problem)
+        return self._judge_statement(tx, problem)
 
     def _refuse_for_now(self, tx: Tx, fault: Fault) -> Refused:
         if fault.kind is Kind.LOCK:
@@ -95,34 +86,15 @@ class Voter:
                 self._supervisor.suspect(f"another session holds a lock: {fault}")
         return Refused(f"the database of node {self._node_id} is unavailable: {fault}", retry=True)
 
-    def _refuse_statement(self, tx: Tx, fault: Fault) -> Refused:
-        """Refuse a transaction for an SQL error that may be this node's fault or the application's.
+    def _judge_statement(self, tx: Tx, fault: Fault) -> PrepareAnswer:
+        """Vote on a transaction with an SQL error that may be this node's fault or the application's.
 
         A bug in ``apply`` fails on every node, and must make none absent. A wrong schema fails on one, and must veto
-        nothing. The coordinator tells them apart: it ends the transaction if it has the error itself, so another node
-        keeps seeing the transaction only if the fault is its own.
+        nothing. The coordinator's vote tells them apart: if it passes, this node's commit reports the outage.
         """
         if self._count(str(fault)).count == 1:
             log.warn("resource manager {rm} failed to vote: {error}", rm=self._database.name, error=str(fault))
-        refusal = Refused(f"SQL error on node {self._node_id}: {fault}", retry=not self._is_coordinator(tx))
-        streak = self._count(_identity(tx))
-        if not refusal.retry:
-            streak.refusal = refusal
-        elif self._is_lasting(streak) and not streak.has_caused_outage:
-            streak.has_caused_outage, streak.until_s = True, self._clock.seconds() + QUIET_S
-            self._supervisor.suspect(str(fault))
-        return refusal
-
-    def _take_refusal(self, tx: Tx) -> Refused | None:
-        """Repeat the coordinator's final refusal at once, because a faster temporary one may have overtaken it."""
-        streak = self._streaks.get(_identity(tx))
-        if streak is None or not self._is_coordinator(tx):
-            return None
-        refusal, streak.refusal = streak.refusal, None
-        return refusal if self._clock.seconds() < streak.until_s else None
-
-    def _is_coordinator(self, tx: Tx) -> bool:
-        return tx.flight.partition(".")[0] == str(self._node_id)
+        return self._context.coordinator_also_votes(tx) or Refused(f"SQL error on node {self._node_id}: {fault}")
 
     def _count(self, cause: Hashable) -> _Streak:
         now_s = self._clock.seconds()
@@ -130,8 +102,7 @@ class Voter:
         if streak is None or streak.until_s <= now_s:
             streak = _Streak(now_s, now_s)
         streak.count += 1
-        if not streak.has_caused_outage:
-            streak.until_s = now_s + GAP_S
+        streak.until_s = now_s + GAP_S
         self._streaks[cause] = streak
         if len(self._streaks) > CAUSES_MAX:
             del self._streaks[next(iter(self._streaks))]

@@ -105,6 +105,10 @@ class Guard:
         if not self._returned.called:
             self._returned.callback(None)
 
+    def coordinator_also_votes(self, tx: Tx) -> bool:
+        """Return False, because the check can keep a vote from any node's manager."""
+        return False
+
     # --- the node's calls ---
 
     def start(self, context: IDatabaseContext) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 import attrs
@@ -57,6 +57,7 @@ class DatabaseCalls:
 
     :param on_change: called when a call has ended, or the manager has reported a change.
     :ivar outage: why the database is unavailable, or an empty string.
+    :ivar other_voters: returns the IDs of the other members whose managers must accept a transaction.
     :ivar changes: the number of calls that may have changed the database.
     :ivar initial_rows: the manager's optional digest of its cluster's initial rows. It is empty while the database is
         new, because a restore may be about to replace it.
@@ -65,6 +66,7 @@ class DatabaseCalls:
     def __init__(self, manager: Any, on_change: Callable[[], None]) -> None:
         self.manager = manager
         self.cluster_id, self.node_id = "", 0
+        self.other_voters: Callable[[], Collection[int]] = tuple
         self.outage = ""
         self.changes = 0
         self.initial_rows = ""
@@ -100,6 +102,13 @@ class DatabaseCalls:
             self.outage, self._outage_polls = "", 0
             log.info("the database of resource manager {rm} is available again", rm=self.manager.name)
             self._on_change()
+
+    def coordinator_also_votes(self, tx: Tx) -> bool:
+        """Return whether the origin of a transaction's flight is another member whose manager must accept it.
+
+        If those members have changed since the flight was proposed, it is fenced, and the result does not matter.
+        """
+        return int(tx.flight.partition(".")[0]) in self.other_voters()
 
     def on_poll(self, now_s: float) -> None:
         """Count one periodic check towards the duration of an outage, and warn of a slow call."""
