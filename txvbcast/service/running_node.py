@@ -21,6 +21,7 @@ from txvbcast.net.network import Network
 from txvbcast.node import flight_trace
 from txvbcast.node.driver import Driver
 from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.databases import Databases
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
@@ -143,6 +144,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
         network, assembled = make_node(components, store, stored, resource_managers, callbacks, page_key)
         driver = assembled.driver
         _connect_users(components.users, network, assembled)
+        _share_initial_rows(components, resource_managers.databases, network)
         return RunningNode(
             components=components,
             store=store,
@@ -171,6 +173,20 @@ def _connect_users(users: Users, network: Network, assembled: AssembledNode) -> 
     users.level = lambda: driver.view.table.level
     users.is_member = lambda node_id: any(member.id == node_id for member in network.members)
     users.on_change = [lambda: network.reject_keys(users.withdrawals.is_revoked)]
+
+
+def _share_initial_rows(components: Components, databases: Databases, network: Network) -> None:
+    """Report the digests of the databases' initial rows to the other members, now and whenever they change."""
+    shared = None
+
+    def share() -> None:
+        nonlocal shared
+        if shared != databases.initial_rows:
+            shared = components.initial_rows = databases.initial_rows
+            network.share_settings(components.compared_settings())
+
+    databases.listeners.append(share)
+    share()
 
 
 def _action_service(components: Components, driver: Driver) -> ActionService:
@@ -208,14 +224,7 @@ def make_node(
         is_absent=lambda node_id: driver.absences.is_announced(node_id),
         awaits_bootstrap=lambda: driver.view.awaits_bootstrap,
     )
-    databases = resource_managers.databases
-
-    def share_settings() -> None:
-        components.initial_rows = databases.initial_rows
-        network.share_settings(components.compared_settings())
-
-    share_settings()
-    databases.listeners.append(lambda: share_settings() if databases.initial_rows != components.initial_rows else None)
+    network.share_settings(components.compared_settings())
     config = components.config
     environment = NodeEnvironment(
         clock=components.clock,
