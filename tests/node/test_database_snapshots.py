@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import attrs
+from twisted.internet.task import deferLater
 
 from tests.node.database import Database, StreamingTable, Table
 from tests.node.test_database_cluster import DatabaseCase, NodeWithStore, WorldWithStores
@@ -267,6 +268,22 @@ class InitialRowsTests(InitialRowsCase):
 
 class InitialRowsWithoutStreamsTests(InitialRowsTests):
     table = Table
+
+
+class SlowFirstSnapshotTests(InitialRowsCase):
+    table = Table
+
+    def delay(self, node):
+        is_snapshot = self.databases[node].calls[-1] == "snapshot"
+        return deferLater(self.world.nodes[node].clock, 8.0) if is_snapshot else None
+
+    def settle(self):
+        self.until(lambda: not self.driver(1).is_starting)
+
+    def test_no_write_waits_for_a_manager_without_streams(self):
+        self.until(lambda: self.driver(1).view.master)
+        self.write(1)
+        self.assertEqual((self.dumps(1), self.snapshot(1)["seq"]), (1, 2))
 
 
 class PendingFirstSnapshotTests(InitialRowsCase):

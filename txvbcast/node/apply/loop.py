@@ -75,6 +75,11 @@ class ApplyLoop:
         if snapshot is not None and (rest := begin(self._host.snapshotter.restore_databases(snapshot))):
             self._begin_backlog(0, 0, rest)
 
+    def prepare_first_snapshot(self) -> None:
+        """Begin the dumps for which no client should wait. Call this after the replay, before the node joins."""
+        if rest := begin(self._host.snapshotter.prepare_first_snapshot()):
+            self._begin_backlog(self.backlog.applied, self.backlog.applied, rest)
+
     def halt(self) -> None:
         """Discard the backlog, and begin no further call of the databases that this loop has used."""
         _cancel(self._slice_timer)

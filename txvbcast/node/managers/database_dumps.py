@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from reprlib import repr as shortened
 from typing import Any
 
@@ -74,7 +74,18 @@ class DatabaseDumps:
 
     def capture(self, is_full: bool) -> Steps[None]:
         """Fill :attr:`captured` for the changed databases, or for all. Nothing may be applied meanwhile."""
-        for name in list(self._calls) if is_full else self._changed:
+        return self._capture(list(self._calls) if is_full else self._changed)
+
+    def capture_in_advance(self, names: Iterable[str]) -> Steps[None]:
+        """Dump those of these databases that do not stream. :meth:`capture` keeps a dump that is still current."""
+        yield from self._capture([name for name in names if name not in self.streaming])
+        if any(isinstance(each, Exception) for each in self.captured.values()):
+            self.discard()
+
+    def _capture(self, names: Iterable[str]) -> Steps[None]:
+        for name in names:
+            if self._captured_changes.get(name) == self._calls[name].changes:
+                continue
             self._captured_changes[name] = self._calls[name].changes
             try:
                 if name in self.streaming:
