@@ -1,0 +1,1 @@
+"""Temporary databases and nodes on this machine, for the demo and the benchmark."""

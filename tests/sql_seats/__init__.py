@@ -1,0 +1,1 @@
+"""Tests of ``examples/sql_seats``, with real nodes and databases."""
