@@ -1,6 +1,7 @@
 """Nodes on this machine, each with the seats in a database of its own."""
 
 import json
+import os
 import re
 from base64 import b64encode
 from collections.abc import Callable, Sequence
@@ -12,6 +13,8 @@ from typing import Any, cast
 
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S
 from examples.sql_seats.client import read_barrier, tls_context
+from txvbcast.admin_client.http_client import Api
+from txvbcast.api.listeners.local_socket import UNKNOWN_UID
 from txvbcast.client import blocking
 from txvbcast.config import Address
 from txvbcast.config.file import load
@@ -49,6 +52,10 @@ class SeatsCluster(LocalCluster):
         others = re.sub(r"(?m)^resource_managers:.*\n(?:[ -].*\n)*", "", node.config.read_text())
         node.config.write_text(f"{others}resource_managers: {json.dumps([{'name': 'kv', 'plugin': 'kv'}, seats])}\n")
         node.program = EXAMPLE  # its PYTHONPATH
+
+    def api(self, http: Address) -> Api:
+        """Return an administrator's client. The user ``nobody`` needs the certificate, as local sockets distrust it."""
+        return Api(f"https://{http}", self.credentials) if os.geteuid() == UNKNOWN_UID else super().api(http)
 
     def add_member(self, database: Database) -> LocalNode:
         """Add a member to the running cluster, and return it without starting it."""
