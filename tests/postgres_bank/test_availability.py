@@ -21,12 +21,12 @@ from twisted.trial import unittest
 from examples.postgres_bank.sandbox.cluster import EXAMPLE, Node, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.cluster.forked import can_fork, fork
-from tests.postgres_bank.audit import audit
-from tests.postgres_bank.compaction import write_until_compacted
 from tests.postgres_bank.dumps import load_dump, take_dump
 from tests.postgres_bank.programs import postgres_programs
-from tests.postgres_bank.transfers import ABORTED, COMMITTED, TIMEOUT_S, Transfers, submit
 from tests.tiers import extended, sensitive
+from tests.torture.audit import audit
+from tests.torture.compaction import write_until_compacted
+from tests.torture.transfers import ABORTED, COMMITTED, TIMEOUT_S, Transfers, submit
 
 _log = Logger()
 

@@ -11,10 +11,10 @@ from twisted.trial import unittest
 from examples.postgres_bank.sandbox.cluster import EXAMPLE, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
 from tests.cluster.test_upgrade import unpack_earlier
-from tests.postgres_bank.audit import audit
 from tests.postgres_bank.programs import postgres_programs
-from tests.postgres_bank.transfers import Transfers
 from tests.tiers import extended
+from tests.torture.audit import audit
+from tests.torture.transfers import Transfers
 from txvbcast.wire.messages import LEVEL
 
 VERSION_0_7, LEVEL_0_7 = "15053c41", 15

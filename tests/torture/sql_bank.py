@@ -1,0 +1,55 @@
+"""A bank on :class:`~txvbcast.sql.SqlManager` whose rule spans rows, so that write skew would break it."""
+
+from __future__ import annotations
+
+from txvbcast.sql import Cursor, SqlManager, Veto
+
+#: The table ``transfers`` has no key, so that it shows a transfer that was applied twice.
+SCHEMA = (
+    "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance BIGINT NOT NULL)",
+    "CREATE TABLE transfers (reference VARCHAR(32), source INTEGER, target INTEGER, amount INTEGER, funds BIGINT)",
+    "CREATE TABLE ballast (filler TEXT)",
+)
+#: A payload that needs a megabyte of disk space, and changes nothing.
+BALLAST = b"ballast"
+
+
+def partner(account: int) -> int:
+    """Return the other account of a pair: 1 and 2, 3 and 4, and so on."""
+    return account + 1 if account % 2 else account - 1
+
+
+class SqlBank(SqlManager):
+    """Accounts that may be overdrawn, as long as the sum of each pair is not negative.
+
+    A payload is ``REFERENCE SOURCE TARGET AMOUNT``. With a fifth word it declares no keys, as a faulty application
+    might. Its result is the sum of the source's pair before the transfer, which is also stored as ``funds``.
+    """
+
+    plugin = "sql-bank"
+    tables = ("accounts", "transfers", "ballast")
+
+    def keys(self, payload: bytes) -> list[int]:
+        words = payload.split()
+        return [int(words[1]), partner(int(words[1])), int(words[2])] if len(words) == 4 else []
+
+    def apply(self, cursor: Cursor, payload: bytes) -> bytes | None:
+        if payload == BALLAST:
+            return _write_ballast(cursor)
+        reference, *numbers = payload.decode().split()[:4]
+        source, target, amount = map(int, numbers)
+        cursor.execute("SELECT balance FROM accounts WHERE id IN (%s, %s)", (source, partner(source)))
+        funds = sum(balance for (balance,) in cursor)
+        cursor.execute("UPDATE accounts SET balance = balance - %s WHERE id = %s", (amount, source))
+        if funds < amount:  # after a write, which the veto must undo
+            raise Veto(f"account {source} and its partner have only {funds}")
+        cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", (amount, target))
+        cursor.execute("INSERT INTO transfers VALUES (%s, %s, %s, %s, %s)", (reference, source, target, amount, funds))
+        return b"%d" % funds
+
+
+def _write_ballast(cursor: Cursor) -> None:
+    cursor.execute("INSERT INTO ballast VALUES (%s)", ("x" * 1000,))
+    for _ in range(10):
+        cursor.execute("INSERT INTO ballast SELECT filler FROM ballast")
+    cursor.execute("DELETE FROM ballast")

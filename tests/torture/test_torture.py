@@ -1,0 +1,48 @@
+"""The banks stay consistent under faults: each basic one once, or minutes of them under ``--thorough``."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.blackbox import machine
+from tests.postgres_bank.programs import client_program
+from tests.tiers import FIRST_SEED, THOROUGH, extended, sensitive
+
+
+@extended
+@sensitive
+class TortureTests(unittest.SynchronousTestCase):
+    def torture(self, subject: str, thorough_s: int) -> None:
+        if why := "switching users needs root" if os.geteuid() else machine.lack("packet filter"):
+            raise unittest.SkipTest(why)
+        directory = Path(self.mktemp()).absolute()
+        arguments = subject, str(directory), f"--seed={FIRST_SEED}", f"--seconds={thorough_s if THOROUGH else 0}"
+        command = machine.isolated(sys.executable, "-m", "tests.torture", *arguments)
+        log = directory.with_name("torture.log")
+        with log.open("w") as output:
+            done = subprocess.run(command, cwd=ROOT, stdout=output, stderr=output, timeout=1500)
+        self.assertEqual(done.returncode, 0, f"{shlex.join(command)}\n{log.read_text()}")
+
+    def test_example_bank_passes_the_audit_after_each_fault(self) -> None:
+        client_program("pg_dump")
+        self.torture("example", 600)
+
+    def test_sql_manager_on_sqlite_passes_the_audit_after_each_fault(self) -> None:
+        self.torture("sqlite", 300)
+
+    def test_sql_manager_on_postgresql_passes_the_audit_after_each_fault(self) -> None:
+        client_program("pg_dump")
+        self.torture("postgresql", 300)
+
+    def test_sql_manager_on_mariadb_passes_the_audit_after_each_fault(self) -> None:
+        if not all(map(shutil.which, ("mariadb-install-db", "mariadb-dump", "mariadb"))):
+            raise unittest.SkipTest("MariaDB is not installed; run 'apt install mariadb-server'")
+        self.torture("mariadb", 300)
