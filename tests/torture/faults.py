@@ -12,9 +12,12 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
+
+from psycopg.errors import ObjectNotInPrerequisiteState, UndefinedObject
 
 from examples.postgres_bank.sandbox.cluster import start_all, wait_current
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
@@ -272,9 +275,21 @@ def fill_disk(target: Target) -> None:
 
 
 def load_older_dump(target: Target) -> None:
-    load_dump = databases.take_dump(target.node.database)
+    database = target.node.database
+    load_dump = databases.take_dump(database)
     target.load.wait_commits([target.node])
-    load_dump()
+
+    def is_loaded() -> bool:
+        # A node cannot settle its prepared transactions in a partly loaded database, and their locks block the rest.
+        for name in target.bank.prepared(database) if target.outage() else ():
+            with suppress(UndefinedObject, ObjectNotInPrerequisiteState):  # the node is settling it after all
+                database.query(f"ROLLBACK PREPARED '{name}'")
+        return loading.done()
+
+    with ThreadPoolExecutor(1) as pool:
+        loading = pool.submit(load_dump)
+        wait_until("the dump is loaded", is_loaded)
+    loading.result()
     target.wait_outage("lost commits")
     restart_node(target)
 
