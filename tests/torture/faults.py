@@ -178,7 +178,7 @@ def restart_node_dumping(target: Target) -> None:
 def crash_database_dumping(target: Target) -> None:
     with target.dumping():
         databases.crash(target.server)
-    target.wait_others_commit()
+        target.wait_outage("unavailable")  # a dump that fails without a known outage is logged as an error
     target.server.start()
     _wait_next_snapshot(target)
 
