@@ -148,7 +148,7 @@ class SqlManager:
         return await self.__parts.voter.vote(tx, unique)
 
     async def commit(self, tx: Tx) -> bytes:
-        """Apply a transaction together with its position, and return a result for :func:`~txvbcast.sql.read_result`."""
+        """Apply a transaction together with its position, and return a result for ``read_result``."""
         parts = self.__parts
         result = await parts.supervisor.persist(lambda: parts.supervisor.run(lambda: parts.database.commit(tx)))
         parts.voter.release(tx)

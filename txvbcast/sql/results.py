@@ -26,7 +26,7 @@ def read_result(result: bytes) -> bytes:
 
     :raises Veto: the transaction passed its vote, but failed when it was applied. It has changed nothing.
     :raises ResultUnavailable: the result is empty, because the node applied the transaction before its last restart.
-    :raises ValueError: the result is not from a :class:`~txvbcast.sql.SqlManager`.
+    :raises ValueError: the result is not from a ``SqlManager``.
     """
     if result.startswith(_OK):
         return result[len(_OK) :]

@@ -193,7 +193,7 @@ class Ledger:
         rows = self._sql(POSITION).fetchall()
         if len(rows) != 1:
             raise OperationalError("the database is incomplete; stop the node, and load schema.sql or a whole dump")
-        position, gid, xmin = rows[0][:2], *rows[0][2:]
+        position, (gid, xmin) = rows[0][:2], rows[0][2:]
         if self._expected and position not in self._expected:
             if position < self._last:
                 raise OperationalError("the database has lost commits; restart the node to replay them")
