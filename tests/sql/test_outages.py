@@ -95,6 +95,8 @@ class Outage(OutageCase):
         dump = await manager.snapshot()
         await self.submit(manager, b"a2 bob")
         database.query("DELETE FROM seats WHERE seat = 'a2'", "UPDATE txvbcast_position SET seq = 10, applied_seq = 9")
+        if self.dialect == "mariadb":
+            database.query("UPDATE 0_txvbcast_guard SET mark = '10.0'")
         return manager, database, dump
 
     async def test_lost_commit_is_noticed_by_a_vote_a_dump_and_a_checksum(self):
@@ -115,6 +117,24 @@ class Outage(OutageCase):
             await self.assert_fails(pending, error=CancelledError)
             await manager.stop()
             self.assertEqual((await self.start(database)).applied_seq, 9)
+
+    async def test_dump_is_noticed_before_it_has_replaced_a_table_of_the_application(self):
+        manager = await self.start(database := self.seats())
+        await self.submit(manager, b"a1 ann")
+        first_steps = self.pick(
+            sqlite=["DELETE FROM txvbcast_position"],
+            mariadb=["UPDATE 0_txvbcast_guard SET mark = '0.0'"],
+            postgresql=[
+                "CREATE TABLE copy AS TABLE txvbcast_position; DROP TABLE txvbcast_position",
+                "ALTER TABLE copy RENAME TO txvbcast_position",
+            ],
+        )
+        database.query(*first_steps)
+        self.assert_refused(await manager.prepare(self.tx(b"a2 cy")), "unavailable", retry=True)
+        await until(lambda: "lost commits" in manager.context.outage)
+        await manager.stop()
+        if self.dialect == "mariadb":
+            await self.assert_fails(self.start(database), "disagree", "load a whole dump")
 
     async def test_lost_commit_is_noticed_without_a_call(self):
         manager, _, _ = await self.lose_a_commit()

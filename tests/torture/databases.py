@@ -52,9 +52,7 @@ def take_dump(database: Database) -> Callable[[], object]:
         load = [client_program("psql"), "--no-psqlrc", "--set=ON_ERROR_STOP=1", database.url]
     else:
         options = "--no-defaults", f"--socket={database.server.socket_path}", "--user=root"
-        # By default, a dump replaces one table after another, and the position last. The node cannot notice that in
-        # time, and its commits to the tables that are already replaced make the database diverge.
-        dump = ["mariadb-dump", *options, "--single-transaction", "--add-drop-database", "--databases", database.name]
+        dump = ["mariadb-dump", *options, "--single-transaction", database.name]
         load = ["mariadb", *options, database.name]
     return partial(_run, load, _run(dump))
 

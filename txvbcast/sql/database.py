@@ -49,6 +49,7 @@ class Database:
         self._is_connected = False
         self._in_doubt: Position | None = None  # the position of a COMMIT that was not confirmed
         self._last_result = b""
+        self._identity = 0
         self._columns: set[tuple[str, str]] = set()
 
     # --- the connection ---
@@ -98,7 +99,7 @@ class Database:
             session.validate(self.tables)
             self.row.create()
             applied_seq, self.position = self.row.read()
-            self._last_result = self.position.result
+            self._last_result, self._identity = self.position.result, self.row.read_identity()
             self.verify(session.query(self.row.select))
             session.begin_view(self.tables)
             tables = describe(session, self.tables)
@@ -124,6 +125,8 @@ class Database:
         if self._in_doubt is not None and self.row.mark_in(rows) == self._in_doubt.mark:
             self._advance(self._in_doubt)
         self.row.expect(rows, self.position)
+        if rows[0][-1] != self._identity:
+            raise Fault(Kind.SERVER, "a dump has replaced it, so it may have lost commits; restart the node afterwards")
         self._in_doubt = None
 
     def store(self, applied_seq: int, position: Position) -> None:

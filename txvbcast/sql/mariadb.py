@@ -76,6 +76,7 @@ class MariadbSession(Session):
 
     dialect = "mariadb"
     errors = (pymysql.MySQLError, OSError)
+    needs_guard = True
     read_only_sql = "@@read_only NOT IN ('0', 'OFF') OR @@tx_read_only OR @@innodb_read_only"
     position_types = ("VARCHAR(255)", "MEDIUMTEXT", "ENGINE=InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin")
 

@@ -13,6 +13,9 @@ from txvbcast.sql.schema import Layout
 from txvbcast.sql.session import Row, Session
 
 TABLE: Final = "txvbcast_position"
+#: A second copy of each position, for servers whose dumps replace one table after another, in the order of their names.
+#: It is replaced first, so the node stops committing before any of the application's tables is.
+GUARD: Final = "0_txvbcast_guard"
 #: The version of a row's meaning. Other versions are rejected.
 FORMAT: Final = 1
 #: A larger result is not stored, because every commit would have to write it.
@@ -53,6 +56,8 @@ class PositionRow:
         self._session, self._manager, self._owner = session, manager, (cluster_id, node_id)
         self._where = f"WHERE manager = {session.literal(manager)}"
         columns = f"cluster_id, node_id, {session.read_only_sql}, seq, tx_index, initial_rows"
+        is_guarded = f"(SELECT mark FROM {GUARD} {self._where}) <=> CONCAT(seq, '.', tx_index)"
+        columns += f", {is_guarded if session.needs_guard else session.table_id_sql}"
         self.select = f"SELECT {columns} FROM {TABLE} {self._where}"
 
     def role(self, purpose: str) -> str:
@@ -70,7 +75,11 @@ class PositionRow:
                 f"seq BIGINT NOT NULL, tx_index INTEGER NOT NULL, result {text} NOT NULL, "
                 f"initial_rows {text} NOT NULL, initial_columns {text} NOT NULL) {options}"
             )
+        if session.needs_guard and not session.has_table(GUARD):
+            session.query(f"CREATE TABLE {GUARD} (manager {name} PRIMARY KEY, mark VARCHAR(50) NOT NULL) {options}")
         if not session.query(self.select):
+            if session.needs_guard:
+                session.query(f"REPLACE INTO {GUARD} VALUES ({session.literal(self._manager)}, '0.0')")
             owner = f"{session.literal(self._owner[0])}, {self._owner[1]:d}"
             session.query(
                 f"INSERT INTO {TABLE} VALUES ({session.literal(self._manager)}, {FORMAT}, {owner}, 0, 0, 0, '', '', '')"
@@ -92,6 +101,19 @@ class PositionRow:
             raise StoreError(self._explain_owner(cluster_id, node_id))
         initial = InitialRows(digest, msgspec.json.decode(columns, type=Layout)) if digest else None
         return applied_seq, Position(seq, index, bytes.fromhex(result), initial)
+
+    def read_identity(self) -> int:
+        """Return the last column of :attr:`select`, which changes when a dump is being loaded.
+
+        :raises StoreError: only a part of a dump was loaded, or the node has committed meanwhile.
+        """
+        if identity := self._session.query(self.select)[0][-1]:
+            return int(identity)
+        raise StoreError(
+            f"the tables {GUARD} and {TABLE} disagree, so the database may mix rows of different times; load a whole "
+            "dump while the node is stopped, or empty the replicated tables and run: "
+            f"DELETE FROM {TABLE} {self._where}"
+        )
 
     def _explain_owner(self, cluster_id: str, node_id: int) -> str:
         if cluster_id == self._owner[0]:
@@ -119,7 +141,7 @@ class PositionRow:
         """
         if not rows:
             raise Fault(Kind.SERVER, f"its row in {TABLE} is gone, so it may have lost commits; restart the node")
-        cluster_id, node_id, is_read_only, seq, index, digest = rows[0]
+        cluster_id, node_id, is_read_only, seq, index, digest, _ = rows[0]
         if (cluster_id, node_id) != self._owner:
             raise Fault(Kind.SERVER, self._explain_owner(cluster_id, node_id))
         if is_read_only:
@@ -143,4 +165,7 @@ class PositionRow:
         if new.initial is not None and new.initial is not old.initial:
             columns = msgspec.json.encode(new.initial.columns).decode()
             changes += f", initial_rows = {literal(new.initial.digest)}, initial_columns = {literal(columns)}"
+        if self._session.needs_guard:
+            changes += f", mark = '{new.seq:d}.{new.index:d}'"
+            return f"UPDATE {TABLE} JOIN {GUARD} USING (manager) SET {changes} {self._where}"
         return f"UPDATE {TABLE} SET {changes} {self._where}"

@@ -71,6 +71,7 @@ class PostgresqlSession(Session):
 
     dialect = "postgresql"
     errors = (psycopg.Error,)
+    table_id_sql = "tableoid::bigint"
     read_only_sql = "current_setting('transaction_read_only')::boolean"
 
     _connection: psycopg.Connection[Row]

@@ -49,6 +49,10 @@ class Session(ABC):
     errors: ClassVar[tuple[type[Exception], ...]]
     #: An SQL expression that is true if the server accepts no writes.
     read_only_sql: ClassVar[str]
+    #: A non-zero SQL expression for the position table, which changes if the table is dropped and created again.
+    table_id_sql: ClassVar[str] = "1"
+    #: Whether the server's usual dumps replace one table after another; see :data:`txvbcast.sql.position.GUARD`.
+    needs_guard: ClassVar[bool] = False
     #: The SQL type of a manager's name, the type of a long ASCII string, and the options of the position table.
     position_types: ClassVar[tuple[str, str, str]] = ("TEXT", "TEXT", "")
 
