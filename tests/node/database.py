@@ -152,6 +152,7 @@ class StreamingTable(Table):
     def __init__(self, database: Database) -> None:
         super().__init__(database)
         self.views: list[View] = []
+        self.dump_layout = database.columns
 
     async def open_snapshot(self) -> View:
         await self._work("snapshot")

@@ -15,6 +15,7 @@ from txvbcast.core.base.membership_table import NEW_DISK
 from txvbcast.core.queue.fetch_sources import SPARED_ENTRIES
 from txvbcast.core.queue.new_disks import must_wait
 from txvbcast.errors import Committed, StoreError
+from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.sim.node import SimNode
@@ -188,6 +189,18 @@ class SpacingTests(DumpCase):
         self.grow_log()
         self.assertEqual((self.dumps(), self.snapshot()["seq"]), (1, self.driver(3).applied))
 
+    def test_witness_copies_each_dump_once(self):
+        self.patch(WorldWithStores, "node_class", NodeOrWitness)
+        change = ChangeMember(MemberChange.ADD, 4, "node4", "127.0.0.1:8404", Role.WITNESS)
+        self.outcome(self.world.change_member(1, change))
+        self.write(1)
+        self.until(lambda: self.snapshot(4)["seq"])
+        copy = self.world.disks[4].state
+        for _ in range(3):
+            self.grow_log()
+            self.world.run(10.0)
+        self.assertEqual(self.world.disks[4].state, copy)
+
     def test_replacing_corrupt_entries_does_not_wait(self):
         self.write(1)
         self.settle()
@@ -264,6 +277,27 @@ class InitialRowsTests(InitialRowsCase):
         self.world.restart(3)
         self.until(lambda: self.snapshot()["made"])
         self.restart_empty()
+
+
+class OutdatedDumpTests(InitialRowsCase):
+    def test_restart_dumps_again_only_if_the_layout_has_changed(self):
+        self.write(1, 2)
+        for columns, dumps in (("payload", 1), ("payload, more", 2), ("payload, more", 2)):
+            self.settle()
+            self.world.crash(3)
+            self.databases[3].columns = columns
+            self.world.restart(3)
+            self.settle()
+            self.world.run(1.0)
+            self.assertEqual((self.dumps(), self.driver(3).snapshotter.initial_rows), (dumps, InitialRows.SAVED))
+
+    def test_received_snapshot_without_the_database_is_followed_by_one_dump(self):
+        self.until(lambda: self.snapshot()["made"])
+        snapshotter = self.driver(3).snapshotter
+        snapshotter._dumps.on_adopted(Loaded())
+        snapshotter.report_initial_rows()
+        self.world.run(5.0)
+        self.assertEqual((self.dumps(), self.snapshot()["made"], snapshotter.initial_rows), (2, 2, InitialRows.SAVED))
 
 
 class InitialRowsWithoutStreamsTests(InitialRowsTests):

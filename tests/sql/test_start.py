@@ -8,6 +8,17 @@ from tests.polling import until
 from tests.sql.support import SOLD, SqlCase, for_dialects, replicating, rows_of, statements
 
 
+@for_dialects(globals(), "mariadb")
+class InitialValue(SqlCase):
+    async def test_rows_that_no_restore_could_insert_are_rejected(self):
+        for column, value, problem in (
+            ("ENUM('a')", "'b'", "invalid value in the ENUM"),
+            ("LONGBLOB", "REPEAT('x', @@max_allowed_packet DIV 2)", "too large to restore"),
+        ):
+            database = self.seats(f"CREATE TABLE t (c {column})", f"INSERT IGNORE INTO t VALUES ({value})")
+            await self.assert_fails(self.start(database, replicating("t")), problem)
+
+
 @for_dialects(globals())
 class Table(SqlCase):
     async def assert_rejected(self, schema, *parts, tables=("t",)):
@@ -33,6 +44,7 @@ class Table(SqlCase):
                 ("CREATE UNLOGGED TABLE t (n INT)", "unlogged"),
                 ("CREATE MATERIALIZED VIEW t AS SELECT 1", "not an ordinary table"),
                 (plain, "CREATE TABLE u () INHERITS (t)", "inheritance"),
+                (plain, "ALTER TABLE t ADD CHECK (n > 0) NOT VALID", "NOT VALID"),
                 (plain, "CREATE RULE r AS ON DELETE TO t DO INSTEAD NOTHING", "has a rule"),
                 (
                     plain,

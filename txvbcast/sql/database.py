@@ -28,6 +28,7 @@ class Database:
     """The blocking operations on a manager's database. They raise :class:`~txvbcast.sql.faults.Fault` if it fails.
 
     :ivar position: where the database must be. Every operation checks that, and so notices lost commits.
+    :ivar layout: the names of the tables and columns at the start.
     :ivar initial: the cluster's initial rows, or, until the position has those, the rows found at the start.
     """
 
@@ -45,6 +46,7 @@ class Database:
         """:param owner: the manager's name, and the IDs of its cluster and node."""
         self.new_session, self.owner, self.tables, self.name = new_session, owner, tables, owner[0]
         self.position = Position()
+        self.layout = ""
         self._apply = apply
         self._is_connected = False
         self._in_doubt: Position | None = None  # the position of a COMMIT that was not confirmed
@@ -103,10 +105,13 @@ class Database:
             self.verify(session.query(self.row.select))
             session.begin_view(self.tables)
             tables = describe(session, self.tables)
+            for table in () if self.position.initial else tables:
+                session.validate_rows(table)
             # Until the rows belong to the cluster, an operator may still load others between two starts.
             self.initial = self.position.initial or InitialRows(session.digest(tables), layout_of(tables))
         self.disconnect()  # the view has changed the session's settings
         self._columns = _columns_of(tables)
+        self.layout = repr(sorted(self._columns))
         self._warn_of_defaults(tables)
         return applied_seq
 

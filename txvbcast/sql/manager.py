@@ -111,6 +111,11 @@ class SqlManager:
         return None if initial is None else str(initial.digest)
 
     @property
+    def dump_layout(self) -> str:
+        """A description of the tables and their columns at the start. The node dumps at once if it has changed."""
+        return "" if self.__started is None else self.__started.database.layout
+
+    @property
     def __parts(self) -> _Parts:
         if self.__started is None:
             raise RuntimeError(f"resource manager {self.name} has not been started")

@@ -17,7 +17,7 @@ from pymysql.cursors import SSCursor
 from txvbcast.sql import row_blocks
 from txvbcast.sql.faults import Fault, Kind
 from txvbcast.sql.schema import Column, Table, check_foreign_keys, missing, unsupported
-from txvbcast.sql.session import CONNECT_TIMEOUT_S, Reply, Row, Session
+from txvbcast.sql.session import BLOCK_BYTES, CONNECT_TIMEOUT_S, Reply, Row, Session
 
 #: MariaDB cannot disable triggers, so they must test this variable, which is set during a restore.
 RESTORING: Final = "@txvbcast_restoring"
@@ -223,6 +223,17 @@ class MariadbSession(Session):
                     f"enclose its body in IF {RESTORING} IS NULL THEN ... END IF, and grant TRIGGER to the node's user",
                 )
         check_foreign_keys(names, self._references())
+
+    def validate_rows(self, table: Table) -> None:
+        rows = f"SELECT 1 FROM {self.quote(table.name)} WHERE"
+        for column in table.columns:
+            if column.type.startswith("enum") and self.query(f"{rows} {self.quote(column.name)} + 0 = 0 LIMIT 1"):
+                raise unsupported(table.name, f"has an invalid value in the ENUM {column.name!r}", "correct those rows")
+        large = [each for each in table.columns if each.type.endswith(("blob", "text"))]
+        size = " + ".join(f"IFNULL(LENGTH({self._comparable(each)}), 0)" for each in large)
+        if large and self.query(f"{rows} 2 * ({size} + {BLOCK_BYTES}) > @@max_allowed_packet LIMIT 1"):
+            remedy = "raise that setting on all servers to three times the largest row"
+            raise unsupported(table.name, "has a row that is too large to restore with this max_allowed_packet", remedy)
 
     def _references(self) -> Iterator[tuple[str, str]]:
         for here, child_schema, child, parent_schema, parent in self.query(

@@ -186,6 +186,8 @@ class PostgresqlSession(Session):
             (f"pg_trigger WHERE tgrelid IN ({family}) AND tgenabled IN ('A', 'R')",
              "has an ALWAYS or REPLICA trigger, which would fire in a restore", "run ALTER TABLE ... ENABLE TRIGGER"),
             (f"pg_rewrite WHERE ev_class IN ({family})", "has a rule, which could change a restore", "use a trigger"),
+            (f"pg_constraint WHERE conrelid IN ({family}) AND contype = 'c' AND NOT convalidated",
+             "has a NOT VALID check, which could fail a restore", "run ALTER TABLE ... VALIDATE CONSTRAINT"),
         )  # fmt: skip
         for source, problem, remedy in checks:
             if self.query(f"SELECT 1 FROM {source}"):

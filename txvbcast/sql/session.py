@@ -161,6 +161,9 @@ class Session(ABC):
 
     # --- whole tables ---
 
+    def validate_rows(self, table: Table) -> None:  # noqa: B027 - most databases can restore all their rows
+        """Raise ``StoreError`` if a table has a row that no restore could insert."""
+
     @abstractmethod
     def begin_view(self, names: Sequence[str]) -> None:
         """Begin a transaction that reads these tables as they are now, and blocks no writer."""

@@ -88,11 +88,11 @@ class Compaction:
     def on_snapshot_wanted(self) -> None:
         """Replace this node's snapshot by taking a new one or, on a witness, by copying another member's."""
         if self.journal.is_bootstrapped:
-            self._take_snapshot()
+            self._take_snapshot(needs_copy=True)
 
-    def _take_snapshot(self) -> None:
+    def _take_snapshot(self, needs_copy: bool = False) -> None:
         if self.context.config.witness:
-            self.witness_snapshots.want()
+            self.witness_snapshots.want(needs_copy)
         else:
             self.context.out.append(TakeSnapshot(self.journal.prefix(), self._overdue_after))
 

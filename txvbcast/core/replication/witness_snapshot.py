@@ -31,6 +31,7 @@ class WitnessSnapshots:
     """A witness's download of another member's snapshot.
 
     :ivar is_wanted: whether a new snapshot is needed.
+    :ivar needs_copy: whether even the snapshot that this node has is worth downloading, because its own is corrupt.
     :ivar source: the member that serves the snapshot.
     :ivar name: the snapshot's name.
     :ivar offset: the number of bytes received so far.
@@ -43,6 +44,7 @@ class WitnessSnapshots:
     journal: Journal
     follower: Follower
     is_wanted: bool = False
+    needs_copy: bool = False
     source: int = 0
     name: str = ""
     offset: int = 0
@@ -50,9 +52,9 @@ class WitnessSnapshots:
     asked_s: float = -inf
     patience: int = PATIENCE_TIMEOUTS
 
-    def want(self) -> None:
+    def want(self, needs_copy: bool = False) -> None:
         """Schedule the download of a new snapshot."""
-        self.is_wanted = True
+        self.is_wanted, self.needs_copy = True, self.needs_copy or needs_copy
 
     def on_tick(self) -> None:
         """Start a needed download, or restart it with the next member if the source has stopped responding."""
@@ -92,6 +94,9 @@ class WitnessSnapshots:
         if peer != self.source:
             self.patience = min(2 * self.patience, PATIENCE_TIMEOUTS_MAX)
             return False
+        if chunk.seq == self.journal.snapshot_seq and not self.needs_copy:  # a large database is dumped rarely
+            self._finish()
+            return True
         if chunk.name != self.name and not chunk.offset:
             self.name, self.offset = chunk.name, 0
         is_next = (chunk.name, chunk.offset) == (self.name, self.offset)
@@ -116,6 +121,10 @@ class WitnessSnapshots:
                 self.asked_s = inf
         else:
             self.context.reach(CoverageProbe.SNAPSHOT_COPIED)
-            self.is_wanted, self.name, self.offset, self.patience = False, "", 0, PATIENCE_TIMEOUTS
+            self._finish()
             self.context.out.append(RetainSnapshot(event.snapshot.prefix.seq))
         return True
+
+    def _finish(self) -> None:
+        self.is_wanted, self.needs_copy = False, False
+        self.name, self.offset, self.patience = "", 0, PATIENCE_TIMEOUTS

@@ -77,7 +77,7 @@ class ApplyLoop:
 
     def prepare_first_snapshot(self) -> None:
         """Begin the dumps for which no client should wait. Call this after the replay, before the node joins."""
-        if rest := begin(self._host.snapshotter.prepare_first_snapshot()):
+        if rest := begin(self._managers.dumps.capture_in_advance()):
             self._begin_backlog(self.backlog.applied, self.backlog.applied, rest)
 
     def halt(self) -> None:

@@ -4,20 +4,14 @@ from __future__ import annotations
 
 from txvbcast.core.base.inputs import InitialRows, InitialRowsChanged
 from txvbcast.node.managers.resource_managers import ResourceManagers
-from txvbcast.node.snapshots.snapshot_storage import StoredSnapshot
 
 
-def unsaved_databases(managers: ResourceManagers, latest: StoredSnapshot) -> list[str]:
-    """Return the names of the managers with a database that the snapshot ``latest`` lacks."""
-    return [name for name in managers.databases.calls if not latest.has_whole(name)]
-
-
-def assess(managers: ResourceManagers, latest: StoredSnapshot, has_failed: bool) -> InitialRowsChanged:
-    """Return the report for the core. It asks for a snapshot if ``latest`` lacks a database, except after a failure.
+def assess(managers: ResourceManagers, has_failed: bool) -> InitialRowsChanged:
+    """Return the report for the core. It asks for a snapshot if the latest lacks a database, except after a failure.
 
     A manager without streams need not support snapshots at all. If one fails without an outage, nobody waits for it.
     """
-    unsaved = set(unsaved_databases(managers, latest))
+    unsaved = set(managers.dumps.unsaved)
     if not unsaved:
         return InitialRowsChanged(InitialRows.SAVED)
     if not has_failed:

@@ -119,10 +119,6 @@ class StoredSnapshot:
         """The size of the snapshot's files. A received file may also hold deltas that were merged since."""
         return sum(each.size for each in self.checksums.values())
 
-    def has_whole(self, part: str) -> bool:
-        """Return whether one of the deltas holds all rows of ``part``."""
-        return any(part in delta.header.whole for delta in self.deltas)
-
     def find(self, offset: int) -> tuple[str, int, int]:
         """Locate a byte offset of the snapshot on disk.
 
