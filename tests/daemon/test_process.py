@@ -153,6 +153,18 @@ class ProcessTests(unittest.TestCase):
         self.assertEqual((adopted.stdout.split(), adopted.stderr), (["0", "0"], ""))
         self.assertFalse((self.directory / "node1.pid").exists())
 
+    def test_command_returns_if_the_daemon_is_stopped_while_it_waits_for_a_database(self) -> None:
+        manager = {"name": "seats", "plugin": "sql-seats", "options": {"url": f"postgresql:///x?host={self.directory}"}}
+        with (self.directory / "node1.yaml").open("a") as file:
+            file.write(f"resource_managers: [{json.dumps(manager)}]\n")
+        environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'examples/sql_seats'}"}
+        process = subprocess.Popen(self.command(), stderr=subprocess.PIPE, text=True, env=environment)
+        self.addCleanup(process.communicate)
+        self.addCleanup(process.kill)
+        self.assertIn("is unavailable", process.stderr.readline())
+        os.kill(int((self.directory / "node1.pid").read_text()), signal.SIGTERM)
+        self.assertEqual(process.wait(TIMEOUT_S), 1)
+
     def test_stale_pid_file_is_replaced_but_a_running_node_blocks_a_second_start(self) -> None:
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         pid_file = self.directory / "node1.pid"

@@ -105,6 +105,13 @@ class Transaction(SqlCase):
         await self.assert_rejected(manager, statements(meal), "constraint violated")
         self.assertEqual(await self.submit(manager, statements(*[INSERT, meal][:: -1 if deferred else 1])), b"ok:")
 
+    async def test_vote_rejects_a_write_to_a_table_that_is_not_listed(self):
+        manager = await self.start(self.seats("CREATE TABLE audit (n INT)"), Statements)
+        for write in ("INSERT INTO audit VALUES (1)", "insert into audit(n) SELECT 1", "UPDATE audit SET n = 2"):
+            for statement in (write, " DELETE FROM audit", "DELETE FROM audit WHERE n = 1"):
+                await self.assert_fails(manager.prepare(self.tx(statements(statement))), "'audit'", error=ValueError)
+        self.assertEqual(await self.submit(manager, statements("DELETE FROM seats")), b"ok:")
+
     async def test_swallowed_error_still_decides_the_outcome(self):
         def apply(cursor, payload):
             for statement in (INSERT, SOLD, "DELETE FROM seats"):

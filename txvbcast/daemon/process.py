@@ -312,6 +312,8 @@ class NodeProcess(service.MultiService):
     def stopService(self) -> Deferred[None]:
         """Stop the node."""
         self._supervisor.notify("STOPPING=1")
+        if self._launch is not None:  # otherwise a stop before the node serves leaves the foreground process waiting
+            atexit.register(self._launch.failed)
         stopped: Deferred[None] = super().stopService()  # type: ignore[no-untyped-call]
         stopped.addCallback(lambda _: self._closed)
         return stopped.addBoth(self._remove_observer)

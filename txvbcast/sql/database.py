@@ -167,7 +167,7 @@ class Database:
         with self.connected() as session:
             self.verify(session.begin(self.row.select))
             try:
-                self._run(payload)
+                self._run(payload, writable=self.tables)  # in a commit, that error would stop the node
                 with session.translating():
                     session.rollback(check_constraints=True)
                 return None
@@ -200,14 +200,17 @@ class Database:
                 with session.translating():  # COMMIT checks the deferred constraints
                     return self._finish(tx, self._run(tx.payload))
             except Veto as veto:
-                reason = str(veto)
+                reason = detail = str(veto)
             except Fault as fault:
                 if not fault.is_deterministic:
                     raise
                 # The server's message depends on its version, language and database name, but results must be equal.
-                reason = fault.kind.value
-                text = "resource manager {rm}: transaction {seq}.{index} failed after its vote: {error}"
-                log.info(text, rm=self.name, seq=tx.seq, index=tx.index, error=str(fault))
+                reason, detail = fault.kind.value, str(fault)
+            log.warn(
+                "resource manager {rm}: transaction {seq}.{index} failed after its vote: {error!r}; either keys() has "
+                "omitted a key, or this database differs from the others",
+                rm=self.name, seq=tx.seq, index=tx.index, error=detail,
+            )  # fmt: skip
             session.rollback()
             self.verify(session.begin(self.row.select))
             return self._finish(tx, results.failure(reason))
@@ -217,9 +220,9 @@ class Database:
         self.store(tx.seq - 1, Position(tx.seq, tx.index, result, self.initial))
         return result
 
-    def _run(self, payload: bytes) -> bytes:
+    def _run(self, payload: bytes, writable: Sequence[str] | None = None) -> bytes:
         """Call ``apply``, and return its framed result. A statement's error counts even if ``apply`` has caught it."""
-        cursor = Cursor(self.session)
+        cursor = Cursor(self.session, writable)
         raised: Exception | None = None
         try:
             value = self._apply(cursor, payload)

@@ -89,7 +89,8 @@ def unsupported(table: str, problem: str, remedy: str = "remove it from 'tables'
 
 def missing(table: str) -> StoreError:
     """Return the error for a table that the database lacks."""
-    return unsupported(table, "does not exist", "create it before the node starts, or check its spelling and case")
+    remedy = "create it before the node starts, check the database in 'url', or give its exact name without a schema"
+    return unsupported(table, "does not exist", remedy)
 
 
 def check_foreign_keys(tables: Sequence[str], references: Iterable[tuple[str, str]]) -> None:

@@ -24,7 +24,10 @@ def describe(node: WaitingNode, may_be_unrelated: bool = False) -> tuple[str, st
         name += f", HTTP address {host}:{node['http_port']}, data directory {node['data_dir']}"
     running = f"node {node['node_id']} ({name}) is running, but opens no port"
     if node["outage"]:
-        return f"{running} while {node['outage']}", "start the database; the node then continues by itself"
+        return (
+            f"{running} while {node['outage']}",
+            "start the database, and the node continues by itself; or correct its address, and restart the node",
+        )
     advice = "if that takes long, check the database, and see the node's log"
     return f"{running} until its database has started and applied the log", advice
 

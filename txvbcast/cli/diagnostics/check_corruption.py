@@ -14,6 +14,7 @@ from txvbcast.wire.status import CheckResult
 #: The node responds when the timeout expires; the command waits this much longer for that response.
 MARGIN_S = 5.0
 
+_NOT_COMPARED = "no checksum is supported, or a database is unavailable or has other columns"
 _EXITS: dict[CheckResult, ExitCode] = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
 _RESULTS = {
     "outvoted": "differs from the majority; the node stops",
@@ -51,7 +52,7 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
         response.to_json(), "\n".join([*lines, f"check at seq {response.field('seq', int)}: {printable(result)}"])
     )
     if (names := response.to_json().get("not_compared")) and isinstance(names, list) and not session.json:
-        click.echo(printable(f"resource managers that were not compared: {', '.join(map(str, names))}"), err=True)
+        click.echo(printable(f"not compared: {', '.join(map(str, names))} ({_NOT_COMPARED})"), err=True)
     return _EXITS.get(result, ExitCode.UNKNOWN)
 
 
