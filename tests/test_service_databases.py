@@ -57,7 +57,7 @@ class DatabaseServiceTests(unittest.TestCase):
             self.assertNoResult(stops[1])
             database.release()
             await gatherResults(stops)
-        self.assertEqual(database.calls, ["start", "prepare", "commit", "stop"])
+        self.assertEqual(database.calls, ["start", "snapshot", "prepare", "commit", "stop"])
         self.assertEqual(sum("has stopped" in event["log_format"] for event in events), 1)
 
     async def test_node_waits_for_its_database_and_can_stop_meanwhile(self) -> None:

@@ -194,6 +194,8 @@ class LagTests(DatabaseCase):
         self.assertEqual(self.successor(), 3)
 
     def test_member_whose_snapshot_hangs_is_passed_over_although_it_has_applied_every_entry(self) -> None:
+        self.write(1)  # an unchanged database is not dumped
+        self.settle()
         self.databases[2].held.add("snapshot")
         self.driver(2).rewrite_snapshot()
         self.world.run(2.0)
