@@ -11,12 +11,13 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from examples.sql_seats.sandbox.cluster import EXAMPLE, SCHEMA, SeatsCluster
+from examples.sql_seats.sandbox.cluster import EXAMPLE, SCHEMA
 from examples.sql_seats.sandbox.databases import temporary_database
 from tests import ROOT
 from tests.cluster.running import tolerate_stalls
 from tests.patience import WAIT_S
 from tests.postgres_bank.programs import postgres_programs
+from tests.sql_seats.cluster import SeatsCluster
 
 PAGE = (EXAMPLE / "README.md").read_text()
 SEATS = (EXAMPLE / "seats.py").read_text()

@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from examples.sql_seats.client import submit
-from examples.sql_seats.sandbox.cluster import SeatsCluster
 from tests.docs.pages import blocks
 from tests.patience import WAIT_S
+from tests.sql_seats.cluster import SeatsCluster
 from tests.sql_seats.support import PAGE, SEATS, SeatsCase, replaced
 from tests.tiers import extended, sensitive, thorough
 from txvbcast.sql import read_result

@@ -15,12 +15,12 @@ from pathlib import Path
 import psutil
 from twisted.trial import unittest
 
-from examples.sql_seats.bench import MEMORY_DIFFERENCE_MIB, Result, missed_targets
 from examples.sql_seats.sandbox.cluster import EXAMPLE
-from examples.sql_seats.sandbox.load import Sender
 from tests import ROOT
 from tests.docs.pages import DOCS, blocks, rows
 from tests.patience import WAIT_S
+from tests.sql_seats.bench import MEMORY_DIFFERENCE_MIB, Result, missed_targets
+from tests.sql_seats.load import Sender
 from tests.sql_seats.support import PAGE, require, run_python
 from tests.tiers import cpu_bound, extended, sensitive
 
@@ -132,7 +132,7 @@ class BenchmarkTests(unittest.SynchronousTestCase):
         require("postgresql")
 
     def test_small_table_meets_the_targets_in_the_documented_steps(self) -> None:
-        done = run_python(EXAMPLE / "bench.py", "--rows=5000", f"--timeout={WAIT_S:.0f}")
+        done = run_python("-m", "tests.sql_seats.bench", "--rows=5000", f"--timeout={WAIT_S:.0f}")
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         steps, sizes = (rows(f"#\n{table}\n", "#") for table in done.stdout.split("\n\n"))
         self.assertEqual([row[1] for row in steps], [row[1] for row in rows(PERFORMANCE, "### Large tables")[:4]])

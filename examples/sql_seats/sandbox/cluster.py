@@ -3,145 +3,123 @@
 import json
 import os
 import re
-from base64 import b64encode
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+import socket
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Sequence
 from contextlib import closing, suppress
-from http.client import HTTPSConnection
+from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
-from typing import Any, cast
 
-from examples.postgres_bank.sandbox.waiting import TIMEOUT_S
+from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
 from examples.sql_seats.client import read_barrier, tls_context
-from txvbcast.admin_client.http_client import Api
-from txvbcast.api.listeners.local_socket import UNKNOWN_UID
-from txvbcast.client import blocking
-from txvbcast.config import Address
-from txvbcast.config.file import load
-from txvbcast.deploy.init_files import CERTS, DEFAULT_HOST, PORTS_PER_NODE
-from txvbcast.deploy.init_join import JoinRequest, join
-from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
-from txvbcast.wire.status import NodeStatus
+from txvbcast.client import Credentials, blocking
 
 from .databases import Database
 
 EXAMPLE = Path(__file__).resolve().parent.parent
 SCHEMA = (EXAMPLE / "schema.sql").read_text()
-#: Each status request takes CPU time from the nodes.
-POLL_INTERVAL_S = 0.1
+HOST = "127.0.0.1"
 
 
-class SeatsCluster(LocalCluster):
-    """A TLS-only cluster with one node for each database.
+def _vbcast(*arguments: str | Path) -> None:
+    path = os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path()])
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("VBCAST_")}
+    done = subprocess.run(["vbcast", *arguments], env={**environment, "PATH": path}, capture_output=True, text=True)
+    if done.returncode:
+        raise ChildProcessError(f"vbcast {arguments[0]} failed: {done.stdout}{done.stderr}")
 
-    :ivar databases: the databases by node ID.
-    :ivar timeout_s: the limit for each wait.
-    """
+
+def _claim_ports() -> socket.socket:
+    """Return a socket on a port that is followed by enough free ones for four nodes."""
+    for base in range(20_000, 30_000, 100):
+        with suppress(OSError):
+            for port in (base, *range(base + 10, base + 44)):
+                socket.create_server((HOST, port)).close()
+            return socket.create_server((HOST, base))
+    raise OSError("found no free ports from 20000 to 30000")
+
+
+class Cluster:
+    """A cluster with one node for each database. The nodes have the IDs 1, 2 and so on."""
 
     def __init__(self, directory: Path, databases: Sequence[Database]) -> None:
-        super().__init__(directory, len(databases), name="seats", tls=True)
-        self.databases = dict(enumerate(databases, 1))
-        self.timeout_s: float = 2 * TIMEOUT_S
-        self.tls = tls_context(directory / CERTS)
-        for node in self.nodes.values():
-            self._configure(node)
+        self._directory, self._admin = directory, directory / "certs/admin.pem"
+        self._databases: dict[int, Database] = {}
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._claim = _claim_ports()
+        self._base_port: int = self._claim.getsockname()[1]
+        _vbcast("init", directory, f"--nodes={len(databases)}", f"--base-port={self._base_port}")
+        self._tls = tls_context(self._admin.parent)
+        for database in databases:
+            self._configure(database)
 
-    def _configure(self, node: LocalNode) -> None:
-        seats = {"name": "seats", "plugin": "sql-seats", "options": {"url": self.databases[node.node_id].url}}
+    def _configure(self, database: Database) -> int:
+        node_id = len(self._databases) + 1
+        self._databases[node_id], config = database, self._directory / f"node{node_id}.yaml"
+        seats = {"name": "seats", "plugin": "sql-seats", "options": {"url": database.url}}
         # A joining node has copied the managers of another one, with that node's URL.
-        others = re.sub(r"(?m)^resource_managers:.*\n(?:[ -].*\n)*", "", node.config.read_text())
-        node.config.write_text(f"{others}resource_managers: {json.dumps([{'name': 'kv', 'plugin': 'kv'}, seats])}\n")
-        node.program = EXAMPLE  # its PYTHONPATH
+        others = re.sub(r"(?m)^resource_managers:.*\n(?:[ -].*\n)*", "", config.read_text())
+        config.write_text(f"{others}resource_managers: {json.dumps([{'name': 'kv', 'plugin': 'kv'}, seats])}\n")
+        return node_id
 
-    def api(self, http: Address) -> Api:
-        """Return an administrator's client. The user ``nobody`` needs the certificate, as local sockets distrust it."""
-        return Api(f"https://{http}", self.credentials) if os.geteuid() == UNKNOWN_UID else super().api(http)
+    def _address(self, node_id: int, offset: int) -> str:
+        return f"{HOST}:{self._base_port + 10 * node_id + offset}"
 
-    def add_member(self, database: Database) -> LocalNode:
-        """Add a member to the running cluster, and return it without starting it."""
-        node_id = len(self.nodes) + 1
-        base_port = load(self[1].config).listen.peer.port - PORTS_PER_NODE
-        path = join(JoinRequest(self[1].api, self.directory, DEFAULT_HOST, base_port, node_id, "member", False, False))
-        api = self.api(Address(DEFAULT_HOST, base_port + PORTS_PER_NODE * node_id + 2))
-        node = self.nodes[node_id] = LocalNode(node_id, path, path.with_suffix(""), path.with_suffix(".log"), api)
-        self.databases[node_id] = database
-        self._configure(node)
-        return node
+    def add_member(self, database: Database) -> int:
+        """Add a member to the running cluster, and return its ID without starting it."""
+        join = f"--join={self._address(1, 2)}", f"--base-port={self._base_port}"
+        _vbcast("--cert", self._admin, "init", self._directory, *join)
+        return self._configure(database)
 
-    def start(self) -> None:
-        """Start every node, and wait until all are normal."""
-        for node in self.nodes.values():
-            node.start()
-        self.wait_normal()
+    def start(self, *node_ids: int) -> None:
+        """Start these nodes, and wait until all members are normal."""
+        for node_id in node_ids:
+            config = self._directory / f"node{node_id}.yaml"
+            command = [sys.executable, "-m", "twisted", "--log-format=text", "vbcast", "--config", str(config)]
+            with config.with_suffix(".log").open("ab") as log:
+                environment = {**os.environ, "PYTHONPATH": str(EXAMPLE)}
+                self._processes[node_id] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+        wait_until("all nodes are normal", lambda: sum(map(self._is_normal, self._processes)) == len(self._processes))
+
+    def _is_normal(self, node_id: int) -> bool:
+        if self._processes[node_id].poll() is not None:
+            log = (self._directory / f"node{node_id}.log").read_text()
+            raise ChildProcessError(f"node {node_id} exited:\n{log[-2000:]}")
+        connection = HTTPSConnection(self._address(node_id, 2), context=self._tls, timeout=TIMEOUT_S)
+        with suppress(OSError, HTTPException), closing(connection):
+            connection.request("GET", "/v1/status")
+            if (response := connection.getresponse()).status == 200:
+                status = json.load(response)
+                voters = [each for each in status["members"] if each["voter"] and each["standing"] == "normal"]
+                return bool(status["state"] == "normal" and len(voters) == len(self._databases))
+        return False
+
+    def stop(self, node_id: int) -> None:
+        """Shut a node down cleanly."""
+        self._processes[node_id].terminate()
+        self._processes[node_id].wait()
 
     def close(self) -> None:
         """Kill every node, and release the ports."""
-        for node in self.nodes.values():
-            with suppress(RuntimeError):  # it is not running
-                node.kill()
-        self.stop()
+        for process in self._processes.values():
+            process.kill()
+            process.wait()
+        self._claim.close()
 
-    def client(self, node_id: int = 1) -> blocking.Client:
-        """Connect a client that begins with this node."""
-        return blocking.connect(str(load(self[node_id].config).listen.client), tls=self.credentials, timeout=TIMEOUT_S)
-
-    def http(self, node_id: int) -> str:
-        """Return the address of a node's HTTP API."""
-        return str(load(self[node_id].config).listen.http)
-
-    def status_of(self, node_id: int) -> NodeStatus:
-        """Return the status of a running node."""
-        return cast(NodeStatus, self[node_id].api.get("/v1/status", wait_s=self.timeout_s).to_json())
+    def client(self) -> blocking.Client:
+        """Connect a client that begins with node 1."""
+        return blocking.connect(self._address(1, 1), tls=Credentials(cert=self._admin), timeout=TIMEOUT_S)
 
     def read(self, node_id: int, sql: str) -> list[tuple[object, ...]]:
         """Run a linearizable query on a node's database. Repeat the barrier until the node is current."""
 
         def is_current() -> bool:
             with suppress(OSError):
-                read_barrier(self.http(node_id), self.tls)
+                read_barrier(self._address(node_id, 2), self._tls)
                 return True
             return False
 
-        self.wait(f"node {node_id} is current", is_current, self.timeout_s, POLL_INTERVAL_S)
-        return self.databases[node_id].query(sql)
-
-    def wait_all(self, what: str, condition: Callable[[NodeStatus], bool]) -> None:
-        """Wait until the status of each started node meets a condition. Raise ``ChildProcessError`` if one exits."""
-
-        def holds(node: LocalNode) -> bool:
-            if node.process is not None and node.process.poll() is not None:
-                raise ChildProcessError(f"node {node.node_id} exited:\n{node.log.read_text()[-2000:]}")
-            return node.process is None or ((status := node.status()) is not None and condition(status))
-
-        nodes = self.nodes.values()  # every poll visits all, to notice any exit
-        self.wait(what, lambda: sum(map(holds, nodes)) == len(nodes), self.timeout_s, POLL_INTERVAL_S)
-
-    def wait_normal(self) -> None:
-        """Wait until all nodes see each other as normal voters. The load need not stop for that."""
-
-        def is_normal(status: NodeStatus) -> bool:
-            voters = [each for each in status["members"] if each["voter"] and each["standing"] == "normal"]
-            return status["state"] == "normal" and status["quorum"]["ok"] and len(voters) == len(self.nodes)
-
-        self.wait_all("all nodes are normal", is_normal)
-
-    def snapshot(self, *node_ids: int) -> None:
-        """Make these nodes take a snapshot at once, by defragmenting them, and wait until each has it on disk."""
-        # Defragment does nothing unless the key history has been compacted.
-        revision = self._call_etcd(node_ids[0], "kv/put", key=b64encode(b"snapshot").decode())["header"]["revision"]
-        self._call_etcd(node_ids[0], "kv/compaction", revision=revision)
-        seq = self.status_of(node_ids[0])["applied"]
-        pool = ThreadPoolExecutor(len(node_ids))
-        responses = pool.map(lambda node_id: self._call_etcd(node_id, "maintenance/defragment"), node_ids)
-        pool.shutdown(wait=False)  # so that Ctrl-C need not wait for the snapshots
-        for node_id, _ in zip(node_ids, responses, strict=True):
-            if self.status_of(node_id)["state_on_disk"]["seq"] < seq:
-                raise ChildProcessError(f"node {node_id} was defragmented, but has no snapshot of entry {seq}")
-
-    def _call_etcd(self, node_id: int, method: str, **request: object) -> Any:
-        address = str(load(self[node_id].config).listen.etcd)
-        with closing(HTTPSConnection(address, context=self.tls, timeout=self.timeout_s)) as connection:
-            connection.request("POST", f"/v3/{method}", json.dumps(request))
-            if (response := connection.getresponse()).status != 200:
-                raise ConnectionError(f"{method} failed on node {node_id}: {response.read().decode()}")
-            return json.load(response)
+        wait_until(f"node {node_id} is current", is_current)
+        return self._databases[node_id].query(sql)

@@ -13,13 +13,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # for the package "examples"
-
 from examples.postgres_bank.sandbox.script import argument_parser, workspace
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S
-from examples.sql_seats.sandbox.cluster import POLL_INTERVAL_S, SCHEMA, SeatsCluster
+from examples.sql_seats.sandbox.cluster import SCHEMA
 from examples.sql_seats.sandbox.databases import Database, temporary_database
-from examples.sql_seats.sandbox.load import HOLDER_SQL, Load
+from tests.sql_seats.cluster import POLL_INTERVAL_S, SeatsCluster
+from tests.sql_seats.load import HOLDER_SQL, Load
 from txvbcast.bench.host_info import peak_memory_bytes
 from txvbcast.bench.peak import PeakSampler
 from txvbcast.client import blocking
