@@ -141,13 +141,14 @@ class DatabaseDumps:
     def _streams(self) -> Mapping[str, DumpStream]:
         return {name: each for name, each in self.captured.items() if isinstance(each, DumpStream)}
 
-    def restore(self, name: str, loaded: Loaded, open_dump: OpenDump) -> Steps[None]:
+    def restore(self, name: str, loaded: Loaded, open_dump: OpenDump | None) -> Steps[None]:
         """Restore a database from a snapshot, if that has a dump of it."""
         seq = loaded.prefix.seq
         if name not in self.streaming:
             if rows := loaded.parts.get(name):
                 yield from self._databases.call_when_settled(name, "restore", joined(rows), seq)
         elif _has_dump(loaded, name):
+            assert open_dump is not None
             yield from self._databases.call_when_settled(name, "restore_stream", open_dump(loaded, name), seq)
 
 
