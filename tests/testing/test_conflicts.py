@@ -1,4 +1,4 @@
-"""``check_manager`` rejects a manager that accepts payloads which it was told conflict."""
+"""``check_manager`` rejects a manager that accepts payloads which are declared to conflict."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ class SimDatabase:
 
     :ivar rows: the seq, index and payload of each committed transaction.
     :ivar fault: ``hang``, ``outage`` or an empty string. A manager reports only an outage.
-    :ivar is_flaky: whether streams fail now and then.
+    :ivar is_flaky: whether streams fail occasionally.
     """
 
     disk: Disk

@@ -9,7 +9,8 @@ from txvbcast.node.managers.resource_managers import ResourceManagers
 def assess(managers: ResourceManagers, has_failed: bool) -> InitialRowsChanged:
     """Return the report for the core. It asks for a snapshot if the latest lacks a database, except after a failure.
 
-    A manager without streams need not support snapshots at all. If one fails without an outage, nobody waits for it.
+    A manager without streams need not support snapshots at all. If one fails without an outage, backups and new members
+    proceed without its rows.
     """
     unsaved = set(managers.dumps.unsaved)
     if not unsaved:
