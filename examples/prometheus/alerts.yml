@@ -170,7 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} lacks the disk space to merge its snapshots"
-          action: "free up space, enlarge the disk, or delete data; see docs/operations/disk-space.md"
+          action: "free up space, enlarge the disk, or delete data; see docs/operations/sizing.md"
 
       - alert: TxvbcastQuotaNearlyFull
         expr: max by (job, rm) (txvbcast_kv_size_bytes / txvbcast_kv_quota_bytes) > 0.8

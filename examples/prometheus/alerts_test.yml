@@ -280,7 +280,7 @@ tests:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
               summary: 'txvbcast: 192.0.2.1:8412 lacks the disk space to merge its snapshots'
-              action: 'free up space, enlarge the disk, or delete data; see docs/operations/disk-space.md'
+              action: 'free up space, enlarge the disk, or delete data; see docs/operations/sizing.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_kv_size_bytes{job="txvbcast",instance="192.0.2.1:8412",rm="kv"}', values: '700 850x40'}

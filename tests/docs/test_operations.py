@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 from twisted.trial import unittest
 
 from tests.docs.pages import DOCS, rows
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.cluster.master import USUAL_REASONS
-from txvbcast.config import LOG_PARTS, HookConfig
+from txvbcast.config import LOG_PARTS, HookConfig, KvConfig, quota
 from txvbcast.config.validation import HOOKS_MAX
 from txvbcast.core.elections.health import Concern
 from txvbcast.core.elections.reasons import Reason
@@ -30,6 +32,28 @@ class HookTests(unittest.SynchronousTestCase):
             f"by default `{HookConfig((), ()).timeout_s:g}s`",
         ):
             self.assertIn(phrase, page)
+
+
+class SizingTests(unittest.SynchronousTestCase):
+    """``docs/operations/sizing.md``."""
+
+    def setUp(self) -> None:
+        self.page = " ".join((DOCS / "operations/sizing.md").read_text().split())
+
+    def test_memory_rule_is_that_of_the_quota_warning(self) -> None:
+        per_byte, base = quota.MEMORY_PER_BYTE, f"times the data, plus {quota.NODE_BYTES >> 20} MiB"
+        self.assertIn(f"only {per_byte:g} {base}", self.page)
+        self.assertIn(f"{quota.COPIES_MAX * per_byte:g} {base}**, within {quota.FITTING_FRACTION * 100:g} %", self.page)
+
+    def test_example_machine_is_the_smallest_without_a_quota_warning(self) -> None:
+        (gib,) = map(float, re.findall(r"a machine with at least ([\d.]+) GiB", self.page))
+        history_bytes = KvConfig().history_bytes
+        self.assertIsNone(quota.check_quota(2 << 30, history_bytes, 1, int(gib * 2**30)))
+        self.assertIsNotNone(quota.check_quota(2 << 30, history_bytes, 1, int((gib - 0.1) * 2**30)))
+
+    def test_memory_per_key_matches_the_performance_page(self) -> None:
+        (quoted,) = re.findall(r"each key adds \[(about \d+ bytes)\]", self.page)
+        self.assertIn(f"A key needs {quoted}", " ".join((DOCS / "reference/performance.md").read_text().split()))
 
 
 class TroubleshootingTests(unittest.SynchronousTestCase):

@@ -8,7 +8,7 @@ from txvbcast.cli.diagnostics.finding import OK, WARNING, Finding
 from txvbcast.config.units import format_approximate_size
 from txvbcast.wire.status import NodeStatus
 
-_ADVICE = "free up space, enlarge the disk of data_dir, or delete data; see docs/operations/disk-space.md"
+_ADVICE = "free up space, enlarge the disk of data_dir, or delete data; see docs/operations/sizing.md"
 
 
 def of_disk_size(status: NodeStatus) -> Iterator[Finding]:
