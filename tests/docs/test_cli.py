@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 from click.testing import CliRunner
@@ -15,7 +16,17 @@ from tests.docs.pages import DOCS, PAGES, blocks, code
 from txvbcast.cli.main import COMMANDS, root
 
 CLI_PAGE = DOCS / "reference/cli.md"
+BENCH_PAGE = DOCS / "contributing/bench-commands.md"
+GENERATED = "<!-- Generated from the commands: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_cli -->"
 HELP_COLUMNS = 100
+#: The options that the reference shows once, as a command's help has them. An option with another text stays in place.
+COMMON_OPTIONS = {
+    "--node HOST:PORT": "HTTP address of a node, or several (A,B) to try in order. "
+    "Default: $VBCAST_NODE, this machine's only node, or 127.0.0.1:8412.",
+    "--timeout DURATION": "Request timeout. [default: 5s]",
+    "--json": "Print only JSON on stdout.",
+    "-h, --help": "Show this message and exit.",
+}
 #: The guides to which the reference links, after a command's help.
 GUIDES = {
     "create": "getting-started.md#three-hosts",
@@ -90,22 +101,52 @@ def _options(command: click.Command) -> dict[str, click.Option]:
     return {**named, "--version": click.Option(["--version"], is_flag=True)}
 
 
-def cli_page() -> str:
-    """Generate ``docs/reference/cli.md`` from the current help texts."""
+def command_pages() -> dict[Path, str]:
+    """Generate the command reference and the page of the benchmarks' commands from the current help texts."""
     context = click.Context(root, info_name="vbcast", terminal_width=HELP_COLUMNS, **root.context_settings)
-    lines = [
-        "# Command reference",
-        "",
-        "<!-- Generated from the commands: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_cli -->",
-        "",
-        "This page has the help of every command, as `-h` or `--help` prints it. `--node` and `--json` may come before",
-        "or after the command name. See also the [exit codes](../operations/running.md#exit-codes).",
-    ]
+    pages = {
+        CLI_PAGE: [
+            "# Command reference",
+            "",
+            GENERATED,
+            "",
+            "This page has the help of every command, except the [benchmarks](../contributing/bench-commands.md). See",
+            "also the [exit codes](../operations/running.md#exit-codes).",
+            "",
+            "## Common options",
+            "",
+            "The entries below omit these options. A command's `-h` or `--help` shows which of them it takes. `--node`",
+            "and `--json` may come before or after the command name.",
+            "",
+            "| option | meaning |",
+            "| --- | --- |",
+            *(f"| `{option}` | {meaning} |" for option, meaning in COMMON_OPTIONS.items()),
+        ],
+        BENCH_PAGE: [
+            "# Benchmark commands",
+            "",
+            GENERATED,
+            "",
+            "This page has the help of `vbcast bench`, without the",
+            "[common options](../reference/cli.md#common-options). [Benchmarking](benchmarking.md) has the methods.",
+        ],
+    }
     for name, command, inner in _walk("vbcast", root, context):
-        lines += ["", f"## {name}", "", f"```text\n{command.get_help(inner)}\n```"]
+        lines = pages[BENCH_PAGE if name.split()[1:2] == ["bench"] else CLI_PAGE]
+        text = command.get_help(inner)
+        lines += ["", f"## {name}", "", f"```text\n{text if command is root else without_common_options(text)}\n```"]
         if guide := GUIDES.get(name.removeprefix("vbcast ")):
             lines += ["", f"See the [guide](../{guide})."]
-    return "\n".join(lines) + "\n"
+    return {page: "\n".join(lines) + "\n" for page, lines in pages.items()}
+
+
+def without_common_options(text: str) -> str:
+    """Remove the common options from a command's help, and the heading "Options" if no other option remains."""
+    common = {f"{option} {meaning}" for option, meaning in COMMON_OPTIONS.items()}
+    for option in re.findall(r"\n  -.*(?:\n   .*)*", text):
+        if " ".join(option.split()) in common:
+            text = text.replace(option, "")
+    return re.sub(r"\n\nOptions:(?=\n\n|$)", "", text)
 
 
 def _walk(
@@ -120,27 +161,40 @@ def _walk(
 
 
 #: Generated at import time, before any test patches a constant that a help text mentions.
-CLI_NOW = cli_page()
+PAGES_NOW = command_pages()
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-    CLI_PAGE.write_text(CLI_NOW)
+    for _page, _text in PAGES_NOW.items():
+        _page.write_text(_text)
 
 
 class CommandTests(unittest.TestCase):
     def test_reference_matches_the_help_texts(self) -> None:
-        self.assertEqual(CLI_PAGE.read_text(), CLI_NOW, "regenerate the page with TXVBCAST_REWRITE_DOCS=1")
+        for page, text in PAGES_NOW.items():
+            self.assertEqual(page.read_text(), text, "regenerate the page with TXVBCAST_REWRITE_DOCS=1")
 
     def test_reference_lists_every_command(self) -> None:
         """A command whose module is missing would silently drop out of the help."""
-        text = CLI_PAGE.read_text()
+        text = CLI_PAGE.read_text() + BENCH_PAGE.read_text()
         self.assertEqual([name for name in COMMANDS if f"\n## vbcast {name}\n" not in text], [])
 
-    def test_reference_has_all_that_the_help_option_prints(self) -> None:
+    def test_reference_has_all_that_the_help_option_prints_except_the_common_options(self) -> None:
         for words in (["restore"], ["master", "move"], ["members", "force-quorum"]):
             ran = CliRunner().invoke(root, [*words, "--help"], prog_name="vbcast", terminal_width=HELP_COLUMNS)
-            self.assertIn(f"```text\n{ran.output}```", CLI_PAGE.read_text())
+            self.assertIn(f"```text\n{without_common_options(ran.output.rstrip())}\n```", CLI_PAGE.read_text())
+
+    def test_only_options_with_the_common_text_are_removed(self) -> None:
+        usage, own = "Usage: x\n\nOptions:", "\n  --json  Print a report,\n          as JSON."
+        common = "\n  --json  Print only JSON\n          on stdout.\n  -h, --help  Show this message and exit."
+        self.assertEqual(without_common_options(usage + own + common), usage + own)
+        self.assertEqual(without_common_options(f"{usage}{common}\n\nCommands:"), "Usage: x\n\nCommands:")
+
+    def test_every_common_option_is_in_the_help_of_a_command(self) -> None:
+        ran = CliRunner().invoke(root, ["kv", "get", "--help"], prog_name="vbcast", terminal_width=HELP_COLUMNS)
+        for option, meaning in COMMON_OPTIONS.items():
+            self.assertIn(f"{option} {meaning}", " ".join(ran.output.split()))
 
     def test_commands_and_options_in_the_manual_exist(self) -> None:
-        found = [words for page in PAGES if page != CLI_PAGE for words in commands(page.read_text())]
+        found = [words for page in PAGES if page not in PAGES_NOW for words in commands(page.read_text())]
         self.assertGreater(len(found), 20)
         for words in found:
             resolve(words)
