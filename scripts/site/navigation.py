@@ -9,8 +9,8 @@ from mkdocs.structure.pages import Page
 
 INDEX = "docs/README.md"
 CHANGELOG = "CHANGELOG.md"
-#: The weight in the search of the internals and the changelog. It lists them after the pages for users.
-LOW_BOOST = 0.001
+#: The weight in the search of the internals and the changelog. A matching page for users usually comes first.
+LOW_BOOST = 0.1
 
 
 def on_config(config: MkDocsConfig) -> None:
