@@ -240,16 +240,19 @@ class EventTests(ClientCase):
         client = await self.client(1)
         blocking_client = await self.blocking_client(1)
         events, plain_events = client.events(), await deferToThread(blocking_client.events)
+        await gatherResults([ensureDeferred(client.status()), deferToThread(blocking_client.status)])  # both subscribed
         await self.services[0].stopService()
         event = await self.next_of("master_changed", events)
         self.assertIn(event.told_by, (1, 2, 3))
         await client.put("k", b"")  # the event may have reported only the loss of the master
-        await self.until(lambda: self.services[1].status()["master"] and self.services[2].status()["state"] == "normal")
-        await self.services[1].driver.move_master(3)
+        await self.until(lambda: self.services[1].status()["master"] in (2, 3))
+        await self.until(lambda: all(service.status()["state"] == "normal" for service in self.services[1:]))
+        other = 2 if self.services[1].status()["master"] == 3 else 3  # the healthier node has taken over
+        await self.services[1].driver.move_master(other)
         found = await gatherResults(
             [
-                ensureDeferred(self.wait_for_master(3, events)),
-                deferToThread(self.wait_for_master_blocking, 3, plain_events),
+                ensureDeferred(self.wait_for_master(other, events)),
+                deferToThread(self.wait_for_master_blocking, other, plain_events),
             ]
         )
         self.assertLessEqual({event.told_by for event in found}, {2, 3})
@@ -262,7 +265,7 @@ class EventTests(ClientCase):
 
     def wait_for_master_blocking(self, master: int, events: blocking.Events) -> Event:
         """Wait for the event that reports ``master`` as the new master, on a blocking client."""
-        while (event := events.wait(30.0)) is not None:
+        while (event := events.wait(WAIT_S)) is not None:
             if event.document.get("master") == master:
                 return event
         raise TimeoutError(f"no event reported that node {master} is master")
