@@ -16,6 +16,9 @@ from txvbcast.client import blocking, connect
 from txvbcast.interfaces import Go, IChangeAdapter, Surroundings
 from txvbcast.node.processes import command_process
 from txvbcast.runtime.moved_modules import MOVED
+from txvbcast.sim import faults, machines
+from txvbcast.sim.faults import injection
+from txvbcast.sim.machines import impairments
 from txvbcast.sim.world import World
 
 #: The names that the first release's documentation and public docstrings mention, by module.
@@ -67,9 +70,9 @@ class NameTests(unittest.TestCase):
             self.assertIs(import_module(former), import_module(current))
             self.assertEqual(import_module(former).__name__, current)
 
-    def test_simulator_modules_that_only_tests_use_can_be_imported(self) -> None:
-        for name in ("action_checks", "actions", "lease_holders", "scenario"):
-            self.assertEqual(import_module(f"txvbcast.sim.{name}").__package__, "txvbcast.sim")
+    def test_simulator_packages_keep_the_names_of_the_modules_that_they_replace(self) -> None:
+        self.assertIs(faults.FAULTS, injection.FAULTS)
+        self.assertIs(machines.Machines, impairments.Machines)
 
     def test_process_supervisors_keep_their_logger_names(self) -> None:
         """The name also decides which key of ``log.levels`` applies."""

@@ -19,8 +19,18 @@ import attrs
 
 from tests.api.http.http_connection import Connection
 from txvbcast.admin_client.exit_codes import TYPE_PREFIX
-from txvbcast.sim.history_check import AFTER_ALL, Answer, ClientCall, Get, GetResult, Place, Request, Set, SetResult
-from txvbcast.sim.linearizability import NEVER
+from txvbcast.sim.checks.history_check import (
+    AFTER_ALL,
+    Answer,
+    ClientCall,
+    Get,
+    GetResult,
+    Place,
+    Request,
+    Set,
+    SetResult,
+)
+from txvbcast.sim.checks.linearizability import NEVER
 from txvbcast.wire.kv import decode_result, delete_payload, put_payload
 
 #: The timeout that is sent with each request, and the client's own timeouts.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.sim import linearizability
-from txvbcast.sim.history_check import (
+from txvbcast.sim.checks import linearizability
+from txvbcast.sim.checks.history_check import (
     AFTER_ALL,
     REPORTED_MAX,
     ClientCall,
@@ -20,7 +20,7 @@ from txvbcast.sim.history_check import (
     check_prefixes,
     operations,
 )
-from txvbcast.sim.linearizability import NEVER, Operation, RegisterRead, RegisterSwap, RegisterWrite
+from txvbcast.sim.checks.linearizability import NEVER, Operation, RegisterRead, RegisterSwap, RegisterWrite
 
 
 def write(

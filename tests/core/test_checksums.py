@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from txvbcast.errors import StateDiffers
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SnapshotChecksum
 

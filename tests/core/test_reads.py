@@ -13,7 +13,7 @@ from txvbcast.core.base.context import TURN, ReplicaContext
 from txvbcast.core.base.effects import Send
 from txvbcast.core.replica import Replica
 from txvbcast.core.terms.reads import QuorumChecks
-from txvbcast.sim.outcomes import ClientRead
+from txvbcast.sim.base.outcomes import ClientRead
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import QuorumCheck, Read, ReadAt
 

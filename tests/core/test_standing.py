@@ -14,7 +14,7 @@ from txvbcast.core.base.effects import Notify
 from txvbcast.core.base.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.base.states import OwnState
 from txvbcast.core.node_states.standing import OwnStanding, Peer
-from txvbcast.sim.state_tables import STATE_TABLES, Decision
+from txvbcast.sim.reports.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.messages import AbsenceOver, Inactive, Standing, StandingEntry
 
 NORMAL, INACTIVE = Standing.NORMAL, Standing.INACTIVE

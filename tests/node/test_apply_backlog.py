@@ -11,10 +11,10 @@ from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.config.settings import QueueConfig
 from txvbcast.core.base import apply_progress
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
+from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.machines.slices import SlicedRecorder, SlowApplies
 from txvbcast.sim.options import Options
-from txvbcast.sim.outcomes import Outcome
-from txvbcast.sim.slices import SlicedRecorder, SlowApplies
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World

@@ -15,7 +15,7 @@ from txvbcast.node.absence.shedding import Shedding
 from txvbcast.node.link_monitor import LinkSample
 from txvbcast.node.slowness import LOG_INTERVAL_S, WINDOW_S, SlownessMonitor
 from txvbcast.runtime.histogram import Histogram
-from txvbcast.sim.cpu import TimerSleeper
+from txvbcast.sim.base.cpu import TimerSleeper
 
 HEALTHY = {"sync_ms": 0, "late_ms": 0, "links": [{"node_id": 2, "round_trip_ms": 0, "retransmissions": 0}]}
 

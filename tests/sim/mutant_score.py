@@ -15,8 +15,8 @@ from contextlib import ExitStack
 
 from tests.sim.mutants import MUTANTS, SCORED
 from txvbcast.sim import campaign
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.campaign import Result
-from txvbcast.sim.violations import Violation
 
 #: The number of mutants that ten CPU minutes should find.
 GOAL = 12

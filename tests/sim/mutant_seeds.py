@@ -16,7 +16,7 @@ import attrs
 
 from tests.sim.mutants import MUTANTS, PROFILES, SCORED
 from txvbcast.sim import campaign
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.base.violations import Violation
 
 COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")

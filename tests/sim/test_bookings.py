@@ -10,12 +10,12 @@ from tests.tiers import cpu_bound
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.bookings.checks import BookingCheck, SessionAges
 from txvbcast.sim.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, SeenSettlement, taken_by
 from txvbcast.sim.bookings.options import Hosting
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode
 

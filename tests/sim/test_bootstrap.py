@@ -11,7 +11,7 @@ from txvbcast.cli.diagnostics.cluster_checks import _no_master
 from txvbcast.core.base import epochs
 from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.core.disks.newer_logs import ALONE_S
-from txvbcast.sim.reverts import Generations
+from txvbcast.sim.faults.reverts import Generations
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, MemberChange, Role

@@ -13,7 +13,7 @@ from txvbcast.core.queue import fetch_sources
 from txvbcast.core.replication import follower
 from txvbcast.core.replication.compaction import SERVED_TIMES
 from txvbcast.core.transactions import participant
-from txvbcast.sim.machines import Cycle, Machines
+from txvbcast.sim.machines.impairments import Cycle, Machines
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Mode, Order, Propose, Standing

@@ -10,12 +10,12 @@ from tests.sim.mutants import QUIET
 from txvbcast.core.base.effects import Persist, ReadReady, Send
 from txvbcast.core.base.inputs import ReadRequested, Received
 from txvbcast.errors import Aborted, Committed
+from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.checks import Agreement, Violation, all_checks, check_outcomes
 from txvbcast.sim.checks.confirmations import Confirmations
 from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView, Observations
 from txvbcast.sim.checks.reads import ReadCheck
 from txvbcast.sim.checks.terms import ObservedClaim, Promise, Terms
-from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk

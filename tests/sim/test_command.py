@@ -26,7 +26,7 @@ from txvbcast.sim import campaign
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import Options
-from txvbcast.sim.trace import TraceCounters
+from txvbcast.sim.reports.trace import TraceCounters
 from txvbcast.wire.messages import Entry
 
 PAGE = ROOT / "docs" / "contributing/simulation.md"

@@ -6,9 +6,9 @@ import attrs
 from twisted.trial import unittest
 
 from txvbcast.kv.history import HistoryPart
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.violations import Violation
 
 
 class CompactionTests(unittest.SynchronousTestCase):

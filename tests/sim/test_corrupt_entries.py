@@ -5,8 +5,8 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from txvbcast.errors import CorruptStore
-from txvbcast.sim.recorder import Recorder
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.base.recorder import Recorder
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import ChangeMember, Entry, MemberChange, Role

@@ -16,7 +16,7 @@ from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.journal import RUNS_MAX
 from txvbcast.core.base.states import MastershipRole
-from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
+from txvbcast.sim.reports.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 

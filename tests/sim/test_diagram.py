@@ -15,16 +15,17 @@ from tests.core.samples import examples
 from tests.properties import given
 from tests.tiers import extended, thorough
 from tests.wire.samples import EPOCH, TYPICAL
-from txvbcast.sim import campaign, diagram
-from txvbcast.sim import trace as trace_module
-from txvbcast.sim.faults import FAULTS
-from txvbcast.sim.formatting import message_text, short_text
-from txvbcast.sim.network import Conditions
+from txvbcast.sim import campaign
+from txvbcast.sim.base.network import Conditions
+from txvbcast.sim.faults.injection import FAULTS
 from txvbcast.sim.options import Options
-from txvbcast.sim.state_tables import STATE_TABLES
-from txvbcast.sim.svg import Drawing, plain, shortened, width_of
+from txvbcast.sim.reports import diagram
+from txvbcast.sim.reports import trace as trace_module
+from txvbcast.sim.reports.formatting import message_text, short_text
+from txvbcast.sim.reports.state_tables import STATE_TABLES
+from txvbcast.sim.reports.svg import Drawing, plain, shortened, width_of
+from txvbcast.sim.reports.trace import Trace, cut_text
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.trace import Trace, cut_text
 from txvbcast.sim.world import World
 from txvbcast.wire import messages as m
 

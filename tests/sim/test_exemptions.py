@@ -10,17 +10,17 @@ from twisted.trial import unittest
 from tests.sim.mutants import MUTANTS
 from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.core.elections import election
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.campaign import Result, skipped_checks
 from txvbcast.sim.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
 from txvbcast.sim.checks.retention import LogSizes
-from txvbcast.sim.faults import FaultInjector
-from txvbcast.sim.machines import Machines
-from txvbcast.sim.member_reverts import MemberReverts
+from txvbcast.sim.checks.verdict import Exemption, Verdict
+from txvbcast.sim.faults.injection import FaultInjector
+from txvbcast.sim.faults.member_reverts import MemberReverts
+from txvbcast.sim.faults.reverts import Reverts, VmSnapshot
+from txvbcast.sim.machines.impairments import Machines
+from txvbcast.sim.machines.scarcity import Ballast
 from txvbcast.sim.options import ROTATION, SITUATIONS, Options
-from txvbcast.sim.reverts import Reverts, VmSnapshot
-from txvbcast.sim.scarcity import Ballast
-from txvbcast.sim.verdict import Exemption, Verdict
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 

@@ -9,7 +9,7 @@ from twisted.trial import unittest
 from tests.tiers import extended
 from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core.elections.pause_backoff import PauseBackoff
-from txvbcast.sim.network import PACKET_BYTES
+from txvbcast.sim.base.network import PACKET_BYTES
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Standing, StandingEntry
 

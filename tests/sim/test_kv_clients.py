@@ -8,12 +8,12 @@ from twisted.trial import unittest
 from tests.sim.mutant_seeds import problems, replay
 from tests.sim.mutants import MUTANTS, PROFILES
 from txvbcast.kv.store import REVISION_JUMP
-from txvbcast.sim.aimed_faults import AFTERMATH, MOMENTS
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.kv_store import KvCheck
-from txvbcast.sim.short_timers import ShortTimers
+from txvbcast.sim.machines.short_timers import ShortTimers
+from txvbcast.sim.reports.trace import TraceCounters
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.trace import TraceCounters
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.workloads.aimed_faults import AFTERMATH, MOMENTS
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import GrantLease, encode_command

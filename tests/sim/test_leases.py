@@ -10,10 +10,10 @@ from txvbcast.kv import lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
-from txvbcast.sim.lease_holders import TTL_S, Holders
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.workloads.lease_holders import TTL_S, Holders
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import GrantLease, encode_command

@@ -8,9 +8,9 @@ from twisted.trial import unittest
 from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.core.base.inputs import PeerDown
 from txvbcast.core.status import status
-from txvbcast.sim.machines import MachineFaults, Machines
-from txvbcast.sim.network import PACKET_BYTES, Conditions
-from txvbcast.sim.verdict import Verdict
+from txvbcast.sim.base.network import PACKET_BYTES, Conditions
+from txvbcast.sim.checks.verdict import Verdict
+from txvbcast.sim.machines.impairments import MachineFaults, Machines
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode, Standing

@@ -7,7 +7,7 @@ from twisted.trial import unittest
 
 from tests.tiers import THOROUGH, extended
 from txvbcast.config import HeartbeatConfig, ProtocolConfig, QuorumConfig, ResponseTimeoutConfig
-from txvbcast.sim.network import Conditions
+from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 

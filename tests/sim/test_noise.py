@@ -10,7 +10,7 @@ from twisted.trial import unittest
 from tests.tiers import THOROUGH, cpu_bound, extended, thorough
 from txvbcast.config import HeartbeatConfig
 from txvbcast.sim import __main__ as command
-from txvbcast.sim.noise import ALARMS, Noise, NoiseResult, NoisyCluster
+from txvbcast.sim.faults.noise import ALARMS, Noise, NoiseResult, NoisyCluster
 from txvbcast.sim.world import World
 
 #: Virtual seconds of noise per test. For a full hour, run ``python -m txvbcast.sim --noise 1h``.

@@ -10,11 +10,11 @@ from twisted.trial import unittest
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
-from txvbcast.sim.lease_holders import TTL_S, Holders
-from txvbcast.sim.network import Conditions
+from txvbcast.sim.base.network import Conditions
+from txvbcast.sim.faults.platform_operations import RESUME_S
 from txvbcast.sim.options import Options
-from txvbcast.sim.platform_operations import RESUME_S
 from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.workloads.lease_holders import TTL_S, Holders
 from txvbcast.sim.world import World
 
 OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)

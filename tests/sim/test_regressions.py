@@ -15,10 +15,10 @@ from txvbcast.core.base.journal import INCARNATION_BITS
 from txvbcast.core.base.states import MastershipRole, OwnState
 from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.node.absence.deferrable_changes import Absence
+from txvbcast.sim.base.network import Conditions
+from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.coverage import CoverageWatcher
-from txvbcast.sim.network import Conditions
-from txvbcast.sim.outcomes import Outcome
+from txvbcast.sim.reports.coverage import CoverageWatcher
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World

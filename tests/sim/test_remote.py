@@ -13,12 +13,12 @@ from txvbcast.api.native.session import ClientConnection
 from txvbcast.client.batch import Batch
 from txvbcast.client.transactions import Transactions
 from txvbcast.errors import Committed
+from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.client_links import ClientConditions, ClientLinks
+from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.options import Options
-from txvbcast.sim.outcomes import Outcome
-from txvbcast.sim.remote import RemoteClient
 from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.workloads.remote import RemoteClient
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Label, Mode
 

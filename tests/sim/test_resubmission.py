@@ -6,7 +6,7 @@ from tests.sim.test_stand_in import HEARTBEAT, StandInCase
 from txvbcast.core.base import inputs
 from txvbcast.core.disks import member_entries
 from txvbcast.core.transactions import forward_session
-from txvbcast.sim.outcomes import Outcome
+from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.wire.messages import SAFEGUARDS_LEVEL, Label, Mode
 
 

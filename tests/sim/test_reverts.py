@@ -7,9 +7,9 @@ from itertools import product
 from twisted.trial import unittest
 
 from txvbcast.errors import OutcomeUnknown
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.reverts import IntactDisks, RevertEvidence
-from txvbcast.sim.reverts import Generations
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.faults.reverts import Generations
 from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role

@@ -5,10 +5,10 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from txvbcast.core.base.inputs import WasBusy
-from txvbcast.sim.clock import NodeClock, SimClock
-from txvbcast.sim.cpu import Cpu
+from txvbcast.sim.base.clock import NodeClock, SimClock
+from txvbcast.sim.base.cpu import Cpu
+from txvbcast.sim.machines.scarcity import Resources, Scarcity
 from txvbcast.sim.options import Options
-from txvbcast.sim.scarcity import Resources, Scarcity
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 

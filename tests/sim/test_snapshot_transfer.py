@@ -7,7 +7,7 @@ from txvbcast.config import QueueConfig
 from txvbcast.core.queue.catchup import RESEND_TIMEOUTS
 from txvbcast.errors import StoreError
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv import put_payload

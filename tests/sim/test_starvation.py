@@ -12,11 +12,11 @@ from tests.tiers import extended
 from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core.base.inputs import Slowness
 from txvbcast.core.disks import disk_identity, member_entries
-from txvbcast.sim.machines import Cycle, Machines
-from txvbcast.sim.scarcity import Resources, Scarcity
-from txvbcast.sim.starved_masters import MOVING, STAYING
+from txvbcast.sim.faults.starved_masters import MOVING, STAYING
+from txvbcast.sim.faults.unhealthy_members import OCCASIONS
+from txvbcast.sim.machines.impairments import Cycle, Machines
+from txvbcast.sim.machines.scarcity import Resources, Scarcity
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.unhealthy_members import OCCASIONS
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SLOW_CPU, SLOW_DISK, SLOW_LINK, STARVATION_LEVEL, Handoff, HeartbeatReply
 

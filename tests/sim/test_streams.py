@@ -13,7 +13,7 @@ from txvbcast.core.base.epochs import master_of
 from txvbcast.core.queue.fetch_sources import SPARED_ENTRIES
 from txvbcast.core.queue.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
 from txvbcast.node.link_monitor import LinkMonitor
-from txvbcast.sim.network import Conditions
+from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Heartbeat, Message, Order, SnapshotChunk, Standing

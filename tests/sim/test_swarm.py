@@ -23,9 +23,9 @@ from txvbcast.core.base.effects import Send
 from txvbcast.core.base.inputs import PeerUp, Received
 from txvbcast.errors import NoQuorum
 from txvbcast.sim.campaign import CampaignResult, Result, run
-from txvbcast.sim.coverage import CoverageReport
-from txvbcast.sim.faults import FAULTS
+from txvbcast.sim.faults.injection import FAULTS
 from txvbcast.sim.options import MEMBER_FAULTS, Options
+from txvbcast.sim.reports.coverage import CoverageReport
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, MemberChange, Refuse
 

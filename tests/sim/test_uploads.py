@@ -18,9 +18,9 @@ from txvbcast.builtin.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
 from txvbcast.builtin.external.upload_monitor import UploadMonitor
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
-from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.loop_client import SimLoopClient
+from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
+from txvbcast.sim.machines.loop_client import SimLoopClient
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode

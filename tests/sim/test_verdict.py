@@ -7,12 +7,12 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
 from txvbcast.config import LeasesConfig
-from txvbcast.sim.machines import Cycle, Machines
+from txvbcast.sim.base.violations import Violation
+from txvbcast.sim.checks.verdict import Verdict
+from txvbcast.sim.machines.impairments import Cycle, Machines
+from txvbcast.sim.machines.scarcity import Scarcity
 from txvbcast.sim.options import Options
-from txvbcast.sim.scarcity import Scarcity
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.verdict import Verdict
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
 
 

@@ -49,6 +49,19 @@ _MOVES: Final = {
         "node.processes": "command_launcher command_process hooks",
         "node.snapshots": "block_checksums snapshot_merge snapshot_storage snapshot_transfer snapshotter",
     },
+    "sim": {
+        "sim.base": "callbacks clock cpu network outcomes recorder violations",
+        "sim.checks": "action_checks history_check linearizability silent_replay verdict",
+        "sim.faults": (
+            "lasting_faults member_reverts noise platform_operations reverts starved_masters unhealthy_members"
+        ),
+        "sim.machines": "allowances client_links loop_client scarcity short_timers silent_members slices",
+        "sim.reports": "cost coverage diagram formatting state_tables svg trace",
+        "sim.workloads": (
+            "actions aimed_faults clients compactions kv_clients kv_commands kv_subscribers lease_holders remote "
+            "scenario"
+        ),
+    },
 }
 
 #: The modules whose own name has changed too.

@@ -23,10 +23,10 @@ from zope.interface import implementer
 
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.options import Options
+from txvbcast.sim.reports.coverage import CoverageReport, CoverageWatcher
+from txvbcast.sim.reports.trace import TraceCounters
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.trace import TraceCounters
 from txvbcast.sim.watch import Watcher
 
 #: Garbage collection threshold of a worker process, in newly allocated objects.

@@ -19,13 +19,13 @@ from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.events import Event
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
-from txvbcast.sim.callbacks import Callbacks
-from txvbcast.sim.clock import SimClock
-from txvbcast.sim.network import Conditions, SimNetwork
+from txvbcast.sim.base.callbacks import Callbacks
+from txvbcast.sim.base.clock import SimClock
+from txvbcast.sim.base.network import Conditions, SimNetwork
+from txvbcast.sim.base.outcomes import ClientRead, Outcome
+from txvbcast.sim.base.recorder import Recorder
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import ClientRead, Outcome
-from txvbcast.sim.recorder import Recorder
-from txvbcast.sim.violations import Violation
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Mode, Role, Standing, StandingEntry
 
@@ -50,7 +50,7 @@ class Cluster:
     :ivar leases_config: the lease settings of the nodes that start from now on.
     :ivar dedup_limits: the limits of the deduplication tables. Set them before any node starts, as in a watcher's
         ``on_world``.
-    :ivar exemptions: how often each limit of the product has excused the cluster; see :mod:`txvbcast.sim.verdict`.
+    :ivar exemptions: how often each limit of the product has excused the cluster in a verdict.
     :ivar checks_due: how often each check that can be skipped was due.
     :ivar checks_skipped: how often it was skipped.
     :ivar given_up: the members whose disk an operator has declared lost.

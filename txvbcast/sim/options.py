@@ -22,13 +22,13 @@ from txvbcast.config import (
     ResponseTimeoutConfig,
 )
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
+from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.bookings.options import BookingOptions
-from txvbcast.sim.databases import DatabaseOptions
-from txvbcast.sim.faults import FAULTS
-from txvbcast.sim.network import Conditions
-from txvbcast.sim.scarcity import Scarcity
-from txvbcast.sim.starved_masters import MOVING, STAYING
-from txvbcast.sim.unhealthy_members import OCCASIONS
+from txvbcast.sim.faults.injection import FAULTS
+from txvbcast.sim.faults.starved_masters import MOVING, STAYING
+from txvbcast.sim.faults.unhealthy_members import OCCASIONS
+from txvbcast.sim.machines.databases import DatabaseOptions
+from txvbcast.sim.machines.scarcity import Scarcity
 from txvbcast.wire.messages import Mode
 
 #: The faults that add and remove members. ``Options.comings`` enables them independently of the other faults.
@@ -105,24 +105,24 @@ class Options:
     :ivar comings: whether members are added and removed, in addition to the other faults.
     :ivar witness: whether the last node is a witness.
     :ivar pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
-    :ivar lasting: whether the faults of :mod:`~txvbcast.sim.lasting_faults` take the place of ``faults``.
-    :ivar platforms: whether those of :mod:`~txvbcast.sim.platform_operations` do.
+    :ivar lasting: whether the faults of :mod:`.lasting_faults` take the place of ``faults``.
+    :ivar platforms: whether those of :mod:`.platform_operations` do.
     :ivar traits: whether announcements have random traits. A ``planned_floor`` of 1 then counts as unset.
     :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
-    :ivar reverts: whether the run with lasting faults begins with those of :mod:`~txvbcast.sim.reverts`.
-    :ivar compactions: whether the clients of :mod:`~txvbcast.sim.compactions` run too, unless disks lose entries.
-    :ivar kv_clients: whether the clients of :mod:`~txvbcast.sim.kv_clients` run, unless disks lose entries.
-    :ivar aimed: whether the faults of :mod:`~txvbcast.sim.aimed_faults` are added, in a run that permits any fault.
+    :ivar reverts: whether the run with lasting faults begins with those of :mod:`.reverts`.
+    :ivar compactions: whether the clients of :mod:`.compactions` run too, unless disks lose entries.
+    :ivar kv_clients: whether the clients of :mod:`.kv_clients` run, unless disks lose entries.
+    :ivar aimed: whether the faults of :mod:`.aimed_faults` are added, in a run that permits any fault.
     :ivar scarcity: the CPU quota, the bandwidth and the steady load.
     :ivar replayed: whether the lasting faults are replayed without announcements, to compare the gaps between commits.
     :ivar hold_max_s: the longest time for which absences suspend a lease.
-    :ivar starved: the situation of :mod:`~txvbcast.sim.starved_masters` or :mod:`~txvbcast.sim.unhealthy_members`
+    :ivar starved: the situation of :mod:`.starved_masters` or :mod:`.unhealthy_members`
         that takes the place of ``faults``, if any.
     :ivar bookings: the options of :mod:`~txvbcast.sim.bookings`, if its workload and faults are added to ``faults``.
     :ivar checkpoint_ms: the interval between the checkpoints of a lease, if it is shortened.
     :ivar pin_s: for how long the log stays pinned for a silent member, if that is shortened.
-    :ivar apply_s: the longest time for which :mod:`~txvbcast.sim.slices` draws out one transaction, if at all.
-    :ivar databases: the options of :mod:`~txvbcast.sim.databases`, if its manager and faults are added to ``faults``.
+    :ivar apply_s: the longest time for which :mod:`.slices` draws out one transaction, if at all.
+    :ivar databases: the options of :mod:`.databases`, if its manager and faults are added to ``faults``.
     """
 
     nodes: int

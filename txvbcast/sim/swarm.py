@@ -12,35 +12,35 @@ from txvbcast.config.settings import LeasesConfig, QueueConfig
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Tx
-from txvbcast.sim.aimed_faults import AimedFaults
 from txvbcast.sim.bookings.run import BookingRun
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.leaks import leaks
 from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.checks.read_progress import ReadsProgress
 from txvbcast.sim.checks.retention import LogSizes
-from txvbcast.sim.client_links import ClientConditions
-from txvbcast.sim.clients import Clients
+from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.compactions import Compactions
-from txvbcast.sim.databases import Databases
-from txvbcast.sim.faults import FaultInjector
-from txvbcast.sim.kv_clients import RATE_MAX, KvClients
-from txvbcast.sim.lasting_faults import LastingFaults
-from txvbcast.sim.lease_holders import Holders
-from txvbcast.sim.member_reverts import MemberReverts
+from txvbcast.sim.faults.injection import FaultInjector
+from txvbcast.sim.faults.lasting_faults import LastingFaults
+from txvbcast.sim.faults.member_reverts import MemberReverts
+from txvbcast.sim.faults.platform_operations import PlatformOperations
+from txvbcast.sim.faults.reverts import Reverts
+from txvbcast.sim.faults.starved_masters import StarvedMasters
+from txvbcast.sim.faults.unhealthy_members import OCCASIONS, UnhealthyMembers
+from txvbcast.sim.machines.client_links import ClientConditions
+from txvbcast.sim.machines.databases import Databases
+from txvbcast.sim.machines.scarcity import Resources
+from txvbcast.sim.machines.short_timers import ShortTimers
+from txvbcast.sim.machines.slices import SlowApplies
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import MEMBER_FAULTS, Options
-from txvbcast.sim.platform_operations import PlatformOperations
-from txvbcast.sim.remote import RemoteClients, RemoteLoad
-from txvbcast.sim.reverts import Reverts
-from txvbcast.sim.scarcity import Resources
-from txvbcast.sim.short_timers import ShortTimers
-from txvbcast.sim.slices import SlowApplies
-from txvbcast.sim.starved_masters import StarvedMasters
-from txvbcast.sim.unhealthy_members import OCCASIONS, UnhealthyMembers
-from txvbcast.sim.verdict import Exemption
 from txvbcast.sim.watch import Watcher
+from txvbcast.sim.workloads.aimed_faults import AimedFaults
+from txvbcast.sim.workloads.clients import Clients
+from txvbcast.sim.workloads.compactions import Compactions
+from txvbcast.sim.workloads.kv_clients import RATE_MAX, KvClients
+from txvbcast.sim.workloads.lease_holders import Holders
+from txvbcast.sim.workloads.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 

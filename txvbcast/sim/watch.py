@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from txvbcast.core.base.effects import Effect
 from txvbcast.core.base.inputs import Input
+from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.wire.messages import Entry, Message
 
 

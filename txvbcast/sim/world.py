@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from txvbcast.config import ProtocolConfig
-from txvbcast.sim.callbacks import Callbacks
+from txvbcast.sim.base.callbacks import Callbacks
+from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.checks import Violation, all_checks, check_outcomes
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.network import Conditions
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry
 

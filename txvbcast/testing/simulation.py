@@ -13,9 +13,9 @@ from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime import steps
 from txvbcast.runtime.steps import Steps
-from txvbcast.sim.callbacks import Callbacks
+from txvbcast.sim.base.callbacks import Callbacks
+from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.network import Conditions
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal

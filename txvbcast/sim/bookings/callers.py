@@ -17,8 +17,8 @@ from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import PAYMENTS, SEATS, Booking, BookingAttempt, BookingRequest, SeenSettlement
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
-from txvbcast.sim.client_links import ClientLinks
-from txvbcast.sim.loop_client import SimLoopClient
+from txvbcast.sim.machines.client_links import ClientLinks
+from txvbcast.sim.machines.loop_client import SimLoopClient
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode

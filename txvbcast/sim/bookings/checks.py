@@ -12,9 +12,9 @@ from functools import partial
 
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.interfaces import Tx
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.bookings.history import Booking, BookingRequest, LogPosition, SeenSettlement, SeenVote, taken_by
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.labels import Request, labels_of
 from txvbcast.wire.messages import Entry

@@ -11,7 +11,7 @@ from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
 from txvbcast.sim.bookings.races import Races
 from txvbcast.sim.bookings.strikes import Strikes
-from txvbcast.sim.faults import FaultInjector
+from txvbcast.sim.faults.injection import FaultInjector
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 

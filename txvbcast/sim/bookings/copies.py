@@ -13,16 +13,16 @@ from twisted.python.failure import Failure
 from txvbcast.builtin.external.grace import ReturnGrace
 from txvbcast.builtin.external.upload_monitor import UploadMonitor
 from txvbcast.errors import Committed
+from txvbcast.sim.base.clock import NodeClock
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.bookings.checks import BookingCheck
 from txvbcast.sim.bookings.history import PAYMENTS, SEATS
 from txvbcast.sim.bookings.managers import BookingManager, ExternalSeats, SeatStore
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
-from txvbcast.sim.client_links import ADDRESS, ClientLinks
-from txvbcast.sim.clock import NodeClock
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.loop_client import SimLoopClient
+from txvbcast.sim.machines.client_links import ADDRESS, ClientLinks
+from txvbcast.sim.machines.loop_client import SimLoopClient
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Mode
 

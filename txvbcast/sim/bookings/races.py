@@ -14,7 +14,7 @@ from txvbcast.node.absence.policy import OPERATOR, PLATFORM
 from txvbcast.sim.bookings.callers import Callers
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.strikes import Strikes
-from txvbcast.sim.faults import FaultInjector
+from txvbcast.sim.faults.injection import FaultInjector
 
 #: The strikes that take a stand-in master away.
 DEPOSING: Final = ("deaf", "delayed", "isolated", "isolated", "paused", "restarted", "stopped")

@@ -12,8 +12,8 @@ from txvbcast.sim.bookings.contests import Contests
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.history import BookingRequest
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
-from txvbcast.sim.client_links import ClientConditions, ClientLinks
-from txvbcast.sim.faults import FaultInjector
+from txvbcast.sim.faults.injection import FaultInjector
+from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
 
 
 class BookingRun:

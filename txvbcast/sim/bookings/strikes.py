@@ -9,7 +9,7 @@ from typing import Final
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR, PLATFORM, Policy
 from txvbcast.sim.bookings.copies import ManagerCopies
-from txvbcast.sim.faults import FAULTS, QUEUED_S, FaultInjector
+from txvbcast.sim.faults.injection import FAULTS, QUEUED_S, FaultInjector
 from txvbcast.sim.node import SimNode
 
 #: The faults of other runs that also serve as strikes.

@@ -6,6 +6,7 @@ raise :class:`Violation` with the number of the invariant.
 
 from __future__ import annotations
 
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.absences import AbsenceCheck
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.bounds import EqualSnapshots, LimitCheck
@@ -24,7 +25,6 @@ from txvbcast.sim.checks.starvation import StarvationCheck
 from txvbcast.sim.checks.steps import Steps
 from txvbcast.sim.checks.terms import Terms
 from txvbcast.sim.checks.votes import Everywhere, Votes
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
 __all__ = ["Agreement", "Violation", "all_checks", "check_outcomes"]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, FlightId
 

@@ -10,9 +10,9 @@ from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Effect, Persist, ResetLinks, Send
 from txvbcast.core.base.inputs import Input, PeerDown, PeerUp, Received
 from txvbcast.core.base.membership_table import NO_DISK
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import MembersView
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, MembersEntry, ProbeReply, Role
 

@@ -9,10 +9,10 @@ from txvbcast.core.base.effects import Effect, Persist, ReceiveSnapshotChunk
 from txvbcast.core.base.inputs import Input
 from txvbcast.core.queue.fetch_sources import SOURCE_PAUSE_S
 from txvbcast.core.replication.compaction import SERVED_TIMES
-from txvbcast.sim.allowances import Allowances, log_bytes
-from txvbcast.sim.machines import Machines
+from txvbcast.sim.base.violations import Violation
+from txvbcast.sim.machines.allowances import Allowances, log_bytes
+from txvbcast.sim.machines.impairments import Machines
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, SnapshotChunk, Standing
 

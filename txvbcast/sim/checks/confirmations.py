@@ -13,10 +13,10 @@ import attrs
 from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Persist, ReadFailed, ReadReady, Send, SendDatagram
 from txvbcast.core.base.inputs import ChangeBegan, ReadRequested, Received
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import MembersView, Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import (
     Confirmed,
     Inactive,

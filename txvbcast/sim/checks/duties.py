@@ -14,10 +14,10 @@ from txvbcast.core.base.effects import Effect, Persist, Send, SendDatagram
 from txvbcast.core.base.inputs import Arriving, Input, Received, TimerFired
 from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.core.queue.transit import TRANSIT_TIMEOUTS_MAX
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import (
     Entries,
     Fetch,

@@ -11,9 +11,9 @@ from itertools import combinations
 
 from txvbcast.core.base.effects import Effect, Notify
 from txvbcast.core.base.inputs import Input, PeerUp
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import INT64_MAX, Entry, Flight
 

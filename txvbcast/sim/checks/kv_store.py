@@ -17,9 +17,9 @@ from txvbcast.core.base.inputs import Input
 from txvbcast.kv.store import KvStore
 from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable, voted_since
 from txvbcast.node.managers.resource_managers import runs_of
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.kv_model import KvModel, ModelLease, ModelResult, Rows
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation

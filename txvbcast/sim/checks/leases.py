@@ -10,11 +10,11 @@ from typing import Final
 import attrs
 from twisted.internet.defer import Deferred
 
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.kv_model import KvModel, ModelLease
 from txvbcast.sim.checks.suspensions import Renewal, Suspensions
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.kv_operations import LeaseCheckpoint
 from txvbcast.wire.messages import Entry, KeepLeases, LeaseTime, Message

@@ -6,8 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from txvbcast.errors import Aborted, Committed, NoQuorum, Overloaded
-from txvbcast.sim.outcomes import Outcome
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.base.outcomes import Outcome
+from txvbcast.sim.base.violations import Violation
 
 
 def check_outcomes(outcomes: Sequence[Outcome], applied: Sequence[tuple[int, bytes]]) -> None:

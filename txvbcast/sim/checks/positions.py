@@ -7,8 +7,8 @@ from typing import cast
 
 from txvbcast.core.base.effects import Effect, SendDatagram
 from txvbcast.core.base.inputs import Input, Received
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode, WatchedResourceManagers
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply
 

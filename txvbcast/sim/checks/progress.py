@@ -5,9 +5,9 @@ from __future__ import annotations
 from math import inf
 
 from txvbcast.errors import OutcomeUnknown
+from txvbcast.sim.base.outcomes import ClientRead, Outcome
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import ClientRead, Outcome
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
 #: A transaction must commit within this many heartbeat timeouts. A leaving master may wait for two.

@@ -11,10 +11,10 @@ import attrs
 from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Persist, Send, SendDatagram
 from txvbcast.core.base.inputs import Persisted
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import Entry, Grant, Handoff, HeartbeatReply, Stored
 
 

@@ -12,9 +12,9 @@ from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Effect, ReadFailed, ReadReady
 from txvbcast.core.base.inputs import Input, PeerUp, ReadRequested
 from txvbcast.errors import Committed
+from txvbcast.sim.base.outcomes import Outcome
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import Outcome
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
 #: A read is lost once its node has served this many later requests, each sent half a heartbeat timeout after the

@@ -7,11 +7,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from txvbcast.errors import Committed
-from txvbcast.sim import history_check, linearizability
-from txvbcast.sim.history_check import AFTER_ALL, ClientCall, Get, Logged, Set
-from txvbcast.sim.linearizability import NEVER, Linearizability, Operation, RegisterWrite
-from txvbcast.sim.outcomes import ClientRead, Outcome
-from txvbcast.sim.violations import Violation
+from txvbcast.sim.base.outcomes import ClientRead, Outcome
+from txvbcast.sim.base.violations import Violation
+from txvbcast.sim.checks import history_check, linearizability
+from txvbcast.sim.checks.history_check import AFTER_ALL, ClientCall, Get, Logged, Set
+from txvbcast.sim.checks.linearizability import NEVER, Linearizability, Operation, RegisterWrite
 from txvbcast.sim.watch import Watcher
 
 #: Step limit for the linearizability search. It can be low, because the search only double-checks an operation history

@@ -11,9 +11,9 @@ from txvbcast.core.base.journal import payload_bytes
 from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.core.replication.compaction import ENTRY_BYTES, ROW_BYTES
 from txvbcast.node.formats.snapshot_format import PACKED_FRAMES, DeltaHeader, PackedRows, Unpacker
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
 #: An idle node keeps the log since the snapshot before its latest one. One more interval allows for large entries.

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from txvbcast.core.base.effects import Effect, Persist, Send
 from txvbcast.core.base.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received
 from txvbcast.node.managers.resource_managers import flight_name
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Doubt, Entry, Message, Stored

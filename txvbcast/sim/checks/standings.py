@@ -8,9 +8,9 @@ from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Apply, Notify, Persist
 from txvbcast.core.base.journal import members_of
 from txvbcast.core.base.membership_table import NO_DISK
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import Entry, HandoverWhy, Standing, StandingEntry
 

@@ -8,10 +8,10 @@ from math import inf
 from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Notify
 from txvbcast.core.base.inputs import Received
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import STARVATION_LEVEL, Handoff, HandoverWhy, Role, Standing
 
 #: The probation of a starved master's successor, which doubles with each further such handover, and its limit.

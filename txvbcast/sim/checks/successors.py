@@ -14,10 +14,10 @@ from txvbcast.core.base.effects import Effect, Persist, Send
 from txvbcast.core.base.inputs import Input, Received
 from txvbcast.core.terms.master_term import MasterTerm
 from txvbcast.core.terms.term_state import HandoverPlan
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.starvation import PROBATION_S_FIRST
-from txvbcast.sim.machines import MachineFaults, Machines
+from txvbcast.sim.machines.impairments import MachineFaults, Machines
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import STARVATION_LEVEL, Claim, Handoff, HandoverWhy, Standing
 

@@ -10,8 +10,8 @@ import attrs
 
 from txvbcast.core.base.effects import Effect, Send, SendDatagram
 from txvbcast.core.base.inputs import Input
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, Inactive, Standing
 

@@ -11,10 +11,10 @@ from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Apply, Notify, Persist
 from txvbcast.core.base.inputs import Received
 from txvbcast.core.base.membership_table import NO_DISK
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations, ObservedTerm
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import NEW_DISK, Entry, Grant, Handoff
 
 

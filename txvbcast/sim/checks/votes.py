@@ -16,10 +16,10 @@ from txvbcast.core.base.effects import Apply, Notify, Persist, Release, ReplyCom
 from txvbcast.core.base.inputs import Prepared, Received
 from txvbcast.core.base.journal import members_of
 from txvbcast.core.base.states import CoordinatorPhase
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import Decide, Entry, Flight, FlightId, Mode, Propose, Refusal, Standing, Vote
 
 _ABSENT: Final = ("node_inactive", "node_catching_up", "node_failed", "member_added", "member_removed")

@@ -23,8 +23,8 @@ from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManage
 from txvbcast.runtime.callbacks import raise_if_failed
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.steps import Steps
+from txvbcast.sim.base.clock import NodeClock, SimClock
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.clock import NodeClock, SimClock
 from txvbcast.sim.explore.invariants import InvariantChecker, Past
 from txvbcast.sim.explore.nodes import (
     FROZEN_S,
@@ -45,7 +45,7 @@ from txvbcast.sim.explore.nodes import (
 from txvbcast.sim.explore.scopes import Scope, ScopeSubmission
 from txvbcast.sim.explore.state_codec import FAR_S, TICK_S
 from txvbcast.sim.explore.trace import SETTLED, SavedTrace, TraceError, TraceLine
-from txvbcast.sim.formatting import message_text
+from txvbcast.sim.reports.formatting import message_text
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import Entry, MemberLine, Message
 

@@ -27,7 +27,7 @@ import msgspec
 
 from txvbcast.core.base.effects import Persist, ReadLog
 from txvbcast.core.replica import Replica
-from txvbcast.sim.state_tables import STATE_TABLES
+from txvbcast.sim.reports.state_tables import STATE_TABLES
 
 #: The unit of the search's time: one tick of a replica, in seconds.
 TICK_S = 1.0

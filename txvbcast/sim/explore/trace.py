@@ -12,7 +12,7 @@ import attrs
 from txvbcast.sim.explore.nodes import Event
 from txvbcast.sim.explore.scopes import SCOPES, Scope
 from txvbcast.sim.explore.search import Counterexample, SearchEvent
-from txvbcast.sim.formatting import message_text
+from txvbcast.sim.reports.formatting import message_text
 
 #: The line in a trace file that separates the events that bring up the cluster from the steps of the search.
 SETTLED = "settled"

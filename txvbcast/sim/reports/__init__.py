@@ -1,0 +1,1 @@
+"""Traces, diagrams, tables and measurements of simulated runs."""

@@ -1,0 +1,1 @@
+"""Simulated clients and scripts that put load on a cluster."""
