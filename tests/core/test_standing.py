@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
@@ -96,6 +97,27 @@ class PeerTests(unittest.TestCase):
         core = self.peer.core
         self.assertEqual((self.seen, core.expected_ms, core.announced_s), ((INACTIVE, 90.0), 20_000, 55.0))
         self.assertEqual(signals(self.context), [])
+
+    def announce_and_miss_a_proxy_announcement(self) -> None:
+        """Let node 3 announce an absence until second 500, and a proxy a later one until 60 that it never adopts."""
+        self.peer.on_announcement(inactive(1), 500.0)
+        self.peer.on_announcement(msgspec.structs.replace(inactive(2, revision=0), source="node 2: operator"), 60.0)
+        self.apply_entries(logged(INACTIVE))
+        self.assertEqual(self.seen, (INACTIVE, 500.0))
+
+    def test_return_leaves_only_the_deadline_of_a_later_proxy_announcement(self) -> None:
+        self.announce_and_miss_a_proxy_announcement()
+        self.apply_entries(logged(CATCHING_UP), logged(NORMAL))
+        self.assertEqual(self.seen, (INACTIVE, 60.0))
+        self.context.now_s = 60.0
+        self.peer.on_tick(NORMAL)
+        self.assertEqual(self.seen, (NORMAL, None))
+
+    def test_return_takes_effect_at_once_if_the_later_proxy_announcement_has_expired(self) -> None:
+        self.announce_and_miss_a_proxy_announcement()
+        self.context.now_s = 60.0
+        self.apply_entries(logged(NORMAL))
+        self.assertEqual(self.seen, (NORMAL, None))
 
     def test_missed_announcement_is_learned_from_the_log(self) -> None:
         away = logged(INACTIVE)

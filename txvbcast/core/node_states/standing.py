@@ -304,12 +304,17 @@ class Peer:
 
     def on_entry(self, entry: StandingEntry, deadline_s: float, seq: int = 0) -> None:
         """Update the member's standing from a log entry, unless the member has since announced a newer absence."""
-        self.core.seq = seq
-        if (entry.incarnation, entry.change_id) < self.core.absence and self.core.deadline_s is not None:
-            self.core.context.reach(CoverageProbe.LOG_BEHIND_ANNOUNCEMENT)
+        core, key = self.core, (entry.incarnation, entry.change_id)
+        core.seq = seq
+        if core.overlapping and entry.standing is not Standing.INACTIVE and key < core.absence:
+            # The member may never hear of the later announcements, and then no further entry ends the earlier ones.
+            core.overlapping = {name: each for name, each in core.overlapping.items() if name[0] > key}
+            core.combine()
+        if key < core.absence and core.deadline_s is not None:
+            core.context.reach(CoverageProbe.LOG_BEHIND_ANNOUNCEMENT)
             return
-        if entry.standing is not Standing.INACTIVE or (entry.incarnation, entry.change_id) > self.core.absence:
-            self.core.overlapping.clear()
+        if entry.standing is not Standing.INACTIVE or key > core.absence:
+            core.overlapping.clear()
         if entry.standing is Standing.INACTIVE:
             self.machine.ordered_inactive(entry, deadline_s)
         elif entry.standing is Standing.CATCHING_UP:
