@@ -74,6 +74,11 @@ class Liveness:
         self.heard_s = dict.fromkeys(peers, now_s)
         self.unlinked_s = {peer: now_s for peer in peers if peer not in self.working}
 
+    def await_only(self, peers: tuple[int, ...]) -> None:
+        """Stop waiting for the links of all other nodes, such as removed members."""
+        if self.unlinked_s:
+            self.unlinked_s = {peer: at_s for peer, at_s in self.unlinked_s.items() if peer in peers}
+
     def is_late(self, now_s: float) -> bool:
         """Return whether a tick at ``now_s`` comes after the following one was due."""
         return now_s > self._expected_s + self.tick_s
