@@ -34,6 +34,15 @@ class FailoverTests(SynchronousTestCase):
             metrics.note({"kind": "master_changed"})
             self.assertEqual(metrics.failovers, failovers)
 
+    def test_handover_is_no_failover_after_a_claim_that_changed_no_master(self) -> None:
+        voter, candidate = NodeMetrics(), NodeMetrics()
+        for why, before in ((ClaimWhy.SILENCE, "probing"), (ClaimWhy.HANDOVER, "follower")):
+            voter.note_claim(Claim(2, why, 1))
+            candidate.note({"kind": "mastership", "role": "claiming", "before": before})
+        for metrics in (voter, candidate):
+            metrics.note({"kind": "master_changed"})
+            self.assertEqual(metrics.failovers, 0)
+
 
 class PeerTrafficTests(SynchronousTestCase):
     def setUp(self) -> None:

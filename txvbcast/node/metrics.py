@@ -91,7 +91,8 @@ class NodeMetrics:
         self.events[event["kind"]] += 1
         if event["kind"] == "mastership" and event.get("role") == "claiming":
             self.elections += 1
-            self._is_failing_over |= event.get("before") == "probing"  # a handover needs no pre-vote
+            if event.get("before") != "claiming":  # a repeated claim has the same reason
+                self._is_failing_over = event.get("before") == "probing"  # a handover needs no pre-vote
         elif event["kind"] == "master_changed":
             self.master_changes += 1
             self.failovers += self._is_failing_over
@@ -99,4 +100,4 @@ class NodeMetrics:
 
     def note_claim(self, claim: Claim) -> None:
         """Note another node's vote request, which tells whether the next master change is a failover."""
-        self._is_failing_over |= claim.why is ClaimWhy.SILENCE
+        self._is_failing_over = claim.why is ClaimWhy.SILENCE
