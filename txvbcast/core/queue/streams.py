@@ -161,7 +161,7 @@ class Stream:
     @property
     def responses_per_read(self) -> int:
         """The number of responses for which to read entries. They fill the window even if it doubles meanwhile."""
-        return self._read_bytes // self.response_bytes
+        return max(1, self._read_bytes // self.response_bytes)
 
     @property
     def needs_entries(self) -> bool:
