@@ -12,12 +12,13 @@ from examples.postgres_bank.sandbox.cluster import EXAMPLE, start_all, temporary
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
 from tests.cluster.test_upgrade import unpack_earlier
 from tests.postgres_bank.programs import postgres_programs
+from tests.released.trees import VERSION_0_7
 from tests.tiers import extended
 from tests.torture.audit import audit
 from tests.torture.transfers import Transfers
 from txvbcast.wire.messages import LEVEL
 
-VERSION_0_7, LEVEL_0_7 = "15053c41", 15
+LEVEL_0_7 = 15
 
 
 @extended

@@ -12,7 +12,16 @@ from tests.adapters import test_command_adapter, test_example_adapter
 from tests.client import test_example_client
 from tests.cluster import test_votes
 from tests.docs import test_development
-from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5, VERSION_0_6, tree_of
+from tests.released.trees import (
+    VERSION_0_1,
+    VERSION_0_2,
+    VERSION_0_3,
+    VERSION_0_4,
+    VERSION_0_5,
+    VERSION_0_6,
+    VERSION_0_7,
+    tree_of,
+)
 from tests.tiers import extended, thorough
 
 
@@ -92,8 +101,13 @@ class OwnLibrary05Tests(OwnLibrary01Tests):
     commit = VERSION_0_5
 
 
+@thorough
 class OwnLibrary06Tests(OwnLibrary01Tests):
     commit = VERSION_0_6
+
+
+class OwnLibrary07Tests(OwnLibrary01Tests):
+    commit = VERSION_0_7
 
 
 class Counter01Tests(Version01, test_votes.CounterExampleTests):
