@@ -12,7 +12,7 @@ from twisted.trial import unittest
 from tests.kv.contents import lease_times
 from tests.kv.lease_cluster import STEP_S, LeaseCluster, no_quorum
 from txvbcast.config.settings import LimitsConfig
-from txvbcast.errors import NoQuorum, OutcomeUnknown
+from txvbcast.errors import NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.kv import lease_term
 from txvbcast.kv.deadline_queue import DeadlineQueue
 from txvbcast.kv.lease_term import BATCH_MAX
@@ -388,6 +388,18 @@ class ManyLeasesTests(unittest.TestCase):
         cluster.run(1.75)
         commands = [each for each in map(decode_operation, cluster.submitted) if isinstance(each, UpdateLeases)]
         self.assertEqual([len(each.expired) for each in commands], [BATCH_MAX, BATCH_MAX, 1])
+
+    def test_full_batch_that_is_rejected_waits_for_the_next_poll(self) -> None:
+        cluster, attempts_s = self.start(BATCH_MAX), []
+        submit = cluster.master.submit
+
+        def reject_at_first(*arguments: Any, **options: Any) -> Deferred[Any]:
+            attempts_s.append(cluster.clock.seconds())
+            return fail(Overloaded("too many")) if len(attempts_s) < 4 else submit(*arguments, **options)
+
+        self.patch(cluster.master, "submit", reject_at_first)
+        cluster.run(3)
+        self.assertEqual((len(set(attempts_s)), len(attempts_s), cluster.kv.lease_count()), (4, 4, 0))
 
     def test_expiry_continues_after_submit_raises(self) -> None:
         cluster = self.start(3, payload=1)
