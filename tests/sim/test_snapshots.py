@@ -7,6 +7,7 @@ from collections import Counter
 from twisted.trial import unittest
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
+from txvbcast.core.queue.catchup import SERVED_S
 from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
@@ -107,6 +108,21 @@ class SnapshotTransferTests(SnapshotCase):
 
 class WitnessTests(SnapshotCase):
     def test_member_far_behind_becomes_master_with_the_snapshot_of_the_witness(self) -> None:
+        self.serve_from_the_witness().check()
+
+    def test_witness_deletes_a_replaced_snapshot_once_it_no_longer_serves_it(self) -> None:
+        world = self.serve_from_the_witness()
+        disk, served = world.disks[3], world.disks[3].state
+        while disk.state == served:
+            self.write(world, 30)
+        self.assertEqual(len(disk.files), 2)
+        world.run_until(lambda: list(disk.files) == [disk.state], 2 * SERVED_S, "the file is deleted", every_s=1)
+        world.crash(3)
+        world.restart(3)
+        world.run_until(world.quiet, 20, "the witness is back")
+        world.check()
+
+    def serve_from_the_witness(self) -> World:
         world = World(config=small(queue=QueueConfig(max_bytes=50_000)), witnesses=frozenset({3}))
         world.run_until(world.quiet, 10, "the cluster has a master")
         self.write(world, 5)
@@ -121,7 +137,7 @@ class WitnessTests(SnapshotCase):
         self.assertEqual(len(world.nodes[2].recorder.applied), len(world.outcomes))
         world.restart(1)
         world.run_until(world.quiet, 20, "node 1 is back")
-        world.check()
+        return world
 
 
 class CatchUpSourceTests(SnapshotCase):

@@ -42,10 +42,14 @@ class SnapshotMonitor:
             self._timer.cancel()
 
     def _poll(self) -> None:
-        if not self._host.halted:
-            self.start()
-            previous, self._polled_seq = self._polled_seq, self._host.applied
-            self._host.snapshotter.poll(self._polled_seq)
-            # Busy nodes would retry at different seqs, and could not compare their checksums.
-            if previous == self._polled_seq and self._host.view.apply_progress.applied is None:
-                self._host.snapshotter.retry_skipped()
+        if self._host.halted:
+            return
+        self.start()
+        if self._host.view.config.witness:  # it only copies the snapshots of others
+            self._host.snapshotter.delete_unused_files()
+            return
+        previous, self._polled_seq = self._polled_seq, self._host.applied
+        self._host.snapshotter.poll(self._polled_seq)
+        # Busy nodes would retry at different seqs, and could not compare their checksums.
+        if previous == self._polled_seq and self._host.view.apply_progress.applied is None:
+            self._host.snapshotter.retry_skipped()
