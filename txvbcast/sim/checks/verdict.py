@@ -118,7 +118,7 @@ class Verdict:
             # Only the machines' faults can have begun at this very moment. A revert can bring back any earlier table.
             self.silent.note_faults(self._world.present if self.reverted else self.absent | self.returning)
             self.silent.note_faults(filter(self.allowances.load, self._machines.faults))
-            self.silent.note_votes(self._lacking_votes(), self.allowances.leaders)
+            self.silent.note_votes(self.lacking_votes(), self.allowances.leaders)
             self.silent.note_faults(impaired | self._machines.cut_nodes())
 
     def limit(self) -> Exemption | None:
@@ -167,7 +167,7 @@ class Verdict:
             self._may_lack_vote -= voting
             self.allowances.reset()
             is_healthy = not any(faults.active() for faults in self._machines.faults.values())
-            if is_healthy and not (self._may_lack_vote or self.absent or self._lacking_votes()):
+            if is_healthy and not (self._may_lack_vote or self.absent or self.lacking_votes()):
                 self.silent.reset()
         return exemption
 
@@ -219,7 +219,8 @@ class Verdict:
             return self._world.present.keys() - self.learners
         return set(max(views, key=lambda view: (view.log_epoch, view.tail)).table.voters)
 
-    def _lacking_votes(self) -> set[int]:
+    def lacking_votes(self) -> set[int]:
+        """Return the configured voters that have no vote in the newest log of a connected machine."""
         return self._world.present.keys() - self.learners - self._logged_voters()
 
     def _can_commit(self, machines: set[int], voters: set[int]) -> bool:

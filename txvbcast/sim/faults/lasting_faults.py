@@ -100,14 +100,16 @@ class LastingFaults:
 
     def _run_round(self, steps: Sequence[Callable[[], None]]) -> Exemption | None:
         world, random, verdict = self._world, self._random, self._verdict
-        began_s = world.clock.seconds()
+        began_s, first_seq, had_all_votes = world.clock.seconds(), len(world.applied), not verdict.lacking_votes()
         for step in steps:
             step()
             world.run(random.choice([0.0, 0.002, 0.02, 0.3, 1.0]))
         self._avoid_limits()
-        silence = self._silence if self._has_announced and not verdict.may_take_votes else None
+        silence = self._silence if self._has_announced and not world.config.quorum.last_man_standing else None
         margin_s = silence.margin_s(began_s, verdict.allowances) if silence else 0.0
         exemption = self._judge(lambda nodes: random.choice([nodes, [random.choice(nodes)]]))
+        if verdict.may_take_votes and not (had_all_votes and self._has_kept_votes(first_seq)):
+            silence = None  # a quorum that has shrunk on request may need a machine that the silent one does not
         is_compared = False
         if silence and exemption is not Exemption.LONG_STOPS:
             silence.add_round(began_s, margin_s)
@@ -118,6 +120,11 @@ class LastingFaults:
         if self._has_announced:
             world.count_check("silent replay", not is_compared)
         return exemption
+
+    def _has_kept_votes(self, first_seq: int) -> bool:
+        """Return whether no entry after ``first_seq`` has taken a member's vote."""
+        logs = (disk.entries[first_seq:] for disk in self._world.disks.values())
+        return all(entry.standing.voter for log in logs for entry in log if entry.standing)
 
     def _judge(self, choose_writers: Callable[[list[int]], Sequence[int]] = list) -> Exemption | None:
         return self._verdict.check(choose_writers)
