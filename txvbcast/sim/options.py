@@ -6,6 +6,7 @@ tend to reach the same states. This is swarm testing (Groce et al., 2012).
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from random import Random
 
 import attrs
@@ -13,6 +14,7 @@ import attrs
 from txvbcast.config import (
     HEARTBEAT_PRESETS,
     STATE_BYTES,
+    KvConfig,
     LeasesConfig,
     LimitsConfig,
     MasterConfig,
@@ -27,6 +29,7 @@ from txvbcast.sim.bookings.options import BookingOptions
 from txvbcast.sim.faults.injection import FAULTS
 from txvbcast.sim.faults.starved_masters import MOVING, STAYING
 from txvbcast.sim.faults.unhealthy_members import OCCASIONS
+from txvbcast.sim.machines import capacities
 from txvbcast.sim.machines.databases import DatabaseOptions
 from txvbcast.sim.machines.scarcity import Scarcity
 from txvbcast.wire.messages import Mode
@@ -57,11 +60,13 @@ SCARCE_LASTING_SHARE = 0.7
 SCARCE_PASSING_SHARE = 0.1
 #: The fraction of runs with passing faults in which a manager applies in slices, and in which one has a database.
 SLICES_SHARE = 0.2
-DATABASES_SHARE = 0.3
+DATABASES_SHARE = 0.4
+#: The fraction of runs with passing faults in which disks fill up, reads fail, and an operator is at work.
+FULL_DISKS_SHARE = 0.4
+BAD_READS_SHARE = 0.4
+OPERATORS_SHARE = 0.4
 #: The largest cluster with lasting faults and scarce resources. Such runs are long.
 SCARCE_NODES_MAX = 5
-#: The fraction of lasting runs with default quorum rules and no reverts that are replayed without announcements.
-REPLAYED_SHARE = 0.4
 #: The log between two snapshots, and the shorter retention, in a run with thin links. Its writes are large.
 THIN_STATE_BYTES = 200_000
 THIN_QUEUE_BYTES = 500_000
@@ -123,6 +128,12 @@ class Options:
     :ivar pin_s: for how long the log stays pinned for a silent member, if that is shortened.
     :ivar apply_s: the longest time for which :mod:`.slices` draws out one transaction, if at all.
     :ivar databases: the options of :mod:`.databases`, if its manager and faults are added to ``faults``.
+    :ivar batches: the small values of some of :data:`.capacities.BATCHES`.
+    :ivar limits: those of :data:`.capacities.LIMITS`, which apply only to runs with passing faults.
+    :ivar history_changes: the number of changes that the key history keeps.
+    :ivar full_disks: whether the faults of :mod:`.full_disks` are added to ``faults``.
+    :ivar bad_reads: whether those of :mod:`.bad_reads` are.
+    :ivar operators: whether the commands of :mod:`.operators` are.
     """
 
     nodes: int
@@ -171,6 +182,12 @@ class Options:
     pin_s: float | None = None
     apply_s: float = 0.0
     databases: DatabaseOptions | None = None
+    batches: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    limits: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    history_changes: int = KvConfig().history_changes
+    full_disks: bool = False
+    bad_reads: bool = False
+    operators: bool = False
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False, may_book: bool = True) -> Options:
@@ -221,11 +238,15 @@ class Options:
             aimed=Random(f"aimed faults {seed} {soak}").random() < AIMED_SHARE,
             checkpoint_ms=None if soak else Random(f"lease checkpoints {seed}").choice([None, None, 300, 700]),
             pin_s=None if soak else Random(f"log pins {seed}").choice([None, None, 0.2, 1.0]),
+            batches=capacities.draw(Random(f"batches {seed} {soak}"), capacities.BATCHES),
+            history_changes=Random(f"key history {seed} {soak}").choice([3, 20, KvConfig().history_changes]),
         )
+        # A long run's log grows faster than it could be sent within small limits.
+        limits = {} if soak else capacities.draw(Random(f"limits {seed}"), capacities.LIMITS)
         turn, slot = divmod(seed, len(ROTATION))
         match kind := "passing" if soak else ROTATION[slot]:
             case "bookings" if may_book:
-                return options._draw_bookings(Random(f"booking mode {seed}"))
+                return attrs.evolve(options._draw_bookings(Random(f"booking mode {seed}")), limits=limits)
             case "lossy":
                 return options.with_lossy_disks()
             case "confirmed":
@@ -241,6 +262,10 @@ class Options:
                 size = Random(f"starved masters {seed}").choice([3, 3, 4, 5])
                 return options.with_starved_master(group[turn % len(group)], size)
         options = options._draw_slow_managers(Random(f"slow managers {seed} {soak}"))
+        full_disks = Random(f"full disks {seed} {soak}").random() < FULL_DISKS_SHARE
+        operators = Random(f"operators' commands {seed} {soak}").random() < OPERATORS_SHARE
+        bad_reads = Random(f"bad reads {seed} {soak}").random() < BAD_READS_SHARE
+        options = attrs.evolve(options, limits=limits, full_disks=full_disks, bad_reads=bad_reads, operators=operators)
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
             options = options.with_scarcity(Scarcity.draw(scarce, nodes))
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
@@ -289,7 +314,7 @@ class Options:
                 options, queue_bytes=THIN_QUEUE_BYTES if random.random() < 0.5 else QueueConfig().max_bytes
             )
             options = options.with_scarcity(Scarcity.draw(random, options.nodes))
-        return attrs.evolve(options, replayed=has_defaults and random.random() < REPLAYED_SHARE)
+        return attrs.evolve(options, replayed=not options.last_man_standing)
 
     def with_scarcity(self, scarcity: Scarcity) -> Options:
         """Return a copy of these options with scarce resources, and with snapshots that suit their load."""
@@ -323,6 +348,16 @@ class Options:
     def with_reverts(self) -> Options:
         """Return a copy of these options with lasting faults, in which machines are reverted to VM snapshots."""
         return attrs.evolve(self.with_lasting_faults(), reverts=True, seconds=15.0, rate=5.0, upgraded=False)
+
+    @property
+    def has_passing_faults(self) -> bool:
+        """Whether the run neither judges the time that the cluster needs, nor loses entries."""
+        return bool(self.faults) and not (self.must_commit or self.lossy)
+
+    @property
+    def small_capacities(self) -> Mapping[str, int]:
+        """The constants that the run changes."""
+        return {**self.batches, **(self.limits if self.has_passing_faults or self.bookings else {})}
 
     @property
     def must_commit(self) -> bool:

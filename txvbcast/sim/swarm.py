@@ -8,25 +8,29 @@ from random import Random
 
 import attrs
 
-from txvbcast.config.settings import LeasesConfig, QueueConfig
+from txvbcast.config.settings import KvConfig, LeasesConfig, QueueConfig
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Tx
 from txvbcast.sim.bookings.run import BookingRun
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.checks.leaks import leaks
+from txvbcast.sim.checks.leaks import Leaks
 from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.checks.read_progress import ReadsProgress
+from txvbcast.sim.checks.restarts import Recovery
 from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.faults.injection import FaultInjector
+from txvbcast.sim.faults.bad_reads import BadReads
+from txvbcast.sim.faults.full_disks import FullDisks
+from txvbcast.sim.faults.injection import FaultInjector, disk_failed
 from txvbcast.sim.faults.lasting_faults import LastingFaults
 from txvbcast.sim.faults.member_reverts import MemberReverts
 from txvbcast.sim.faults.platform_operations import PlatformOperations
 from txvbcast.sim.faults.reverts import Reverts
 from txvbcast.sim.faults.starved_masters import StarvedMasters
 from txvbcast.sim.faults.unhealthy_members import OCCASIONS, UnhealthyMembers
+from txvbcast.sim.machines.capacities import shrunk
 from txvbcast.sim.machines.client_links import ClientConditions
 from txvbcast.sim.machines.databases import Databases
 from txvbcast.sim.machines.scarcity import Resources
@@ -40,6 +44,7 @@ from txvbcast.sim.workloads.clients import Clients
 from txvbcast.sim.workloads.compactions import Compactions
 from txvbcast.sim.workloads.kv_clients import RATE_MAX, KvClients
 from txvbcast.sim.workloads.lease_holders import Holders
+from txvbcast.sim.workloads.operators import Operators
 from txvbcast.sim.workloads.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -62,6 +67,15 @@ AIMED_EVERY_S_MIN = 2.5
 AIMED_IN_TURN_NODES_MAX = 5
 #: Interval between checks whether the cluster has settled, in virtual seconds.
 POLL_INTERVAL_S = 0.05
+#: An idle node must release everything within this time, which exceeds its longest delay for a retry.
+RELEASE_S = 40.0
+LEAK_POLL_INTERVAL_S = 1.0
+#: The delays after which a node releases what a peer or client might still ask for, shortened for that wait.
+IDLE_TIMERS = {
+    "core.queue.catchup.SERVED_S": 0.5,
+    "kv.retention.POLL_INTERVAL_S": 0.05,
+    "node.snapshots.snapshot_monitor.POLL_INTERVAL_S": 0.5,
+}
 
 
 class _Windows(Watcher):
@@ -82,14 +96,17 @@ class _Windows(Watcher):
             node.driver.reconfigure(attrs.evolve(node.driver.config, queue=queue))
 
 
-class _LeaseLimit(Watcher):
-    """A watcher that sets ``leases.hold_max`` before the nodes start."""
+class _KvLimits(Watcher):
+    """A watcher that sets ``leases.hold_max`` and ``kv.history_changes`` before the nodes start."""
 
-    def __init__(self, hold_max_s: float) -> None:
-        self._hold_max_s = hold_max_s
+    def __init__(self, options: Options) -> None:
+        self._options = options
 
     def on_world(self, world: Cluster) -> None:
-        world.leases_config = LeasesConfig(hold_max_s=self._hold_max_s)
+        world.leases_config = LeasesConfig(hold_max_s=self._options.hold_max_s)
+
+    def on_life(self, node: SimNode) -> None:
+        node.kv_config = KvConfig(history_changes=self._options.history_changes)
 
 
 class Swarm:
@@ -116,14 +133,21 @@ class Swarm:
         self._timers = ShortTimers(options.checkpoint_ms, options.pin_s)
         self.resources = Resources(options.scarcity) if options.scarcity.scarce_nodes or options.replayed else None
         watchers = (*watchers, self.resources) if self.resources else watchers
-        # The other kinds of run judge the time that the cluster needs, or lose entries that a database would keep.
-        is_passing = bool(options.faults) and not (options.must_commit or options.lossy or options.bookings)
-        self._slow_managers: list[SlowApplies | Databases] = []
+        is_passing = options.has_passing_faults and not options.bookings
+        self._further_faults: list[SlowApplies | Databases | FullDisks | BadReads] = []
         if is_passing and options.apply_s and not any(isinstance(watcher, SlowApplies) for watcher in watchers):
-            self._slow_managers.append(SlowApplies(seed, options.apply_s))
-        if is_passing and options.databases:
-            self._slow_managers.append(Databases(seed, options.databases))
-        watchers = (*watchers, *self._slow_managers)
+            self._further_faults.append(SlowApplies(seed, options.apply_s))
+        self._databases = Databases(seed, options.databases) if is_passing and options.databases else None
+        if self._databases:
+            self._further_faults.append(self._databases)
+        if is_passing and options.full_disks:
+            full_disks = FullDisks(Random(f"disk space {seed}"), lambda node_id: disk_failed(self._injector, node_id))
+            self._further_faults.append(full_disks)
+        if is_passing and options.bad_reads:
+            self._further_faults.append(BadReads(Random(f"corrupt reads {seed}")))
+        self._operators = Operators(Random(f"operators {seed}"))
+        operators = (self._operators,) if is_passing and options.operators else ()
+        watchers = (*watchers, *self._further_faults, *operators)
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
@@ -140,8 +164,10 @@ class Swarm:
         self.bookings = BookingRun(seed, options.bookings, CLIENT_CONDITIONS) if options.bookings else None
         bookings = self.bookings.watchers if self.bookings else ()
         self._log_sizes = LogSizes()
-        clients = (self._log_sizes, self._clients, *remote, *compactions, *kv_clients, *bookings, *reads)
-        self.world = self._make_world((self._windows, self._timers, *clients, *progress, *holders, *watchers))
+        self._leaks = Leaks(self._kv_clients.services)
+        clients = (self._log_sizes, self._clients, *remote, *compactions, *kv_clients, self._leaks, *bookings, *reads)
+        with shrunk(options.small_capacities):
+            self.world = self._make_world((self._windows, self._timers, *clients, *progress, *holders, *watchers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
             self.world, Random(f"faults {seed}"), options.pauses_lose_packets, options.traits
@@ -156,7 +182,7 @@ class Swarm:
             options.conditions,
             options.disk_s,
             options.config(),
-            watchers=(_LeaseLimit(options.hold_max_s), *watchers),
+            watchers=(_KvLimits(options), *watchers),
             vote_delay=self._vote_delay if options.vote_s else None,
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),
@@ -169,6 +195,10 @@ class Swarm:
 
         :raises Violation: if an invariant is violated, or the cluster makes no progress after the faults end.
         """
+        with shrunk(self.options.small_capacities):
+            return self._run()
+
+    def _run(self) -> World:
         self._remote.begin()
         self.world.count_check("single steps", self.world.lossy)
         if self.options.lasting and self.options.reverts:
@@ -203,6 +233,7 @@ class Swarm:
             self._faults_stopped = True
             self._clients.stop()
             self._remote.stop()
+            self._operators.stop()
             self._kv_clients.rate = RATE_MAX
             aimed.strike_in_turn()
 
@@ -232,7 +263,8 @@ class Swarm:
         self._remote.stop()
         self._kv_clients.stop()
         self.compactions.stop()
-        for watcher in self._slow_managers:
+        self._operators.stop()
+        for watcher in self._further_faults:
             watcher.stop_faults()
         self._injector.stop_faults()
         self._windows.stop_faults()
@@ -247,6 +279,8 @@ class Swarm:
         if self.bookings:
             self.bookings.buy_unopposed()
             self._check_idle()
+        self._check_leaks()
+        self._check_restart()
         self._check_progress()
         world.check()
         world.count_check("end of the run", is_skipped=False)
@@ -299,8 +333,36 @@ class Swarm:
 
     def _unfinished(self) -> Iterator[str]:
         yield from self._kv_clients.unfinished()
+        yield from self._operators.unfinished()
+        yield from self._databases.unfinished() if self._databases else ()
         yield from self.bookings.unfinished() if self.bookings else ()
-        yield from (f"invariant 46: {leak}" for leak in (*leaks(self.world), *self._log_sizes.oversized()))
+        yield from (f"invariant 46: {log}" for log in self._log_sizes.oversized())
+
+    def _check_leaks(self) -> None:
+        """Require that the nodes release each thing that they hold. Some clients still renew their leases."""
+        world = self.world
+        self._kv_clients.close()
+        for node in world.alive:
+            node.driver.replica.server.served_s = IDLE_TIMERS["core.queue.catchup.SERVED_S"]
+        until_s, held = world.clock.seconds() + RELEASE_S, self._leaks.find(world.alive)
+        with shrunk(IDLE_TIMERS):
+            while held:
+                if world.clock.seconds() >= until_s:
+                    raise Violation(f"invariant 46: long after the faults ended, {'; '.join(held.values())}")
+                world.run(LEAK_POLL_INTERVAL_S * self._random.random())  # so as not to keep in step with a timer
+                nodes = [node for node in world.alive if any(node is each for each, _ in held)]
+                held = {name: text for name, text in self._leaks.find(nodes).items() if name in held}
+        self._settle("a settled cluster after the nodes have released everything")
+
+    def _check_restart(self) -> None:
+        """Cut the power of all machines, and check that each node recovers its state."""
+        world = self.world
+        world.watchers.add(Recovery(world))
+        world.note("final restart")
+        for restart in (world.crash, world.restart):
+            for node_id in world.present:
+                restart(node_id)
+        self._settle("a settled cluster after a restart of all nodes")
 
     def _check_progress(self) -> None:
         """Check that every node can serve a read and commit a transaction in every mode."""

@@ -153,6 +153,10 @@ class NodeClock:
         else:
             self.run_call(call)
 
+    def pending(self) -> list[Callable[..., Any]]:
+        """Return the function of each scheduled call."""
+        return [call.function for _, call in (*self._overdue, *self._world.arguments_of(self._due)) if call.function]
+
     def freeze(self) -> None:
         """Postpone all scheduled calls until :meth:`thaw`, as if the process were paused."""
         self._frozen_at_s = self._world.seconds()

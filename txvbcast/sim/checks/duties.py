@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 from txvbcast.core.base import epochs
+from txvbcast.core.base.apply_progress import FETCH_BYTES_MAX
 from txvbcast.core.base.context import TICK
 from txvbcast.core.base.effects import Effect, Persist, Send, SendDatagram
 from txvbcast.core.base.inputs import Arriving, Input, Received, TimerFired
@@ -148,7 +149,7 @@ class Duties(Check):
             return
         replica, heartbeat = node.driver.replica, node.driver.config.heartbeat
         journal, follower = replica.journal, replica.follower
-        has_full_backlog = node.driver.backlog.size_bytes > journal.progress.bytes_max
+        has_full_backlog = node.driver.backlog.size_bytes > min(journal.progress.bytes_max, FETCH_BYTES_MAX)
         is_busy = journal.writing or has_full_backlog or (follower.transfer is not None and follower.transfer.name)
         is_behind = replica.term is None and follower.adopted and follower.ordered > journal.tail
         if is_busy or not is_behind or follower.master == node.node_id or journal.tail != self._tails.get(node.node_id):

@@ -12,6 +12,7 @@ from functools import cached_property
 import attrs
 from msgspec import UNSET
 
+from txvbcast.config import KvConfig
 from txvbcast.core.base.effects import Effect, LevelReached
 from txvbcast.core.base.inputs import Input
 from txvbcast.kv.store import KvStore
@@ -42,6 +43,7 @@ class CommandRecord:
 class KvCheck(Watcher):
     """Applies the committed log to a model, and compares the nodes' first stores and their responses with it.
 
+    :param history_changes: the number of changes that the stores' key histories keep.
     :ivar first_revision: the revision at which the model began, or 0 until the store has all its features.
     :ivar first_seq: the last entry before that.
     :ivar seq: the last entry that the model has applied.
@@ -49,7 +51,8 @@ class KvCheck(Watcher):
     :ivar commands: the record of each payload that the checked clients have sent.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, history_changes: int = KvConfig().history_changes) -> None:
+        self._history_changes = history_changes
         self.model = KvModel()
         self.first_revision = self.first_seq = self.seq = 0
         self.has_jumped = False
@@ -180,4 +183,6 @@ class KvCheck(Watcher):
 
     def is_compacted(self, revision: int) -> bool:
         """Return whether a node may have discarded ``revision``."""
-        return self.has_jumped or revision < max(self.model.compacted, self.first_revision + 1)
+        model = self.model
+        is_displaced = len(model.events) - model.position_after(revision - 1) >= self._history_changes
+        return self.has_jumped or is_displaced or revision < max(model.compacted, self.first_revision + 1)

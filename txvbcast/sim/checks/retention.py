@@ -112,8 +112,8 @@ class MergedSnapshots(Watcher):
 
 
 def _compare(node: SimNode, before: Sequence[bytes], after: Sequence[bytes]) -> None:
-    (old_seq, old), (seq, new) = _read(before), _read(after)
-    if old_seq == seq and old != new:
+    (old_origin, old), ((seq, made_s), new) = _read(before), _read(after)
+    if old_origin == (seq, made_s) and old != new:  # a full snapshot is taken later, and has another encoding
         changed = sorted((part, key) for part, key in {*old, *new} if old.get((part, key)) != new.get((part, key)))
         raise Violation(
             f"invariant 21: node {node.node_id} has rewritten its snapshot at seq {seq}, and these rows have changed: "
@@ -121,14 +121,15 @@ def _compare(node: SimNode, before: Sequence[bytes], after: Sequence[bytes]) -> 
         )
 
 
-def _read(files: Sequence[bytes]) -> tuple[int, dict[tuple[str, str], bytes]]:
-    """Return a snapshot's last seq, and its encoded rows by part and key."""
-    seq, rows = 0, dict[tuple[str, str], bytes]()
+def _read(files: Sequence[bytes]) -> tuple[tuple[int, float], dict[tuple[str, str], bytes]]:
+    """Return the seq and the time at which a snapshot was taken, and its encoded rows by part and key."""
+    origin, rows = (0, 0.0), dict[tuple[str, str], bytes]()
     for frame in (frame for data in files for frame in Unpacker(PACKED_FRAMES).feed(data)):
         if isinstance(frame, DeltaHeader):
-            seq, rows = frame.prefix.seq, {name: row for name, row in rows.items() if name[0] not in frame.whole}
+            origin = frame.prefix.seq, frame.made_unix_s
+            rows = {name: row for name, row in rows.items() if name[0] not in frame.whole}
         elif isinstance(frame, PackedRows):
             rows.update({(frame.part, key): bytes(row) for key, row in frame.rows.items()})
             for key in frame.gone:
                 rows.pop((frame.part, key), None)
-    return seq, rows
+    return origin, rows

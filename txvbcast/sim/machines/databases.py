@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import count
 from random import Random
 from typing import Any, Final
@@ -218,6 +219,7 @@ class Databases(Watcher):
         self._databases: dict[int, SimDatabase] = {}
         self._ledgers: dict[int, Ledger] = {}
         self._answers: dict[bytes, object] = {}
+        self._outstanding: dict[bytes, SimNode] = {}
         self._numbers = count()
         self._is_stopped = False
 
@@ -266,9 +268,20 @@ class Databases(Watcher):
         self._check_positions()
         if able := [node for node in self.world.serving.values() if node.able]:
             payload, mode = b"row %d" % next(self._numbers), self._random.choice(list(Mode))
-            self._random.choice(able).driver.submit(Ledger.name, payload, mode).addBoth(self._on_answer, payload)
+            node = self._outstanding[payload] = self._random.choice(able)
+            node.driver.submit(Ledger.name, payload, mode).addBoth(self._on_answer, payload)
+
+    def unfinished(self) -> Iterator[str]:
+        """Describe what must still happen, each as the violation that it is if it never does."""
+        for payload, node in self._outstanding.items():
+            if node.running:
+                yield f"invariant 15: node {node.node_id} does not respond to {payload!r}"
+        for node_id, node in self.world.serving.items():
+            if node.running and getattr(self._ledgers[node_id], "views", None):
+                yield f"invariant 46: node {node_id} keeps a view of its database open"
 
     def _on_answer(self, answer: object, payload: bytes) -> None:
+        del self._outstanding[payload]
         if isinstance(answer, Failure) and not answer.check(SubmissionError):
             self.world.clock.post(0.0, answer.raiseException)
         self._answers[payload] = answer.value if isinstance(answer, Failure) else answer

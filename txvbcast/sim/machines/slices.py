@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from txvbcast.interfaces import ISlicedResourceManager, Refused, Run, Tx
+from txvbcast.node.task_runner import PAUSE_S
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.base.recorder import Recorder
 from txvbcast.sim.cluster import Cluster
@@ -109,13 +110,16 @@ class SlowApplies(Watcher):
         world.make_recorder = lambda: SlicedRecorder(self._pauses().__next__)
 
     def on_life(self, node: SimNode) -> None:
-        node.driver.slice_pause_s = self._longest_s / PAUSES_MAX
+        if not self._is_stopped:
+            node.driver.slice_pause_s = self._longest_s / PAUSES_MAX
         if self._bytes_max is not None:
             node.driver.view.apply_progress.bytes_max = self._bytes_max
 
     def stop_faults(self) -> None:
-        """Draw out no further transaction."""
+        """Draw out no further transaction, also of the other managers that apply in slices."""
         self._is_stopped = True
+        for node in self.world.alive:
+            node.driver.slice_pause_s = PAUSE_S
 
     def _pauses(self) -> Iterator[int]:
         """Yield the number of pauses before each transaction of one node."""

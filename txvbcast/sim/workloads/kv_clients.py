@@ -9,6 +9,7 @@ from random import Random
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
@@ -24,9 +25,11 @@ from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import Options
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.workloads.kv_commands import ALL_KEYS, BULK_KEYS, LEASES, RandomCommands
-from txvbcast.sim.workloads.kv_subscribers import Subscriber
+from txvbcast.sim.workloads.kv_subscribers import POLL_INTERVAL_S, STALLED_POLLS_MAX, Subscriber
 from txvbcast.wire import kv_operations as ops
+from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
+from txvbcast.wire.messages import LeaseTime
 
 #: The most requests per second, from all clients together.
 RATE_MAX: Final = 20.0
@@ -51,8 +54,9 @@ Request = Callable[[SimNode], Coroutine[Any, Any, None]]
 class KvClients(Watcher):
     """A random workload on the first key-value store, which runs until :meth:`stop` is called.
 
-    It needs disks that lose nothing, and a store with the default limits.
+    It needs disks that lose nothing, and a store without a quota.
 
+    :ivar services: each node's key-value service.
     :ivar rate: the number of requests per second.
     :ivar watchers: this watcher and its checks, in the order in which a cluster needs them.
     :ivar on_acknowledged: called when a node has reported the result of a write.
@@ -61,11 +65,11 @@ class KvClients(Watcher):
     def __init__(self, options: Options, random: Random) -> None:
         self._options = options
         self._random = random
-        self._check = KvCheck()
+        self._check = KvCheck(options.history_changes)
         self._model = self._check.model
         self._leases = LeaseCheck(self._model, LEASES)
         self._commands = RandomCommands(random, self._model)
-        self._services: dict[SimNode, KeyValueService] = {}
+        self.services: dict[SimNode, KeyValueService] = {}
         self._subscribers: list[Subscriber] = []
         self._crowd_members: list[Subscriber] = []
         self._outstanding: dict[Deferred[None], SimNode] = {}
@@ -89,6 +93,8 @@ class KvClients(Watcher):
             self._write: 2,
             self._repeat: 1,
             self._tend_watches: 3,
+            self._list_leases: 0.3,
+            self._await_change: 0.5,
         }
         self._mix = {request: weight * random.choice([0.2, 1, 1, 2]) for request, weight in weights.items()}
 
@@ -108,14 +114,12 @@ class KvClients(Watcher):
     def on_life(self, node: SimNode) -> None:
         if node.kv_managers:
             lessor, later = node.assembled.leases, node.assembled.environment.turn.at_end
-            self._services[node] = KeyValueService(node.driver, node.kv_managers[0], node.clock, lessor, later)
+            self.services[node] = KeyValueService(node.driver, node.kv_managers[0], node.clock, lessor, later)
 
-    def on_end(self) -> None:
+    def close(self) -> None:
+        """End all watches."""
         for subscriber in (*self._subscribers, *self._crowd_members):
             subscriber.cancel()
-        for node, service in self._services.items():
-            if node.running and len(service.watches):
-                raise Violation(f"invariant 46: node {node.node_id} keeps {len(service.watches)} ended watches")
 
     def stop(self) -> None:
         """Send no further request, which abandons the leases, and read all watches."""
@@ -142,7 +146,7 @@ class KvClients(Watcher):
 
     def outdate_history(self) -> None:
         """Write and compact so much that the log and the key history leave an absent node behind, if both are short."""
-        running = [node for node in self._services if node.able]
+        running = [node for node in self.services if node.able]
         if running and self._options.state_bytes <= PADDING_BYTES_MAX:
             self._begin(self._random.choice(running), self._outdate_history)
 
@@ -161,7 +165,7 @@ class KvClients(Watcher):
             node.deliver(self._begin, node, request)
 
     def _begin(self, node: SimNode, request: Request) -> None:
-        if self._is_stopped or not self._check.first_revision or node not in self._services:
+        if self._is_stopped or not self._check.first_revision or node not in self.services:
             return
         response = Deferred.fromCoroutine(request(node))
         self._outstanding[response] = node
@@ -184,7 +188,7 @@ class KvClients(Watcher):
 
     async def _get(self, node: SimNode, keys: KeyRange | None = None) -> None:
         keys, committed = keys or self._commands.keys(), self._model.revision
-        reader = await self._services[node].read(self._timeout_s(), is_range=not keys.is_single)
+        reader = await self.services[node].read(self._timeout_s(), is_range=not keys.is_single)
         revision, listing = reader.revision, reader.range(keys.key, keys.end)
 
         def consume() -> None:
@@ -194,7 +198,7 @@ class KvClients(Watcher):
 
     async def _get_local(self, node: SimNode) -> None:
         """Read a recent revision without a quorum."""
-        service, keys = self._services[node], self._commands.keys()
+        service, keys = self.services[node], self._commands.keys()
         reader = await service.read(self._timeout_s(), is_local=True, is_range=True)
         current, revision = reader.revision, self._recent(reader.revision)
         try:
@@ -207,7 +211,7 @@ class KvClients(Watcher):
 
     async def _evaluate(self, node: SimNode) -> None:
         """Run a read-only transaction, which does not enter the log."""
-        service, model, committed = self._services[node], self._model, self._model.revision
+        service, model, committed = self.services[node], self._model, self._model.revision
         compare, keys = self._commands.compare(), self._commands.keys()
         command = ops.TxnCommand((ops.Txn((compare,), 1, 1), *[ops.RangeOp(keys.key, keys.end)] * 2))
         reader = await service.read(self._timeout_s(), is_range=True)
@@ -238,7 +242,7 @@ class KvClients(Watcher):
 
     async def _execute(self, node: SimNode, command: ops.Command) -> None:
         """Execute a command as the etcd port does."""
-        service, payload = self._services[node], ops.encode_command(command)
+        service, payload = self.services[node], ops.encode_command(command)
 
         async def send() -> ModelResult:
             result = await service.execute(command)
@@ -262,7 +266,7 @@ class KvClients(Watcher):
         """Write a key as the HTTP port does, in any mode, and repeat the request if its outcome is unknown."""
         payload, mode = self._commands.text_operation(), self._random.choice(self._options.modes)
         request_id = next(self._request_ids)
-        attempt = partial(self._services[node].write, payload, mode, self._timeout_s(), request_id)
+        attempt = partial(self.services[node].write, payload, mode, self._timeout_s(), request_id)
 
         async def send() -> ModelResult:
             try:
@@ -281,14 +285,14 @@ class KvClients(Watcher):
         """Send an acknowledged write again, as a client does that has lost the response."""
         if self._acknowledged:
             payload, request_id, first = self._random.choice(self._acknowledged)
-            second, _ = await self._services[node].write(payload, self._options.modes[0], REQUEST_S, request_id)
+            second, _ = await self.services[node].write(payload, self._options.modes[0], REQUEST_S, request_id)
             if second != first:
                 raise Violation(f"invariant 5: request {request_id} was answered with {first}, and later with {second}")
 
     async def _outdate_history(self, node: SimNode) -> None:
         for _ in range(3):
             await self._write(node)
-            await self._services[node].execute(ops.DeleteRangeOp(b"~" * self._options.state_bytes, b"\x7f"))
+            await self.services[node].execute(ops.DeleteRangeOp(b"~" * self._options.state_bytes, b"\x7f"))
             await self._execute(node, ops.Compact(self._model.revision))
 
     async def _put_large_key(self, node: SimNode) -> None:
@@ -301,13 +305,36 @@ class KvClients(Watcher):
     # --- leases and watches ---
 
     async def _ask_lessor(self, node: SimNode, lease: int, renews: bool) -> None:
-        service, request = self._services[node], self._leases.suspensions.now()
+        service, request = self.services[node], self._leases.suspensions.now()
         timeout_s = self._random.choice([None, self._timeout_s()])
         if renews:
             time = await self._leases.renewing(node, lease, service.keep(lease, timeout_s))
         else:
             time = await service.look_up(lease, timeout_s)
         self._leases.check_response(node, lease, request, time, renews)
+
+    async def _list_leases(self, node: SimNode) -> None:
+        request = self._leases.suspensions.now()
+        listed = dict(await self.services[node].leases(self._timeout_s()))
+        for lease in LEASES:
+            self._leases.check_response(node, lease, request, listed.get(lease, LeaseTime(0, 0)), renews=False)
+
+    async def _await_change(self, node: SimNode) -> None:
+        """Wait for a key to change, as the waiter for a lock does, but give up if none does soon."""
+        service, keys, model = self.services[node], self._commands.keys(), self._model
+        clock: Any = node.clock
+        revision, changed = service.revision, service.watches.next_change([keys])
+        try:
+            await deferLater(clock, POLL_INTERVAL_S)
+            events = model.events[model.position_after(revision) : model.position_after(service.revision)]
+            if revision >= self._check.first_revision and any(keys.has(key_of(event.name)) for event in events):
+                for _ in range(STALLED_POLLS_MAX):
+                    if changed.called:
+                        return
+                    await deferLater(clock, POLL_INTERVAL_S)
+                raise Violation(f"invariant 42: a waiter for {keys} on node {node.node_id} misses {events}")
+        finally:
+            changed.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
 
     async def _tend_watches(self, node: SimNode) -> None:
         """Open a watch on a node, resume another node's watch there, or change how a client reads its watch."""
@@ -322,7 +349,7 @@ class KvClients(Watcher):
             subscribers.remove(old)
             old.node.deliver(old.cancel)
             if len(subscribers) < 2 * WATCHES_PER_NODE * len(self.world.serving):
-                subscribers.append(Subscriber(self._check, node, self._services[node], old.keys, old.unit, old.next))
+                subscribers.append(Subscriber(self._check, node, self.services[node], old.keys, old.unit, old.next))
         else:
             old.node.deliver(old.set_full, random.random() < 0.3)
             old.node.deliver(old.request_progress)
@@ -338,4 +365,4 @@ class KvClients(Watcher):
         unit, after = REVISION, max(self._recent(self._model.revision), check.first_revision)
         if self._random.random() < 0.25:
             unit, after = ENTRY, max(self._recent(check.seq), check.first_seq)
-        return Subscriber(check, node, self._services[node], keys, unit, after + 1)
+        return Subscriber(check, node, self.services[node], keys, unit, after + 1)

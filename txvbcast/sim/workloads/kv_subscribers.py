@@ -9,6 +9,7 @@ from typing import Final
 
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
+from txvbcast.kv.watches.subscription import WatchSet
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.node import SimNode
@@ -40,7 +41,8 @@ class Subscriber:
         self._first = first
         self._position = bisect_left(check.model.events, first, key=unit.number_of)
         self._stalled_polls = 0
-        self._watch = service.watches.add(keys, Cursor(unit, first), self)
+        self._watch_set = WatchSet()
+        self._watch = service.watches.add(keys, Cursor(unit, first), self, watch_set=self._watch_set)
         service.watches.start(self._watch)
         self._poll()
 
@@ -94,14 +96,16 @@ class Subscriber:
     def request_progress(self) -> None:
         """Obtain progress notifications in the ways of the ports, and check that they overtake no event."""
         self._check_progress()
-        if self.is_open and not self._service.watches.is_current:
-            self._service.watches.when_current(self._check_progress)
+        if self.is_open and self._service.watches.synced_revision(self._watch_set) < self._service.revision:
+            self._service.watches.when_advanced(self._watch_set, self._check_progress)
 
     def _check_progress(self) -> None:
         watches = self._service.watches
         if self.is_open:
             delivered = watches.delivered_seq if self.unit is ENTRY else watches.delivered_revision
             self._on_progress(delivered(self._watch))
+            if self.unit is REVISION and not self._watch_set.behind:  # as for a stream with several watches
+                self._on_progress(watches.synced_revision(self._watch_set))
 
     def _lacks_compacted_value(self, event: KeyEvent, due: KeyEvent | None) -> bool:
         """Return whether an event differs only in its previous value, which a compaction has discarded."""

@@ -1,0 +1,107 @@
+"""The checks at the end of a random run object to each kind of leftover, and to state that a restart changes."""
+
+from __future__ import annotations
+
+import re
+
+import attrs
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.sim.mutants import QUIET
+from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage
+from txvbcast.sim import swarm
+from txvbcast.sim.campaign import run_seed
+from txvbcast.sim.checks import Violation
+from txvbcast.sim.checks.lasting_state import COUNTERS, LASTING, PERIODIC
+from txvbcast.sim.watch import Watcher
+
+SHORT = attrs.evolve(QUIET, seconds=2.0, rate=10.0, retries=1.0, disk_s=(0.0002, 0.002), state_bytes=10_000)
+
+
+class AtPeace(Watcher):
+    """Calls a function with node 2 when the faults end."""
+
+    def __init__(self, call) -> None:
+        self.call = call
+
+    def on_fault(self, what: str) -> None:
+        if what == "peace":
+            self.call(self.world.nodes[2])
+
+
+class LeakTests(unittest.SynchronousTestCase):
+    def assert_found(self, leave, name: str) -> None:
+        self.patch(swarm, "RELEASE_S", 3.0)
+        violation = run_seed(1, options=SHORT, watchers=[AtPeace(leave)]).violation
+        self.assertRegex(violation, f"^invariant 46: .* node 2 has {re.escape(name)}")
+
+    def test_run_without_a_leftover_passes(self) -> None:
+        self.assertEqual(run_seed(1, options=SHORT).violation, "")
+
+    def test_pin_is_found(self) -> None:
+        self.assert_found(lambda node: node.driver.snapshotter.pin_snapshot(), "SnapshotStorage._pinned")
+
+    def test_field_that_no_list_names_is_found(self) -> None:
+        for value in ([1], {1: 2}, True):
+            self.assert_found(lambda node, value=value: setattr(node.driver.admin, "new", value), "Admin.new")
+
+    def test_counter_is_found(self) -> None:
+        def count(node) -> None:
+            node.driver.replica.participant.held_bytes += 1
+
+        self.assert_found(count, "Participant.held_bytes")
+
+    def test_second_periodic_timer_is_found(self) -> None:
+        self.assert_found(lambda node: node.assembled.snapshot_monitor.start(), "timers for SnapshotMonitor._poll = 2")
+
+    def test_file_is_found(self) -> None:
+        def write(node) -> None:
+            node.store.snapshots.keep = lambda names: None
+            node.disk.files["stray"] = b""
+
+        self.assert_found(write, "the file")
+
+    def test_every_listed_name_exists(self) -> None:
+        sources = [path.read_text() for path in (ROOT / "txvbcast").rglob("*.py") if path.name != "lasting_state.py"]
+        for name in LASTING | COUNTERS | PERIODIC:
+            kind, _, field = name.partition(".")
+            users = [
+                text
+                for text in sources
+                if kind in text and re.search(rf"^class \w+\(.*\b{kind}\b|^class {kind}\b", text, re.M)
+            ]
+            self.assertTrue(users and (any(field in text for text in users) or kind == "MemoryStore"), name)
+
+
+class RestartTests(unittest.SynchronousTestCase):
+    def test_node_whose_tables_differ_is_found(self) -> None:
+        forget = AtPeace(lambda node: node.driver.resource_managers._dedup._sessions.popitem())
+        violation = run_seed(1, options=SHORT, watchers=[forget]).violation
+        self.assertRegex(violation, "^invariant 60: node 2 differs from node 1: row '0' of its requests")
+
+    def test_table_that_a_restart_loses_is_found(self) -> None:
+        restore_rows = DedupTable.restore_rows
+        self.patch(
+            DedupTable,
+            "restore_rows",
+            lambda table, rows: restore_rows(table, {k: v for k, v in rows.items() if k != "0"}),
+        )
+        self.assertRegex(run_seed(1, options=SHORT).violation, "^invariant 60: a restart has changed node")
+        self.flushLoggedErrors(Violation)
+
+
+class OperatorTests(unittest.SynchronousTestCase):
+    options = attrs.evolve(SHORT, seconds=12.0, rate=20.0, operators=True, full_disks=True, bad_reads=True)
+
+    def test_commands_and_faulty_disks_harm_no_cluster(self) -> None:
+        result = run_seed(1, options=self.options)
+        self.assertEqual(result.violation, "")
+        self.assertLessEqual({"disk_full", "bad_read"}, set(result.faults))
+
+    def test_deletion_of_a_pinned_file_is_found(self) -> None:
+        self.patch(SnapshotStorage, "pin", lambda storage: storage.latest)
+        self.patch(SnapshotStorage, "unpin", lambda storage, snapshot: None)
+        violations = (run_seed(seed, options=self.options).violation for seed in range(20))
+        self.assertTrue(any(each.startswith("invariant 61: ") for each in violations))

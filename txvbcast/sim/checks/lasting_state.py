@@ -1,0 +1,73 @@
+"""The fields and timers that an idle node may keep, each with its reason. :mod:`.leaks` objects to all others."""
+
+from __future__ import annotations
+
+from typing import Final
+
+#: The fields, and the classes with all that they reach, by the reason for which they last.
+_REASONS: Final = {
+    "It is the replicated data, or an index of it.": """
+        Applier.missing CallRecord Chain._kept Chain.origin ClientRequests DedupTable._recent DedupTable._sessions
+        EventIndex._segments EvictionOrder ForgottenSessions ForwardDedupTable._recent ForwardDedupTable._sessions
+        Journal._bootstrap_seqs Journal._ordered_after Journal._runs Journal._seen Journal.marks KeyIndex
+        KvStore.grants_before KvStore.held KvStore.values LimitState.written Member MembershipTable ResultBudget._ranges
+        SeenFlights SortedKeys._blocks SortedKeys._existing SortedKeys._keys SortedKeys._unsorted Table.now
+    """,
+    "It is on disk, or describes the snapshot there.": """
+        DatabaseDumps._due_bytes DatabaseDumps._saved_changes DatabaseDumps._saved_layouts Delta
+        DeltaMerger._trimmed_for Disk EarlySnapshots._saved MemoryFiles._files MemoryStore._segment_next_seq RowSample
+        SnapshotChecksums.own SnapshotStorage._checksums StoredSnapshot
+    """,
+    "It lists the changes that the next snapshot must write.": """
+        DirtyKeys DirtyPeriod KeyHistory._changed ManagerSnapshots._caught_up Snapshotter._unwritten Table._changed
+        UnwrittenDelta
+    """,
+    "It records that the node has started, or that the cluster has a feature level.": """
+        ApplyLoop._is_started DatabaseCalls.cluster_id DatabaseCheck._bootstrap DatabaseCheck._needs_read
+        Databases._started Databases.listeners DedupTable._has_finality Driver._admission_seq Driver._is_admitted
+        ForwardDedupTable._has_finality KeyHistory.is_brief KeyValueManager._listeners KvStore.has_kv_limits
+        KvStore.has_safeguards LimitsPublisher._subscriptions ReplicaContext.started ReplicaContext.was
+    """,
+    "It is a setting, or belongs to the simulator.": "FetchServer.served_s KeyValueManager._buyers Policy",
+    "It belongs to the current term, or to the leases that clients keep alive.": """
+        DeadlineQueue Deadlines FetchSources.was_master Follower.founding LeaseTerm._renewed Lessor._state
+        MasterTerm.bootstrap_members MasterTerm.founding MasterTerm.opened MasterTerm.stored MastershipCore.granted
+        MastershipCore.term PendingAbsences.has_stood_in Responsiveness
+    """,
+    "It is the latest of its kind, such as the report of a peer, and the next one replaces it.": """
+        CheckResults DatabaseMonitor._absence DiskRegistry.untrusted Divergence.conflicts Driver._timers Election._asked
+        Election.blocked_reasons FailedSuccessors.retry_s FetchSources.avoided FetchSources.lags Follower.interrupted
+        Follower.proposed ForwardSession.firsts ForwardSession.name Forwarding.refused_s KeyValueManager._garbage
+        KnownDisks.by_id KvStore.copied Lessor._carried LinkMonitor._progress LinkMonitor._silent_polls
+        LinkMonitor.heard LinkSample Liveness.heard_s Liveness.is_throttled Liveness.theirs_s Liveness.working
+        LogReader._error Mandate MasterTerm.filled_s MemberReports NewerLogs.awaited_until_s NewerLogs.identities
+        NewerLogs.reports NewerLogs.silent Participant.withdrawn PeerCore.kind PeerCore.source PeerCore.stalled_disk
+        PeerRequests.queues PendingAbsences.resumed PendingAbsences.roll_calls PendingAbsences.vote_roll_call
+        PendingReads.quickest Replica.vms ReplicaContext._unix_offset_us ReplicaContext.links
+        SnapshotReceiver._has_rejected SnapshotReceiver._partial_file Snapshotter._reported SoleVoterWarning._voter
+        SoleVoterWarning.table Ticker._omitted_due_s
+    """,
+    "It is a measurement, a statistic, or a record of the past with a limit of its own.": """
+        Absence AbsenceHistory.completed Absences._finished Counters EventLevels EventLog._events Health.measured
+        Health.pauses NodeMetrics PastCache PauseBackoff PauseHistory._times PauseHistory._was_normal
+        ProxyAnnouncements.end_requests ProxyAnnouncements.owners ReplicaContext.past_s ReplicaContext.reached
+        SlownessMonitor StoreDelays VmChanges.proxied
+    """,
+}
+LASTING: Final = frozenset(name for names in _REASONS.values() for name in names.split())
+
+#: The functions of the timers that run as long as the node does. It has at most one of each.
+PERIODIC: Final = frozenset(
+    """
+    CorruptionCheck._on_due DatabaseMonitor._poll DiskMonitor._on_tick Lessor._poll SlownessMonitor._on_tick
+    SnapshotMonitor._poll Ticker._fire
+    """.split()  # noqa: SIM905
+)
+
+#: The numbers that must be zero. All others are taken for positions or statistics.
+COUNTERS: Final = frozenset(
+    """
+    ApplyBacklog.size_bytes Coordinator.queued_bytes Coordinator.queued_count FetchServer._cancelled_reads
+    Journal._unwritten_bytes Participant.held_bytes PendingAborts.count Watches._waiter_count
+    """.split()  # noqa: SIM905
+)
