@@ -23,7 +23,7 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.store.memory import Disk
-from txvbcast.wire.messages import Mode
+from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Mode
 
 #: The mean time between two transactions of the ledger's client, and between two faults of a database.
 WRITE_EVERY_S: Final = 0.2
@@ -204,6 +204,11 @@ class StreamingLedger(Ledger):
         await self.restore(state, seq)
 
 
+def _can_send_rows(node: SimNode) -> bool:
+    is_saved = node.driver.snapshotter.initial_rows is InitialRows.SAVED
+    return is_saved and node.driver.replica.journal.committed_table.level >= SNAPSHOTS_LEVEL
+
+
 class Databases(Watcher):
     """A watcher that gives each node a :class:`Ledger`, writes to it, and injects faults into the databases.
 
@@ -246,10 +251,10 @@ class Databases(Watcher):
     def _first_rows(self, node: SimNode) -> list[Row]:
         """Return the rows of a new disk's database: none, if the node is certain to receive them.
 
-        It is not if it has a log already, or may get one from a witness or before a snapshot exists.
+        It is not if it has a log already, or may get one from a witness or from a node that cannot send a snapshot.
         """
         others = [each for each in self.world.nodes.values() if each is not node]
-        is_saved = others and all(each.driver.snapshotter.initial_rows is InitialRows.SAVED for each in others)
+        is_saved = others and all(map(_can_send_rows, others))
         return [] if is_saved and not node.assembled.environment.stored.last_seq else [INITIAL_ROW]
 
     def stop_faults(self) -> None:
