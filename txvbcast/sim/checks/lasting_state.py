@@ -28,7 +28,10 @@ _REASONS: Final = {
         ForwardDedupTable._has_finality KeyHistory.is_brief KeyValueManager._listeners KvStore.has_kv_limits
         KvStore.has_safeguards LimitsPublisher._subscriptions ReplicaContext.started ReplicaContext.was
     """,
-    "It is a setting, or belongs to the simulator.": "FetchServer.served_s KeyValueManager._buyers Policy",
+    "A witness keeps asking for a snapshot until a member has compacted its log.": "WitnessSnapshots.is_wanted",
+    "It is a setting, or belongs to the simulator.": """
+        FetchServer.served_s KeyValueManager._buyers KeyValueManager.on_compacted Policy
+    """,
     "It belongs to the current term, or to the leases that clients keep alive.": """
         DeadlineQueue Deadlines FetchSources.was_master Follower.founding LeaseTerm._renewed Lessor._state
         MasterTerm.bootstrap_members MasterTerm.founding MasterTerm.opened MasterTerm.stored MastershipCore.granted
