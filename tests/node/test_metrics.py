@@ -43,6 +43,13 @@ class FailoverTests(SynchronousTestCase):
             metrics.note({"kind": "master_changed"})
             self.assertEqual(metrics.failovers, 0)
 
+    def test_late_claim_of_an_earlier_handover_hides_no_failover(self) -> None:
+        metrics = NodeMetrics()
+        metrics.note_claim(Claim(3, ClaimWhy.SILENCE, 1))
+        metrics.note_claim(Claim(2, ClaimWhy.HANDOVER, 1))
+        metrics.note({"kind": "master_changed"})
+        self.assertEqual(metrics.failovers, 1)
+
 
 class PeerTrafficTests(SynchronousTestCase):
     def setUp(self) -> None:

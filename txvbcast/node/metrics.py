@@ -81,6 +81,7 @@ class NodeMetrics:
     disk_writes: Histogram = attrs.field(factory=lambda: Histogram(DISK_BOUNDS_S))
     peers: Mapping[int, PeerCounters] = attrs.field(factory=dict)
     _is_failing_over: bool = attrs.field(default=False, init=False)
+    _claimed_epoch: int = attrs.field(default=0, init=False)
 
     def fail(self, error: errors.SubmissionError, transactions: int) -> None:
         """Count transactions that failed with ``error``."""
@@ -100,4 +101,5 @@ class NodeMetrics:
 
     def note_claim(self, claim: Claim) -> None:
         """Note another node's vote request, which tells whether the next master change is a failover."""
-        self._is_failing_over = claim.why is ClaimWhy.SILENCE
+        if claim.epoch >= self._claimed_epoch:
+            self._claimed_epoch, self._is_failing_over = claim.epoch, claim.why is ClaimWhy.SILENCE
