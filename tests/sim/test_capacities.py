@@ -103,17 +103,21 @@ EXEMPT = {
     """,
     "It limits a report or a text, on which no check depends.": """
         core.absences.absence_stats PAIRS_MAX
-        core.base.context PAIRS_KEPT PAST_KEPT
-        core.node_states.estimator PAST_MAX
         kv.lessor KEYS_NAMED
         node.absence.absence_records ABSENCES_KEPT PAUSES_KEPT
         node.absence.pause_history STORED_PER_DAY_MAX
         node.managers.manager_votes REASON_CHARS_MAX
     """,
-    "Only the ports, the users or real processes reach it, and the simulator has none of them.": """
+    "It limits the samples of the estimator, and simulated absences state their duration.": """
+        core.base.context PAIRS_KEPT PAST_KEPT
+        core.node_states.estimator PAST_MAX
+    """,
+    "Beyond it, a client gets another documented response, which the simulated clients do not model.": """
         core.absences.proxy_announcements OWNERS_MAX
         kv.reader KEYS_MAX VALUES_BYTES_MAX
         node.absence.absences UNFINISHED_MAX
+    """,
+    "Only real sockets or processes reach it, and the simulator has neither.": """
         node.peer_traffic UNANSWERED_MAX
         node.processes.command_launcher LOCK_DESCRIPTOR UMASK
         node.processes.command_process PRINTED_BYTES_MAX READ_BYTES_MAX VARIABLE_CHARS_MAX

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 
 import attrs
+from twisted.internet.task import LoopingCall
 from twisted.trial import unittest
 
 from tests import ROOT
@@ -15,9 +17,13 @@ from txvbcast.sim import swarm
 from txvbcast.sim.campaign import run_seed
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.lasting_state import COUNTERS, LASTING, PERIODIC
+from txvbcast.sim.checks.leaks import PACKAGES
+from txvbcast.sim.machines.scarcity import Ballast
 from txvbcast.sim.watch import Watcher
 
-SHORT = attrs.evolve(QUIET, seconds=2.0, rate=10.0, retries=1.0, disk_s=(0.0002, 0.002), state_bytes=10_000)
+SHORT = attrs.evolve(
+    QUIET, seconds=2.0, rate=10.0, retries=1.0, disk_s=(0.0002, 0.002), state_bytes=10_000, final_restart=True
+)
 
 
 class AtPeace(Watcher):
@@ -63,16 +69,39 @@ class LeakTests(unittest.SynchronousTestCase):
 
         self.assert_found(write, "the file")
 
-    def test_every_listed_name_exists(self) -> None:
-        sources = [path.read_text() for path in (ROOT / "txvbcast").rglob("*.py") if path.name != "lasting_state.py"]
-        for name in LASTING | COUNTERS | PERIODIC:
-            kind, _, field = name.partition(".")
-            users = [
-                text
-                for text in sources
-                if kind in text and re.search(rf"^class \w+\(.*\b{kind}\b|^class {kind}\b", text, re.M)
-            ]
-            self.assertTrue(users and (any(field in text for text in users) or kind == "MemoryStore"), name)
+    def test_unanswered_lease_request_is_found(self) -> None:
+        def lose_request(node) -> None:
+            node.assembled.leases._send = lambda to, message: None
+            node.assembled.leases.look_up(7)
+
+        self.assert_found(lose_request, "OutstandingRequests.")
+
+    def test_timers_of_a_watcher_are_no_leak(self) -> None:
+        def poll(node) -> None:
+            timer = LoopingCall(lambda: None)
+            timer.clock = node.clock
+            timer.start(0.5)
+
+        self.assertEqual(run_seed(1, options=SHORT, watchers=[AtPeace(poll)]).violation, "")
+
+    def test_custom_manager_without_snapshots_fails_no_run(self) -> None:
+        class Unsaved(Ballast):
+            pass
+
+        class Added(Watcher):
+            def on_world(self, world) -> None:
+                world.further_managers = lambda: [Unsaved(b"")]
+
+        options = attrs.evolve(SHORT, seconds=8.0, faults=("crashed",), fault_every_s=1.0, bad_reads=True)
+        result = run_seed(1, options=options, watchers=[Added()])
+        self.assertEqual((result.violation, result.checks_skipped["leaks"]), ("", 3))
+
+    def test_each_listed_name_belongs_to_exactly_one_class(self) -> None:
+        """A class of the same name would be exempted too."""
+        paths = (path for package in PACKAGES for path in (ROOT / package.replace(".", "/")).rglob("*.py"))
+        classes = Counter(name for path in paths for name in re.findall(r"^class (\w+)", path.read_text(), re.M))
+        kinds = {name.partition(".")[0] for name in LASTING | COUNTERS | PERIODIC}
+        self.assertEqual({kind: classes[kind] for kind in kinds if classes[kind] != 1}, {})
 
 
 class RestartTests(unittest.SynchronousTestCase):

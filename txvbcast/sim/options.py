@@ -134,6 +134,7 @@ class Options:
     :ivar full_disks: whether the faults of :mod:`.full_disks` are added to ``faults``.
     :ivar bad_reads: whether those of :mod:`.bad_reads` are.
     :ivar operators: whether the commands of :mod:`.operators` are.
+    :ivar final_restart: whether all nodes are restarted after the cluster has recovered, for invariant 60.
     """
 
     nodes: int
@@ -188,6 +189,7 @@ class Options:
     full_disks: bool = False
     bad_reads: bool = False
     operators: bool = False
+    final_restart: bool = False
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False, may_book: bool = True) -> Options:
@@ -240,6 +242,7 @@ class Options:
             pin_s=None if soak else Random(f"log pins {seed}").choice([None, None, 0.2, 1.0]),
             batches=capacities.draw(Random(f"batches {seed} {soak}"), capacities.BATCHES),
             history_changes=Random(f"key history {seed} {soak}").choice([3, 20, KvConfig().history_changes]),
+            final_restart=True,
         )
         # A long run's log grows faster than it could be sent within small limits.
         limits = {} if soak else capacities.draw(Random(f"limits {seed}"), capacities.LIMITS)

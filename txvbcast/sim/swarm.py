@@ -280,7 +280,8 @@ class Swarm:
             self.bookings.buy_unopposed()
             self._check_idle()
         self._check_leaks()
-        self._check_restart()
+        if self.options.final_restart:
+            self._check_restart()
         self._check_progress()
         world.check()
         world.count_check("end of the run", is_skipped=False)
@@ -344,7 +345,9 @@ class Swarm:
         self._kv_clients.close()
         for node in world.alive:
             node.driver.replica.server.served_s = IDLE_TIMERS["core.queue.catchup.SERVED_S"]
-        until_s, held = world.clock.seconds() + RELEASE_S, self._leaks.find(world.alive)
+            world.count_check("leaks", node.has_custom_managers)
+        until_s = world.clock.seconds() + RELEASE_S
+        held = self._leaks.find(node for node in world.alive if not node.has_custom_managers)
         with shrunk(IDLE_TIMERS):
             while held:
                 if world.clock.seconds() >= until_s:
@@ -358,7 +361,6 @@ class Swarm:
         """Cut the power of all machines, and check that each node recovers its state."""
         world = self.world
         world.watchers.add(Recovery(world))
-        world.note("final restart")
         for restart in (world.crash, world.restart):
             for node_id in world.present:
                 restart(node_id)

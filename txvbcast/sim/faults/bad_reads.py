@@ -15,7 +15,8 @@ FAULT_EVERY_S: Final = 2.0
 class BadReads(Watcher):
     """A watcher that injects these faults. The disks stay intact, so that every node can still restart.
 
-    A witness is spared, and so is a node with a database: if it cannot take a snapshot, it stops for a repair.
+    A witness is spared, and so is a node with a database or a custom manager: if it cannot take a snapshot, it stops
+    for a repair.
     """
 
     def __init__(self, random: Random) -> None:
@@ -37,7 +38,7 @@ class BadReads(Watcher):
             return
         self.world.clock.post(self._random.expovariate(1 / FAULT_EVERY_S), self._inject)
         node = self._random.choice(list(self.world.serving.values()))
-        if not node.driver.resource_managers.databases.calls:
+        if not (node.driver.resource_managers.databases.calls or node.has_custom_managers):
             self.world.note(f"bad_read at node {node.node_id}")
             if self._random.random() < 0.5:
                 node.store.fails_next_read = True
