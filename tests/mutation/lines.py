@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 #: The subpackages of ``txvbcast`` that are mutated.
 PACKAGES: Final = ("core", "node", "kv", "sql")
-#: The module, added to the instrumented copy, whose ``reached`` set collects the path and line of each statement run.
-PROBE_MODULE: Final = "txvbcast._probes"
+#: The attribute of ``sys`` that collects the path and line of each statement run. Child processes do not have it.
+PROBES: Final = "mutation_probes"
 
 _NEW, _MOVED = "\x1b[32m+", "\x1b[34m+"
 _TYPING_DECORATORS: Final = ("final", "overload", "override")
@@ -111,14 +111,14 @@ def statement_line(source: str, line: int) -> int:
 
 
 def with_probes(source: str, path: str) -> str:
-    """Return a module in which each statement first adds its path and line to the set in :data:`PROBE_MODULE`."""
+    """Return a module in which each statement first adds its path and line to the set :data:`PROBES`."""
     tree = ast.parse(source)
     for node in list(ast.walk(tree)):
         for field in ("body", "orelse", "finalbody"):
             if isinstance(block := getattr(node, field, None), list):
                 setattr(node, field, [part for statement in block for part in _probed(statement, path)])
     first = next((index for index, statement in enumerate(tree.body) if not _must_lead(statement)), len(tree.body))
-    tree.body[first:first] = ast.parse(f"from {PROBE_MODULE} import reached as _reached").body
+    tree.body[first:first] = ast.parse(f"_reached = getattr(__import__('sys'), '{PROBES}', set())").body
     return ast.unparse(tree)
 
 

@@ -8,12 +8,11 @@ import sys
 from contextlib import redirect_stderr
 from pathlib import Path
 from textwrap import dedent
-from types import SimpleNamespace
 
 from twisted.trial import unittest
 
 from tests.mutation import __main__ as command
-from tests.mutation.lines import PROBE_MODULE, Mutant, draw, inert_spans, new_lines, statement_line, with_probes
+from tests.mutation.lines import PROBES, Mutant, draw, inert_spans, new_lines, statement_line, with_probes
 from tests.mutation.nearest import AT_IMPORT, Survey, candidate_modules, nearest_tests
 from tests.mutation.workspace import Workspace
 
@@ -90,8 +89,8 @@ class SourceTests(unittest.SynchronousTestCase):
 
     def test_probes_report_exactly_the_statements_that_ran(self) -> None:
         reached: set[str] = set()
-        sys.modules[PROBE_MODULE] = SimpleNamespace(reached=reached)
-        self.addCleanup(sys.modules.pop, PROBE_MODULE)
+        setattr(sys, PROBES, reached)
+        self.addCleanup(delattr, sys, PROBES)
         module = {"final": lambda kind: kind}
         exec(with_probes(self.SOURCE, "a.py"), module)
         self.assertEqual((module["__doc__"], reached), ("Docstring.", {"a.py:3", "a.py:4", "a.py:5", "a.py:7"}))

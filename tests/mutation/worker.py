@@ -5,6 +5,7 @@ It reads a request from the file in its first argument, and writes lines of JSON
 
 from __future__ import annotations
 
+import gc
 import importlib
 import json
 import os
@@ -22,8 +23,9 @@ from twisted.trial.runner import TestLoader, TrialSuite
 
 import txvbcast
 from tests import ROOT
-from tests.mutation.lines import PROBE_MODULE
+from tests.mutation.lines import PROBES
 from tests.mutation.nearest import AT_IMPORT
+from tests.runner.worker import YOUNG_OBJECTS
 from tests.tiers import is_marked
 
 #: A mutant may allocate without end. The tests need less than a quarter of this.
@@ -46,7 +48,8 @@ def _run(case: Any) -> TestResult:
 
 def survey(paths: list[str], modules: list[str]) -> Iterator[dict[str, Any]]:
     """Run test modules in the instrumented copy, and report what each passing test reached."""
-    probes = importlib.import_module(PROBE_MODULE).reached
+    probes: set[str] = set()
+    setattr(sys, PROBES, probes)
     for path in paths:
         importlib.import_module(path.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
     at_import = set(probes)
@@ -86,6 +89,7 @@ def run(tests: list[str]) -> Iterator[bool]:
 def main() -> None:
     assert Path(txvbcast.__file__).is_relative_to(ROOT), f"imported {txvbcast.__file__} instead of the copy in {ROOT}"
     resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY_MAX_BYTES, _MEMORY_MAX_BYTES))
+    gc.set_threshold(YOUNG_OBJECTS)
     request = json.loads(Path(sys.argv[1]).read_text())
     os.set_inheritable(int(sys.argv[2]), False)
     with open(int(sys.argv[2]), "w", buffering=1) as reports:

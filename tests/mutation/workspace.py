@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 
 import psutil
 
-from tests.mutation.lines import PACKAGES, PROBE_MODULE, with_probes
+from tests.mutation.lines import PACKAGES, with_probes
 from tests.mutation.nearest import Survey, candidate_modules, imports_of
 
 Outcome = Literal["killed", "hung", "survived"]
@@ -60,7 +60,6 @@ class Workspace:
             outdated.unlink()
         if missing := [name for name, file in files.items() if not file.exists()]:
             log(f"Running {len(missing)} test modules unmutated, to record which lines each test runs ...")
-            (self._copy / f"{PROBE_MODULE.replace('.', '/')}.py").write_text("reached = set()\n")
             probed = {path: with_probes(source, path) for path, source in self.sources.items()}
             with self._changed(probed), self._worker(paths=list(probed), modules=missing) as receive:
                 for name in missing:
