@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from tests.core.samples import E1_1, config, only, stored
+from tests.core.samples import E1_1, config, context, journal, only, stored
 from txvbcast.core.base.effects import Effect, Send
 from txvbcast.core.base.inputs import Identity, Input, PeerUp, Received, Restored, SnapshotChunkStored
+from txvbcast.core.queue.catchup import Transfer
+from txvbcast.core.queue.fetch_sources import SPENT_TIMEOUTS_MAX, FetchSources
 from txvbcast.core.replica import Replica
 from txvbcast.core.replication.follower import RETRY_S
 from txvbcast.wire.messages import (
@@ -87,3 +89,15 @@ class SourceTests(unittest.SynchronousTestCase):
         self.step(Received(1, FetchRefused(E1_1, E1_1, "this node's snapshot is corrupt")))
         self.replica.follower._fetch_missing()
         self.assertEqual(self.replica.follower.transfer.source, 2)
+
+
+class PatienceTests(unittest.SynchronousTestCase):
+    def test_silent_source_is_awaited_for_as_many_more_timeouts_as_its_snapshot_has_taken(self) -> None:
+        node = context(node_id=3)
+        timeout_s = node.config.heartbeat.timeout_s
+        for taken, awaited in ((0.1, 1), (2.1, 2), (2.9, 2), (7.5, 7), (1000, SPENT_TIMEOUTS_MAX)):
+            sources, transfer = FetchSources(node, journal(node)), Transfer(1, E1_1, E1_1, 0, 20, E1_1, is_tied=True)
+            sources.on_served(1, master=1, snapshot_s=taken * timeout_s)
+            for margin in (-0.01, 0.01):
+                transfer.silent_s = (1 + awaited + margin) * timeout_s
+                self.assertEqual(sources.is_awaited(transfer, timeout_s), margin < 0, (taken, margin))

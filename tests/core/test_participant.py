@@ -1,0 +1,22 @@
+"""Tests of when a node asks its resource managers for the votes that it has postponed."""
+
+from __future__ import annotations
+
+from twisted.trial import unittest
+
+from tests.core.samples import config, flight, only, stored
+from txvbcast.core.base.effects import Prepare
+from txvbcast.core.base.inputs import Restored
+from txvbcast.core.replica import Replica
+from txvbcast.wire.messages import Mode
+
+
+class PostponedVoteTests(unittest.SynchronousTestCase):
+    def test_absent_node_votes_on_its_own_flights_at_once_and_on_the_others_after_its_return(self) -> None:
+        replica = Replica(config(node_id=2), stored())
+        replica.step(0.0, Restored((), last=True))
+        for origin in (1, 2, 3):
+            self.assertTrue(replica.participant.on_propose(flight(origin=origin, mode=Mode.TWO_PHASE), voting=False))
+        for is_present, origins in ((False, [2]), (True, [1, 3])):
+            replica.participant.resume_voting(is_present)
+            self.assertEqual([each.flight.id.origin for each in only(Prepare, replica.context.take_effects())], origins)
