@@ -26,6 +26,16 @@ class Table(SqlCase):
         await self.assert_fails(self.start(database, replicating(*tables)), *parts)
         self.assertRaises(self.server.error, database.query, "SELECT 1 FROM txvbcast_position")
 
+    async def test_dump_layout_changes_exactly_if_the_columns_do(self):
+        database, layouts = self.seats(), []
+        for change in ("SELECT 1", "SELECT 1", "ALTER TABLE seats ADD COLUMN price INT"):
+            database.query(change)
+            manager = await self.start(database)
+            layouts.append(manager.dump_layout)
+            await manager.stop()
+        self.assertEqual(layouts[0], layouts[1])
+        self.assertNotEqual(layouts[1], layouts[2])
+
     async def test_missing_table_and_view_are_rejected(self):
         await self.assert_rejected([], "'t' does not exist")
         await self.assert_rejected([], "'SEATS' does not exist", tables=["SEATS"])
@@ -100,6 +110,12 @@ class Owner(SqlCase):
         message = await self.assert_fails(self.start(database, cluster_id="c1/2"), "force-quorum")
         database.query(re.search("UPDATE [^;]*", message)[0])
         self.assertEqual((await self.start(database, cluster_id="c1/2")).applied_seq, 9)
+
+    async def test_only_the_same_node_of_the_same_cluster_is_taken_for_a_survivor(self):
+        await (await self.start(database := self.seats(), node_id=2, cluster_id="c1")).stop()
+        for node_id, cluster_id in ((2, "c0/2"), (2, "c2/2"), (1, "c1/2"), (3, "c1/2")):
+            start = self.start(database, node_id=node_id, cluster_id=cluster_id)
+            self.assertNotIn("force-quorum", await self.assert_fails(start, "belongs to node 2 of cluster c1"))
 
     async def test_position_in_a_later_format_is_rejected(self):
         await (await self.start(database := self.seats())).stop()
