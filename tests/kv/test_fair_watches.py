@@ -158,6 +158,13 @@ class WriterTests(FairCase):
         for sink in crowd:
             self.assertEqual(sink.revisions, [*range(2, 1 + len(sink.revisions)), GAP])
 
+    def test_payment_at_once_is_proportional_to_the_events_of_the_write(self) -> None:
+        events = 5
+        for _ in range(CROWD):
+            self.watch(BUSY).on_compacted = lambda oldest: None
+        most = self.write_remotely(events, bytes(len(VALUE) // events))
+        self.assertLessEqual(most, 10 + 2 + events * watches.HURRY_WORK / (watches.EVENTS_PER_TURN // 10))
+
     def test_payments_at_once_have_a_limit_per_reactor_turn(self) -> None:
         self.patch(watches, "HURRY_WORK_MAX", watches.EVENTS_PER_TURN)
         for _ in range(CROWD):
