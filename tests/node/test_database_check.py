@@ -145,3 +145,15 @@ class SlowReadTests(unittest.SynchronousTestCase):
     def test_own_write_that_a_manager_would_skip_is_not_acknowledged(self) -> None:
         self.view.dispatched = 9
         self.assertRaises(ForeignDatabase, self.check.screen, [effects.ReplyCommitted((), (), flight(1).id, 9)])
+
+    def test_bootstrap_refuses_a_database_exactly_from_its_commit_on(self) -> None:
+        """Until then, this node may still join an existing cluster, whose log the database may match."""
+        for log_epoch, committed, is_refused in ((7, 3, False), (7, 4, True), (7, 5, True), (8, 4, False)):
+            self.setUp()
+            vars(self.view).update(is_bootstrapping=True, log_epoch=7, tail=4, committed=0)
+            self.check.screen([])
+            vars(self.view).update(is_bootstrapping=False, log_epoch=log_epoch, committed=committed)
+            if is_refused:
+                self.assertRaises(ForeignDatabase, self.check.screen, [])
+            else:
+                self.assertEqual((self.check.screen([]), self.check.is_pending), ([], True))

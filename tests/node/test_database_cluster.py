@@ -312,6 +312,17 @@ class OutageTests(DatabaseCase):
         self.until(lambda: self.driver(3).view.is_normal)
         self.assertEqual(len(self.databases[3].rows), 40)
 
+    def test_lag_makes_no_absence_on_a_node_that_has_caught_up_since_its_own_return(self) -> None:
+        """Other events, such as the return of another member, must not make it count as returning."""
+        self.databases[3].held.add("commit")
+        self.write(1, 3, Mode.BROADCAST)
+        for kind, node_id in (("node_normal", 2), ("node_inactive", 2), ("master_changed", 3)):
+            self.driver(3).events.add({"kind": kind, "node_id": node_id, "reason": ""}, 0.0)
+        self.world.run(3.0)
+        self.assertTrue(self.driver(3).view.is_normal)
+        self.databases[3].release()
+        self.settle()
+
     def test_restarted_node_whose_database_lags_does_not_hold_up_votes(self) -> None:
         self.world.crash(3)
         self.write(1, 5, Mode.BROADCAST)

@@ -10,6 +10,7 @@ from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.base.inputs import SnapshotRetained
 from txvbcast.core.replication.compaction import OVERDUE_TIMES
+from txvbcast.errors import CorruptStore
 from txvbcast.node.snapshots.snapshot_monitor import POLL_INTERVAL_S
 from txvbcast.runtime.steps import finish
 from txvbcast.wire.kv import put_payload
@@ -39,6 +40,13 @@ class SpacingTests(SnapshotCase):
         self.assertFalse(self.take(3))
         self.clock.advance(2)
         self.assertTrue(self.take(4))
+
+    def test_corrupt_snapshot_is_replaced_without_waiting(self):
+        self.take(1, capture_s=2)
+        self.assertFalse(self.take(2))
+        (checksums,) = self.node.snapshotter._storage.latest.checksums.values()
+        checksums.corruption = CorruptStore("a block is corrupt")
+        self.assertTrue(self.take(3))
 
     def test_request_that_was_overdue_before_the_latest_snapshot_ends_no_wait(self):
         self.take(1, capture_s=2)
