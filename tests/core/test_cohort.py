@@ -113,3 +113,16 @@ class VoteTests(CohortCase):
             self.participant.release_fenced()
         for kept, limit in (self.attempts.ended, ENDED_MAX), (self.participant.abandoned_votes.pending, FLIGHTS_MAX):
             self.assertEqual([fid.number for fid in kept], list(range(301 - limit, 301)))
+
+
+class EndedFlightTests(CohortCase):
+    def test_each_coordinator_keeps_its_own_newest_flights_up_to_the_limit(self):
+        numbers = range(1, ENDED_MAX + 3)
+        for origins in (1, 3), (3, 1):
+            self.start()
+            for origin in origins:
+                for number in numbers:
+                    labels = (Label(1, "kv", "session", number),)
+                    self.attempts.on_ended(flight(number, origin, mode=Mode.TWO_PHASE, labels=labels))
+            kept = {(fid.origin, fid.number) for fid in self.attempts.ended}
+            self.assertEqual(kept, {(origin, number) for origin in origins for number in numbers[-ENDED_MAX:]})

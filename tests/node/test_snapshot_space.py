@@ -17,6 +17,7 @@ from txvbcast.kv import history
 from txvbcast.node.formats import row_sample
 from txvbcast.node.formats.snapshot_format import FRAME_ROWS, PACKED_FRAMES, Unpacker, pack_rows
 from txvbcast.node.snapshots import early_snapshots, snapshot_merge, snapshot_transfer
+from txvbcast.node.snapshots.free_space import RESERVE_TIMES, FreeSpace
 from txvbcast.runtime.steps import finish
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, encode_command
@@ -382,3 +383,10 @@ class PostponementTests(SpaceCase):
         self.poll(early_snapshots.RETRY_POLLS)
         self.assertEqual((self.postponed(), self.used() < DATA / 10), (None, True))
         self.assert_restorable()
+
+
+class ReserveTests(SnapshotCase):
+    def test_merge_leaves_a_reserve_in_proportion_to_its_size_up_to_the_usual_one(self):
+        space = FreeSpace(free=0, reserve=1000 * RESERVE_TIMES)
+        reserves = [space.for_merge(size).reserve for size in (0, 10, 999, 5000)]
+        self.assertEqual(reserves, [0, 10 * RESERVE_TIMES, 999 * RESERVE_TIMES, space.reserve])

@@ -249,6 +249,13 @@ class Dump(DumpCase):
         self.assert_logged("skipping table 'a'")
         self.assert_logged("keeping the rows of table 'b'")
 
+    async def test_tables_on_both_sides_of_one_that_the_dump_lacks_are_restored(self):
+        schema = [f"CREATE TABLE {name} (n INT)" for name in "abc"]
+        source, target = self.seats(*schema, *(f"INSERT INTO {name} VALUES (1)" for name in "abc")), self.seats(*schema)
+        first, second = await self.start(source, replicating("a", "c")), await self.start(target, replicating(*"abc"))
+        await second.restore(await first.snapshot(), 5)
+        self.assertEqual([target.query(f"SELECT n FROM {name}") for name in "abc"], [[(1,)], [], [(1,)]])
+
     async def test_failed_or_cancelled_restore_changes_nothing(self):
         first = await self.start(self.seats(many_seats(self.dialect, 30_000)))
         await first.commit(self.tx(b"a1 ann", seq=8))
