@@ -101,7 +101,8 @@ def draw(mutants: Iterable[Mutant], size: int, seed: int, excluded: Iterable[Mut
 
 
 def _first_line(statement: ast.stmt) -> int:
-    return min(node.lineno for node in [statement, *getattr(statement, "decorator_list", ())])
+    decorators: list[ast.expr] = getattr(statement, "decorator_list", [])
+    return decorators[0].lineno if decorators else statement.lineno
 
 
 def statement_line(source: str, line: int) -> int:
