@@ -5,6 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, context, journal, only, stored
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import Effect, Send
 from txvbcast.core.base.inputs import Identity, Input, PeerUp, Received, Restored, SnapshotChunkStored
 from txvbcast.core.queue.catchup import Transfer
@@ -62,6 +63,13 @@ class SourceTests(unittest.SynchronousTestCase):
             self.replica.follower.on_arriving(peer, kind)
             members += self.tick(self.replica.context.now_s + 0.05)
         return members
+
+    def test_snapshot_of_entries_that_the_log_has_is_not_received(self) -> None:
+        transfer = Transfer(source=1, epoch=E1_1, log_epoch=E1_1, match=15, last=20, adopting=0)
+        chunk, node = SnapshotChunk(E1_1, E1_1, "of 1", 15, E1_1, 1, 0, b"x"), self.replica
+        self.assertTrue(transfer.on_chunk(node.context, node.journal, 1, chunk))
+        self.assertEqual((transfer.next_seq, transfer.name, node.context.take_effects()), (16, "", []))
+        self.assertIn(CoverageProbe.SNAPSHOT_NOT_NEEDED, node.context.reached)
 
     def test_fetch_is_overdue_only_once_its_response_has_stopped_arriving(self) -> None:
         self.assertEqual(self.wait(60, kind=Entries), [])

@@ -57,20 +57,20 @@ PROFILES = {
 #: Probes that random options hit too rarely, each with a profile that hits it about once in a few dozen runs.
 RARE = {
     CoverageProbe.MASTER_GRANTS_CLAIM: "moves",
-    CoverageProbe.GRANTER_MOVED_ON: "contests",
-    CoverageProbe.SNAPSHOT_NOT_NEEDED: "snapshots",
     CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK: "losses",
     CoverageProbe.EARLIER_RUNS_LACKING: "epochs",
     CoverageProbe.HANDOVER_CANCELLED_TOO_LATE: "haste",
 }
-#: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams``, ``test_standing`` or
-#: ``test_flight_machines`` reaches them.
+#: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams``, ``test_standing``,
+#: ``test_snapshot_sources`` or ``test_flight_machines`` reaches them.
 SCRIPTED = (
     CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED,
     CoverageProbe.APPLIED_WHILE_PREPARING,  # from feature level 15 on, a flight waits for every member that votes
     CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME,
     CoverageProbe.SNAPSHOT_CHUNK_IGNORED,
     CoverageProbe.CLAIMED_AGAIN_FROM_ANOTHER_START,
+    CoverageProbe.GRANTER_MOVED_ON,
+    CoverageProbe.SNAPSHOT_NOT_NEEDED,
 )
 #: Number of runs after which a search saves its progress and checks which probes are still missing.
 BATCH = 12 * (os.cpu_count() or 1)

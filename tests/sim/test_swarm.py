@@ -27,7 +27,7 @@ from txvbcast.sim.faults.injection import FAULTS
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.reports.coverage import CoverageReport
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, MemberChange, Refuse
+from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, FetchRefused, MemberChange, Refuse
 
 #: Numbers of seeds and soak runs in the thorough tier.
 SEEDS, SOAKS = 1100, 30
@@ -112,6 +112,23 @@ class SwarmTests(unittest.SynchronousTestCase):
         replica.step(now_s, PeerUp(2, restarted))
         self.assertTrue(is_refused())
         self.assertIn(CoverageProbe.CLAIMED_AGAIN_FROM_ANOTHER_START, replica.context.reached)
+
+    def test_candidate_whose_fetch_is_rejected_claims_again(self) -> None:
+        world = World(1, 3)
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        world.crash(2)
+        world.submit(1, b"k=missed")
+        world.run(1)
+        world.crash(1)
+        world.restart(2)
+        candidate = world.nodes[2].driver
+        core = candidate.replica.mastership.core
+        world.run_until(lambda: bool(core.candidacy and core.candidacy.transfer), 5.0, "node 2 fetches", 0.0001)
+        transfer = core.candidacy.transfer
+        candidate.received(3, FetchRefused(transfer.epoch, transfer.log_epoch, "it has promised a later epoch"))
+        world.run_until(lambda: world.master() == 2 and candidate.view.has_quorum, 5.0, "node 2 is master")
+        self.assertGreater(candidate.view.promised, transfer.epoch)
+        self.assertIn(CoverageProbe.GRANTER_MOVED_ON, candidate.replica.context.reached)
 
     def test_fixed_seeds_violate_no_invariant(self) -> None:
         results = run(FIXED_SEEDS).results
