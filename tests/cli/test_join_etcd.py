@@ -20,7 +20,9 @@ from tests.cluster.embedded import until
 from tests.cluster.running import LONG_TIMEOUT_S
 from tests.cluster.test_etcd_access import Client, call
 from tests.net.samples import free_port
+from tests.patience import WAIT_S
 from tests.tiers import extended
+from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.dbfile import buckets
@@ -110,6 +112,7 @@ class PolicyCase(JoinCase):
     timeout = 180
 
     async def create(self, name: str) -> None:
+        self.patch(http_client, "GRACE_S", WAIT_S)  # hashing a password takes seconds on a busy machine
         await self.restore(name, self.snapshot(has_auth=True), "--from-etcd", self.file, "--keep-access")
 
     def snapshot(self, has_auth: bool) -> Path:
