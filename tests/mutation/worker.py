@@ -1,6 +1,6 @@
 """The child process that runs tests in the temporary copy, with the project's interpreter.
 
-It reads a request from the file in its first argument, and writes lines of JSON to the descriptor in its second.
+It reads a request from the file in its first argument, and writes JSON lines to the descriptor in its second.
 """
 
 from __future__ import annotations

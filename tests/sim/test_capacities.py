@@ -101,7 +101,7 @@ EXEMPT = {
         node.managers.manager_calls INTERNAL_CALLS_MAX
         node.managers.manager_snapshots UNSAVED_TRANSACTIONS_MAX
     """,
-    "It limits a report or a text, on which no check depends.": """
+    "It limits a report or a string, on which no check depends.": """
         core.absences.absence_stats PAIRS_MAX
         kv.lessor KEYS_NAMED
         node.absence.absence_records ABSENCES_KEPT PAUSES_KEPT

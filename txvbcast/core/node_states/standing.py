@@ -307,7 +307,7 @@ class Peer:
         core, key = self.core, (entry.incarnation, entry.change_id)
         core.seq = seq
         if core.overlapping and entry.standing is not Standing.INACTIVE and key < core.absence:
-            # The member may never hear of the later announcements, and then no further entry ends the earlier ones.
+            # The member may never receive the later announcements, and then no further entry ends the earlier ones.
             core.overlapping = {name: each for name, each in core.overlapping.items() if name[0] > key}
             core.combine()
         if key < core.absence and core.deadline_s is not None:
