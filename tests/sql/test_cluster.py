@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from twisted.internet.defer import DeferredList, gatherResults
+from twisted.internet.threads import deferToThread
 
 from tests.cluster.running import set_long_heartbeat_timeout
 from tests.polling import until
@@ -67,7 +68,8 @@ class Cluster(SqlCase):
         await self.form([self.seats(PRICE), self.seats(PRICE), self.seats()], Statements)
         committed = await self.send(1, statements("INSERT INTO seats (seat, owner, price) VALUES ('a1', 'ann', 3)"))
         self.assertEqual(committed.result, b"ok:")
-        self.databases[2].query(PRICE)
+        # The statement can wait for the node's first dump, which needs the reactor.
+        await deferToThread(self.databases[2].query, PRICE)
         await self.assert_converges(1)
 
     async def test_doctor_and_corruption_check_report_founders_with_different_rows(self):
