@@ -11,6 +11,11 @@ from typing import Final
 WAIT_S: Final = 300.0
 
 
+def is_hung(stalled_s: float) -> bool:
+    """Return whether a job hangs if it has finished no test for this long, not counting its CPU waits."""
+    return stalled_s > 3 * WAIT_S
+
+
 def cores() -> int:
     """Return the number of CPUs on which this process may run."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

@@ -73,7 +73,8 @@ def run(arguments: argparse.Namespace, scratch: Path, results: list[Result]) -> 
 
     :param results: receives the results, even if the run is interrupted.
     """
-    jobs = plan(arguments.names or all_modules(ROOT), selected_tiers(arguments))
+    tiers = selected_tiers(arguments)
+    jobs = plan(arguments.names or all_modules(ROOT), tiers)
     if not jobs:
         results.append(Result("selection", "failed", "No test matches the arguments.", "scripts/test --help"))
         return []
@@ -83,7 +84,7 @@ def run(arguments: argparse.Namespace, scratch: Path, results: list[Result]) -> 
     shares_imports = len(jobs) >= SHARING_JOBS_MIN and not arguments.thorough
     # In a group of its own, the server outlives a signal to this group, so the jobs can still be stopped cleanly.
     server = ForkServer.start(JOB_MODULES if shares_imports else (), process_group=0)
-    scheduler = Scheduler(tasks, scratch, arguments.jobs, durations.load(), server)
+    scheduler = Scheduler(tasks, scratch, arguments.jobs, durations.load(), server, Tier.THOROUGH not in tiers)
     try:
         scheduler.run()
     finally:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.patience import cores
+from tests.patience import cores, is_hung
 from tests.runner.durations import Times
 from tests.runner.forking import ForkServer
 from tests.runner.plan import Priority
@@ -42,14 +42,21 @@ class Scheduler:
     :param scratch: a directory for the tasks' output.
     :param slots: the maximum number of tasks of normal priority that run at once. Fewer run if they need much CPU time.
     :param recorded: the times of an earlier run, by task name.
+    :param aborts_hung: whether to abort a task that hangs. Trial's timeout cannot end a test that blocks the reactor.
     :ivar results: the results of each finished task, and those that an interrupted task had by then.
     :ivar times: the times of the finished tasks.
     """
 
     def __init__(
-        self, tasks: Sequence[Task], scratch: Path, slots: int, recorded: Mapping[str, Times], server: ForkServer
+        self,
+        tasks: Sequence[Task],
+        scratch: Path,
+        slots: int,
+        recorded: Mapping[str, Times],
+        server: ForkServer,
+        aborts_hung: bool,
     ) -> None:
-        self._server = server
+        self._server, self._aborts_hung = server, aborts_hung
         self._slots = {Priority.EXCLUSIVE: 1, Priority.SENSITIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
         self._recorded = recorded
         self._waiting = sorted(tasks, key=self._length_s, reverse=True)
@@ -71,11 +78,8 @@ class Scheduler:
                 time.sleep(_POLL_INTERVAL_S)
                 for task in [task for task, process in self._running.items() if process.has_exited()]:
                     self._finish(task)
-                if self._lowest_niceness and self._is_starved():
-                    self._print("other programs keep the CPUs busy; restarting the cpu-bound jobs at normal priority")
-                    self._lowest_niceness = 0
-                    self._waiting[:0] = self._running
-                    self._stop()
+                if (period_s := time.monotonic() - self._sampled_s) >= _STARVED_AFTER_S:
+                    self._check_period(period_s)
                 if time.monotonic() - self._printed_s > _SILENCE_S:
                     self._print("running " + ", ".join(task.name for task in self._running))
         finally:
@@ -83,13 +87,22 @@ class Scheduler:
             self.results.update({task: task.results_so_far() for task in self._running})
             self._stop()
 
-    def _is_starved(self) -> bool:
-        """Return whether only CPU-bound tasks are left, and none of them has had enough CPU in the last period."""
-        period_s = time.monotonic() - self._sampled_s
-        if period_s < _STARVED_AFTER_S:
-            return False
+    def _check_period(self, period_s: float) -> None:
+        """Abort the tasks that hang, and restart those that are starved."""
         self._sampled_s += period_s
         waits_s = [process.waits.since_last_s() for process in self._running.values()]
+        for (task, process), wait_s in zip(self._running.items(), waits_s, strict=True):
+            if self._aborts_hung and is_hung(process.add_stall(task.progress(), period_s - wait_s)):
+                self._print(f"{task.name} hangs; aborting it")
+                process.abort()
+        if self._lowest_niceness and self._is_starved(waits_s, period_s):
+            self._print("other programs keep the CPUs busy; restarting the cpu-bound jobs at normal priority")
+            self._lowest_niceness = 0
+            self._waiting[:0] = self._running
+            self._stop()
+
+    def _is_starved(self, waits_s: Sequence[float], period_s: float) -> bool:
+        """Return whether only CPU-bound tasks are left, and none of them has had enough CPU in the last period."""
         was_alone = self._is_alone
         self._is_alone = all(task.priority is Priority.CPU_BOUND for task in (*self._waiting, *self._running))
         return was_alone and min(waits_s, default=0.0) > _STARVED_SHARE * period_s

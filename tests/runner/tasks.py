@@ -7,6 +7,7 @@ import json
 import os
 import shlex
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -20,8 +21,10 @@ from tests.child_timeouts import CpuWaits
 from tests.runner.forking import ForkedProcess, ForkServer
 from tests.runner.plan import Job, Priority
 
-#: The number of output lines that are shown for a process that failed.
-_TAIL_LINES: Final = 60
+#: The number of output lines that are shown for a process that failed. A stack from faulthandler has up to 100.
+_TAIL_LINES: Final = 120
+#: How long an aborted process may take to print its stacks.
+_ABORT_S: Final = 60.0
 
 
 @attrs.frozen
@@ -48,6 +51,8 @@ class Process:
     output: Path
     began_s: float = attrs.field(factory=time.monotonic)
     waits: CpuWaits = attrs.Factory(lambda self: CpuWaits(self.child.pid), takes_self=True)
+    _progress: int = attrs.field(default=0, init=False)
+    _stalled_s: float = attrs.field(default=0.0, init=False)
 
     @classmethod
     def start(cls, server: ForkServer, command: Sequence[str], niceness: int, output: Path) -> Process:
@@ -55,6 +60,19 @@ class Process:
 
     def has_exited(self) -> bool:
         return self.child.poll() is not None
+
+    def add_stall(self, progress: int, period_s: float) -> float:
+        """Count a period unless ``progress`` has changed in it, and return the time since the last change."""
+        self._stalled_s = self._stalled_s + period_s if progress == self._progress else 0.0
+        self._progress = progress
+        return self._stalled_s
+
+    def abort(self) -> None:
+        """End the process so that a worker prints its stacks, and then kill its children."""
+        self.child.send_signal(signal.SIGABRT)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.child.wait(_ABORT_S)
+        self.signal_group(signal.SIGKILL)
 
     def signal_group(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):

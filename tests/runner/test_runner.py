@@ -179,6 +179,23 @@ class RunnerTests(unittest.TestCase):
         self.assertIn("\n  scripts/test tests.test_crash.T.test_b\n", output)
 
     @extended
+    def test_job_that_blocks_its_reactor_fails_with_its_stack(self) -> None:
+        with (self.root / "tests" / "patience.py").open("a") as patience:
+            patience.write("def is_hung(stalled_s): return stalled_s > 0 and Path('blocks').exists()\n")
+        source = f"""
+            def wait_for_a_lock():
+                (ROOT / "blocks").touch()
+                time.sleep({WAIT_S})
+
+            class T(unittest.TestCase):
+                def test_hangs(self): wait_for_a_lock()
+            """
+        self.add_module("test_hang", source)
+        output = self.expect("0 passed, 1 failed", 1, "--ci")
+        self.assertIn("in wait_for_a_lock", output)
+        self.assertIn("\n  scripts/test tests.test_hang.T.test_hangs\n", output)
+
+    @extended
     def test_module_that_cannot_be_imported_fails_in_both_tiers(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.add_module("test_broken", "import no_such_module")

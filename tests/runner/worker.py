@@ -6,6 +6,7 @@ temporary directory.
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import json
 import os
@@ -86,6 +87,7 @@ def _traceback(error: Any) -> str:
 
 
 def main(tests_path: str, results_path: str, directory: str) -> int:
+    faulthandler.enable()  # the runner aborts a job that hangs
     wanted = {name: set(ids) for name, ids in json.loads(Path(tests_path).read_text()).items()}
     gc.disable()  # modules are never garbage, so no collection needs to visit them
     suite = TestSuite([test for name, ids in wanted.items() for test in load(name) if test.id() in ids])
