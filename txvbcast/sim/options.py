@@ -197,12 +197,37 @@ class Options:
 
         :param may_book: whether this may be a booking run, which has its own resource managers.
         """
+        options = cls._draw_common(seed, soak)
+        # A long run's log grows faster than it could be sent within small limits.
+        limits = {} if soak else capacities.draw(Random(f"limits {seed}"), capacities.LIMITS)
+        turn, slot = divmod(seed, len(ROTATION))
+        match kind := "passing" if soak else ROTATION[slot]:
+            case "bookings" if may_book:
+                return attrs.evolve(options._draw_bookings(Random(f"booking mode {seed}")), limits=limits)
+            case "lossy":
+                return options.with_lossy_disks()
+            case "confirmed":
+                return options.with_confirmed_absences()
+            case "evacuations":
+                return options.with_evacuations()
+            case "lasting" | "reverts" | "member reverts":
+                return options._draw_lasting(Random(f"lasting faults {seed}"), kind)
+            case "platforms":
+                return options.with_platform_operations(rolls_back=Random(f"platforms {seed}").random() < 0.2)
+            case "starved":
+                group = SITUATIONS[ROTATION[:slot].count(kind) % len(SITUATIONS)]
+                size = Random(f"starved masters {seed}").choice([3, 3, 4, 5])
+                return options.with_starved_master(group[turn % len(group)], size)
+        return attrs.evolve(options, limits=limits)._draw_passing(seed, soak)
+
+    @classmethod
+    def _draw_common(cls, seed: int, soak: bool) -> Options:
         random = Random(f"options {seed} {soak}")
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
         most = min((rate for least, rate in RATE_MAX.items() if nodes >= least), default=100.0)
         kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT, CONFIRMED_FAULT, EVACUATION_FAULT, *LINK_FAULTS})
-        options = cls(
+        return cls(
             nodes=nodes,
             seconds=random.uniform(1500.0, 2500.0) if soak else random.choice([8.0, 15.0, 15.0, 40.0]),
             preset=random.choice(["lan", "lan", "lan", "lan", "test", "wan"]),
@@ -244,33 +269,15 @@ class Options:
             history_changes=Random(f"key history {seed} {soak}").choice([3, 20, KvConfig().history_changes]),
             final_restart=True,
         )
-        # A long run's log grows faster than it could be sent within small limits.
-        limits = {} if soak else capacities.draw(Random(f"limits {seed}"), capacities.LIMITS)
-        turn, slot = divmod(seed, len(ROTATION))
-        match kind := "passing" if soak else ROTATION[slot]:
-            case "bookings" if may_book:
-                return attrs.evolve(options._draw_bookings(Random(f"booking mode {seed}")), limits=limits)
-            case "lossy":
-                return options.with_lossy_disks()
-            case "confirmed":
-                return options.with_confirmed_absences()
-            case "evacuations":
-                return options.with_evacuations()
-            case "lasting" | "reverts" | "member reverts":
-                return options._draw_lasting(Random(f"lasting faults {seed}"), kind)
-            case "platforms":
-                return options.with_platform_operations(rolls_back=Random(f"platforms {seed}").random() < 0.2)
-            case "starved":
-                group = SITUATIONS[ROTATION[:slot].count(kind) % len(SITUATIONS)]
-                size = Random(f"starved masters {seed}").choice([3, 3, 4, 5])
-                return options.with_starved_master(group[turn % len(group)], size)
-        options = options._draw_slow_managers(Random(f"slow managers {seed} {soak}"))
+
+    def _draw_passing(self, seed: int, soak: bool) -> Options:
+        options = self._draw_slow_managers(Random(f"slow managers {seed} {soak}"))
         full_disks = Random(f"full disks {seed} {soak}").random() < FULL_DISKS_SHARE
         operators = Random(f"operators' commands {seed} {soak}").random() < OPERATORS_SHARE
         bad_reads = Random(f"bad reads {seed} {soak}").random() < BAD_READS_SHARE
-        options = attrs.evolve(options, limits=limits, full_disks=full_disks, bad_reads=bad_reads, operators=operators)
+        options = attrs.evolve(options, full_disks=full_disks, bad_reads=bad_reads, operators=operators)
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
-            options = options.with_scarcity(Scarcity.draw(scarce, nodes))
+            options = options.with_scarcity(Scarcity.draw(scarce, self.nodes))
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
             return attrs.evolve(options, faults=(*options.faults, *links.sample(LINK_FAULTS, links.randint(1, 3))))
         return options
