@@ -16,7 +16,9 @@ from twisted.trial import unittest
 from tests.cluster import dashboard_screenshot
 from tests.cluster.browser import chromium
 from tests.cluster.running import ClusterCase
+from tests.patience import WAIT_S
 from tests.tiers import extended, thorough
+from txvbcast.admin_client import http_client
 from txvbcast.cli.main import root
 
 NAME = "<script>document.title='harm'</script>"
@@ -135,6 +137,7 @@ class TlsClusterTests(DashboardCase):
     """A cluster with TLS and users."""
 
     def vbcast(self, *words: str) -> None:
+        self.patch(http_client, "GRACE_S", WAIT_S)  # hashing a password takes seconds on a busy machine
         where = self.cluster[1].api.url.removeprefix("https://")
         result = CliRunner().invoke(root, ["--node", where, *words], input=f"{PASSWORD}\n")
         self.assertEqual(result.exit_code, 0, result.output)

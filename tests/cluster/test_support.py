@@ -17,7 +17,9 @@ from tests import ROOT
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import LONG_TIMEOUT_S, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import code, rows
+from tests.patience import WAIT_S
 from tests.tiers import extended
+from txvbcast.admin_client import http_client
 from txvbcast.cli.main import root
 from txvbcast.security.cert_dir import CertDirectory
 
@@ -43,6 +45,7 @@ class SupportTests(unittest.TestCase):
     timeout = 120
 
     def setUp(self) -> None:
+        self.patch(http_client, "GRACE_S", WAIT_S)  # hashing a password takes seconds on a busy machine
         self.enterContext(mock.patch.dict(os.environ))  # vbcast stores --cert in the environment
         self.cluster = ForkedCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(self.cluster.stop)

@@ -13,7 +13,9 @@ from unittest import mock
 from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
+from tests.patience import WAIT_S
 from tests.tiers import extended
+from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.main import root
@@ -21,11 +23,21 @@ from txvbcast.client import Credentials
 from txvbcast.deploy.init_files import CERTS
 
 PASSWORD = "correct horse"
+PATIENT_VBCAST = f"""
+from txvbcast.admin_client import http_client
+http_client.GRACE_S = {WAIT_S}
+from txvbcast.cli.main import main
+main()
+"""
 
 
 @extended
 class UsersTests(ClusterCase):
     has_other_clients = True
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.patch(http_client, "GRACE_S", WAIT_S)  # hashing a password takes seconds on a busy machine
 
     def address(self, node_id: int) -> str:
         """Return the ``--node`` address with which local commands have full access to a node."""
@@ -42,7 +54,7 @@ class UsersTests(ClusterCase):
         words = ["vbcast", "--node", self.address(1), "user", "password", name]
         child, terminal = pty.fork()
         if not child:
-            os.execv(sys.executable, [sys.executable, "-c", "from txvbcast.cli.main import main; main()", *words[1:]])
+            os.execv(sys.executable, [sys.executable, "-c", PATIENT_VBCAST, *words[1:]])
         self.addCleanup(os.close, terminal)
         output = b""
         with contextlib.suppress(OSError):  # Linux reports the end of a terminal's output as an error
