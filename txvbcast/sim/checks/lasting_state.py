@@ -30,7 +30,8 @@ _REASONS: Final = {
     """,
     "A witness keeps asking for a snapshot until a member has compacted its log.": "WitnessSnapshots.is_wanted",
     "It is a setting, or belongs to the simulator.": """
-        FetchServer.served_s KeyValueManager._buyers KeyValueManager.on_compacted Policy
+        FetchServer.served_s KeyValueManager._buyers KeyValueManager.on_compacted Policy Witness._managers
+        Witness.held_at_start
     """,
     "It belongs to the current term, or to the leases that clients keep alive.": """
         DeadlineQueue Deadlines FetchSources.was_master Follower.founding LeaseTerm._renewed Lessor._state
