@@ -110,7 +110,7 @@ class ReplacementTests(MembersCase):
             with load_on(cluster, staying, 100.0) as clients:
                 clients.wait_committed(20)
                 new = self.join(cluster, staying[0].node_id)
-                cluster.wait("the new node is normal", lambda: common_master(cluster.nodes.values()) is not None)
+                wait_for_lowest_master(cluster)  # a node rejects a removal during the handback
                 self.remove(cluster, old if old == 2 else staying[1].node_id, old)
                 clients.wait_committed(20)
             self.assertEqual([str(each) for each in clients.failed()], [])
