@@ -7,6 +7,7 @@ import threading
 from contextlib import ExitStack
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.threads import deferToThread
 
 from tests.patience import WAIT_S
 from tests.polling import until
@@ -332,7 +333,8 @@ class Server(OutageCase):
         await until(inside.is_set)
         relay.vanish()
         await self.assert_recovers(await self.start(database))
-        database.query("ALTER TABLE seats ADD COLUMN price INT")  # the former view would block this
+        # The former view would block this.
+        await deferToThread(database.query, "ALTER TABLE seats ADD COLUMN price INT")
         run(other, "COMMIT")
         self.assertEqual((database.query("SELECT n FROM other"), neighbour.context.outages), ([(1,)], []))
         stopping = begin(former.stop())
