@@ -60,7 +60,7 @@ class CpuWaits:
 
     def since_last_s(self) -> float:
         """Return the longest time that one of the processes has waited since the last call."""
-        before, self._before = self._before, {member: _waited_s(member) for member in _family(self._pid)}
+        before, self._before = self._before, {member: _waited_s(member) for member in family(self._pid)}
         return max(max(waited_s - before.get(member, 0.0), 0.0) for member, waited_s in self._before.items())
 
 
@@ -71,13 +71,14 @@ def _watch(pid: int, seconds: float, over: threading.Event) -> None:
         if over.wait(POLL_INTERVAL_S):
             return
         end_s += waits.since_last_s()
-    for member in _family(pid):
+    for member in family(pid):
         with contextlib.suppress(ProcessLookupError):
             os.kill(member, signal.SIGKILL)
 
 
-def _family(pid: int) -> list[int]:
-    return [pid, *(member for child in _numbers(pid, "children") for member in _family(child))]
+def family(pid: int) -> list[int]:
+    """Return a process and its descendants."""
+    return [pid, *(member for child in _numbers(pid, "children") for member in family(child))]
 
 
 def _waited_s(pid: int) -> float:

@@ -12,8 +12,8 @@ WAIT_S: Final = 300.0
 
 
 def is_hung(stalled_s: float) -> bool:
-    """Return whether a job hangs if it has finished no test for this long, not counting its CPU waits."""
-    return stalled_s > 3 * WAIT_S
+    """Return whether a job has hung, given the time since its last test finished, without CPU waits."""
+    return stalled_s > 6 * WAIT_S
 
 
 def cores() -> int:

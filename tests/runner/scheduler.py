@@ -25,9 +25,11 @@ _CLEANUP_S: Final = 5.0
 _LOAD_MAX: Final = 1.1
 #: The number of cores that a task is assumed to keep busy if it has no recorded times.
 _ASSUMED_CORES: Final = 0.5
-#: CPU-bound tasks are starved if they wait for a CPU during this share of such a period. Beside one busy process of
-#: normal priority, they wait for 98% of the time.
-_STARVED_SHARE, _STARVED_AFTER_S = 0.8, 5.0
+#: The interval at which tasks are checked for hangs and starvation.
+_PERIOD_S: Final = 5.0
+#: CPU-bound tasks are starved if they wait for a CPU during this share of a period. Beside one busy process of normal
+#: priority, they wait for 98% of the time.
+_STARVED_SHARE: Final = 0.8
 
 
 class Scheduler:
@@ -78,7 +80,7 @@ class Scheduler:
                 time.sleep(_POLL_INTERVAL_S)
                 for task in [task for task, process in self._running.items() if process.has_exited()]:
                     self._finish(task)
-                if (period_s := time.monotonic() - self._sampled_s) >= _STARVED_AFTER_S:
+                if (period_s := time.monotonic() - self._sampled_s) >= _PERIOD_S:
                     self._check_period(period_s)
                 if time.monotonic() - self._printed_s > _SILENCE_S:
                     self._print("running " + ", ".join(task.name for task in self._running))

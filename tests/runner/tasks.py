@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 
 from tests import ROOT
-from tests.child_timeouts import CpuWaits
+from tests.child_timeouts import CpuWaits, family
 from tests.runner.forking import ForkedProcess, ForkServer
 from tests.runner.plan import Job, Priority
 
@@ -68,11 +68,15 @@ class Process:
         return self._stalled_s
 
     def abort(self) -> None:
-        """End the process so that a worker prints its stacks, and then kill its children."""
+        """End the process so that a worker prints its stacks, and then kill its descendants, also in other groups."""
+        _, *descendants = family(self.child.pid)
         self.child.send_signal(signal.SIGABRT)
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.child.wait(_ABORT_S)
         self.signal_group(signal.SIGKILL)
+        for pid in descendants:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     def signal_group(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -156,7 +160,7 @@ class Trial:
         results = self.results_so_far()
         running = next((line["test"] for line in self._lines()[-1:] if line["outcome"] == "started"), None)
         status, missing = process.child.returncode, self.size - len(results)
-        if missing > 0 or status != 0 and all(result.outcome != "failed" for result in results):
+        if missing > 0 or status < 0 or status != 0 and all(result.outcome != "failed" for result in results):
             detail = f"{process.tail()}\nThe test process exited with status {status}; {missing} tests did not finish."
             name = running or self.job.name
             results.append(Result(name, "failed", detail, f"scripts/test {name}"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
@@ -12,6 +13,7 @@ import textwrap
 import time
 from pathlib import Path
 
+import psutil
 from twisted.trial import unittest
 
 from tests import ROOT
@@ -179,21 +181,33 @@ class RunnerTests(unittest.TestCase):
         self.assertIn("\n  scripts/test tests.test_crash.T.test_b\n", output)
 
     @extended
-    def test_job_that_blocks_its_reactor_fails_with_its_stack(self) -> None:
+    def test_job_that_blocks_its_reactor_fails_with_its_stack_and_leaves_no_process(self) -> None:
         with (self.root / "tests" / "patience.py").open("a") as patience:
             patience.write("def is_hung(stalled_s): return stalled_s > 0 and Path('blocks').exists()\n")
         source = f"""
+            import subprocess
+
             def wait_for_a_lock():
+                child = subprocess.Popen(["sleep", "{WAIT_S}"], start_new_session=True)
+                (ROOT / "child").write_text(str(child.pid))
                 (ROOT / "blocks").touch()
                 time.sleep({WAIT_S})
 
             class T(unittest.TestCase):
-                def test_hangs(self): wait_for_a_lock()
+                def test_hangs(self):
+                    self.addCleanup(wait_for_a_lock)
+                    self.fail()
             """
         self.add_module("test_hang", source)
-        output = self.expect("0 passed, 1 failed", 1, "--ci")
+        output = self.expect("0 passed, 2 failed", 1, "--ci")
         self.assertIn("in wait_for_a_lock", output)
         self.assertIn("\n  scripts/test tests.test_hang.T.test_hangs\n", output)
+        until_s = time.monotonic() + WAIT_S / 2
+        with contextlib.suppress(psutil.NoSuchProcess):
+            child = psutil.Process(int((self.root / "child").read_text()))
+            while child.status() != psutil.STATUS_ZOMBIE:
+                self.assertLess(time.monotonic(), until_s, "the child is still running")
+                time.sleep(0.02)
 
     @extended
     def test_module_that_cannot_be_imported_fails_in_both_tiers(self) -> None:
