@@ -56,13 +56,8 @@ GUIDES = {
     "bench rate": "contributing/benchmarking.md#throughput-and-latency",
     "bench absence": "contributing/benchmarking.md#absences",
     "bench freeze": "contributing/benchmarking.md#a-freeze-as-a-stock-client-sees-it",
-    "bench distance": "contributing/benchmarking.md#requests-and-catch-up-beside-etcd",
     "bench size": "contributing/benchmarking.md#large-stores",
-    "bench etcd-api": "contributing/benchmarking.md#etcd-api",
-    "bench kubernetes": "contributing/benchmarking.md#kubernetes",
-    "bench snapshots": "contributing/benchmarking.md#snapshots",
     "bench targets": "contributing/benchmarking.md#targets",
-    "bench floods": "contributing/benchmarking.md#overload",
 }
 
 

@@ -4,6 +4,22 @@ Each module in :data:`TARGETS` provides two functions. ``check(data)`` raises if
 ``mutate(data, bytes_max, seed, blind)`` derives a new input, usually one with valid checksums, and otherwise uses
 ``blind``, the fuzzer's own byte-level mutator. Targets do not depend on the fuzzer, so calling ``check`` replays an
 input.
+
+No target may raise an undeclared exception, leave timers behind or log unescaped remote text. In addition:
+
+* ``frames``: however a stream is split, the decoder and a real link agree with a decoder written from the
+  specification, and buffer nothing after a bad header.
+* ``datagrams``, ``strangers``: only members' unaltered datagrams are accepted, sealed ones only once, and a TLS-only
+  link needs a certificate.
+* ``client_frames``: every request gets one response, unless the connection is refused.
+* ``http2``: the connection answers a ping or closes with a reason, and an independent library accepts its output.
+* ``entrances``, ``logins``: clients without credentials are rejected in their own protocol.
+* ``etcd_snapshots``: a file is rejected with a reason, or converts to a loadable snapshot.
+* ``joins``: only the invitation's secret has an effect. It yields only that node's certificate, and is never logged.
+* ``config``: a file survives a round trip, or the error names an existing line.
+
+Random changes would fail checksums, so each target mutates the parsed input. MessagePack is decoded in C, so targets
+report message types, field sizes and rejected fields as extra coverage.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""The key-value service behaves as its reference model on every port, under seeded random operations and faults."""
+"""The key-value service behaves as its reference model on every port, under seeded random operations and faults.
+
+Clients send random commands, and replace, neglect and resume watches, through partitions, crashes and handovers. The
+model applies the log to a dictionary. A run fails if:
+
+* a watch does not get exactly its next events, in whole revisions or entries, or reports a needless gap;
+* progress passes an undelivered event, goes backwards, or stays unreported after the fault;
+* a response contradicts the log, no fault explains an error, or the cluster does not recover.
+
+It does not check reads, renewals, expiry times or rejection reasons. With ``--thorough``, it must find three restored
+bugs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``vbcast bench copy``: compare the throughput of large values with writing the same bytes directly to files."""
+"""``vbcast bench copy``: compare the throughput of large values with writing the same bytes directly to files.
+
+``copy`` compares payload bytes per second. Its plain copy writes 16 to 512 MiB from memory.
+"""
 
 from __future__ import annotations
 

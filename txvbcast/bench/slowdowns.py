@@ -1,6 +1,10 @@
 """Slow down the disks or the CPUs of running local servers, as a backup or a live migration does.
 
 txvbcast and etcd are slowed down alike. A node that runs with a guest's CPU clocks is also charged for its stops.
+
+``disk`` attaches strace to the servers, which also adds some time to their other system calls. It is skipped if strace
+is missing, and with ``--sync``. In ``cpu``, a server's threads can use several cores while it runs. A stop that
+interrupts a node's reactor is added to the CPU clocks that the node reads, as in a guest. etcd does not act on them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Invariants 25, 29 to 31, 38 and 40: judge a cluster by the injected faults and by what clients see."""
+"""Invariants 25, 29 to 31, 38 and 40: judge a cluster by the injected faults and by what clients see.
+
+A node must not be able to excuse itself. A cleared vote therefore counts only if an injected absence or fault explains
+it, and a backlog counts only up to what the clients have written.
+
+With ``last_man_standing``, any member can look silent to an impaired master. An earlier fault of a master or a
+candidate therefore explains every cleared vote, and so does a revert. That explanation ends when a verdict finds all
+machines healthy and all members voting.
+
+The verdict allows for the faults of whichever nodes have been a master or a candidate since the cluster last recovered,
+because any voter may win an election. The nodes gain little by that choice. The time allowed never exceeds that for the
+slowest connected machine, and a leader excuses a round only if an injected cut separates it from a working majority.
+Invariants 38 and 49 limit the number of terms and the choice of a successor.
+"""
 
 from __future__ import annotations
 

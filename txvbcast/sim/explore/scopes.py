@@ -1,4 +1,8 @@
-"""The model checker's scopes: small clusters, with limits on how often each event may occur."""
+"""The model checker's scopes: small clusters, with limits on how often each event may occur.
+
+The scopes ``votes`` and ``votes-four`` begin with two absences in force, so that the search reaches both rules for the
+return of votes.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,10 @@ These normalizations let different histories converge on one value:
 * The tick counter and the tokens that identify pending disk operations are renumbered.
 * Dictionaries and sets are sorted, unless their order matters.
 * Diagnostic data, such as coverage probes, is omitted.
+
+The encoder raises an error for any type that it does not know, and its result does not depend on ``PYTHONHASHSEED``. To
+check that the encoding omits nothing, a test repeats random walks of the search with long-lived production drivers, and
+compares each node's log, promises, role and sent messages after every step.
 """
 
 from __future__ import annotations

@@ -1,6 +1,23 @@
 """The text format of counterexamples, for display, storage and replay.
 
 Each line describes one event on one node. Lines that begin with ``#`` are comments.
+
+* ``N restart``: Node N starts.
+* ``N crash K``: N crashes. Its pending writes are lost if K is 0, and kept if K is 1.
+* ``N up P``, ``N down P``: N's link to node P opens or closes.
+* ``N receives P message``: A message from P arrives, possibly as a duplicate.
+* ``N disk HOW K``: N, which is down, gets replacement disk K: an empty one (``wiped``), a copy from when the cluster
+  settled (``reverted``), or its first disk (``original``).
+* ``settled``: The cluster has settled, and the search starts here.
+* ``N sync``: N's pending disk operations complete.
+* ``N silence P ...``: A heartbeat timeout passes on N without a message from these nodes.
+* ``N beat``: N's next heartbeat is due.
+* ``N wake``: N resumes after a long pause.
+* ``N submit K``: A client of N submits the scope's transaction K.
+* ``N leave H``: A VM change begins on N. It is deferrable if H is 1.
+* ``N end C``: N's VM change C ends.
+* ``N move P``: An operator asks N for a handover to P.
+* ``N change WHAT P``: An operator asks N to ``add`` or ``remove`` member P.
 """
 
 from __future__ import annotations

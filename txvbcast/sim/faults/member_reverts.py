@@ -1,4 +1,18 @@
-"""Runs with reverts in which members, learners and witnesses join and leave, before and after the VM snapshots."""
+"""Runs with reverts in which members, learners and witnesses join and leave, before and after the VM snapshots.
+
+Removed nodes are restored too. A later member is often cut from one of the reverted machines. These runs add invariants
+47 and 48. In two cases, the nodes may disagree on the members, which also excuses a lack of progress:
+
+* Every copy of a write is reverted, and the members have changed since the VM snapshots.
+* The nodes bootstrap before a later member has linked to them, and the injected faults explain that.
+
+Nodes that have just started must wait for a later member. A bootstrap without that member is therefore excused only if
+one of these has happened since the cluster last recovered:
+
+* A machine had a fault, apart from the stop for its revert. Any fault counts, however small.
+* A machine was reverted with its memory, or without a new VM generation.
+* A removed node was restored. The later members do not dial it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Give simulated nodes a resource manager with a database, whose calls are slow, hang, or wait for an outage's end."""
+"""Give simulated nodes a resource manager with a database, whose calls are slow, hang, or wait for an outage's end.
+
+A database outlives its node's process. Some runs shorten the backlog's limit, so that nodes stop following the log.
+Some managers stream their snapshots, and those streams sometimes fail. The bootstrap members' databases begin with a
+row, which a new disk's database must receive.
+"""
 
 from __future__ import annotations
 
