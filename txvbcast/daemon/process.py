@@ -289,8 +289,14 @@ class NodeProcess(service.MultiService):
             raise SystemExit(1) from None
         sys.dont_write_bytecode = True  # a late import, such as a plugin's, must not write to a frozen disk
         self._supervisor.feed()
+        self._supervisor.extend_start(self._is_restoring)
         self._node.driver.events.subscribe(self.observe)
         self._reactor.callWhenRunning(freeze_heap)
+
+    def _is_restoring(self) -> bool:
+        with suppress(RuntimeError):  # the node is not started
+            return self._node.driver.resource_managers.databases.is_restoring
+        return False
 
     def observe(self, event: Event) -> None:
         """Extend systemd's watchdog timeout during an absence that this node knows only from the cluster."""
@@ -311,6 +317,7 @@ class NodeProcess(service.MultiService):
 
     def stopService(self) -> Deferred[None]:
         """Stop the node."""
+        self._supervisor.end_start()
         self._supervisor.notify("STOPPING=1")
         if self._launch is not None:  # otherwise a stop before the node serves leaves the foreground process waiting
             atexit.register(self._launch.failed)
@@ -327,6 +334,7 @@ class NodeProcess(service.MultiService):
         self._reactor.callWhenRunning(self._report_ready)  # signal handlers are installed by then
 
     def _report_ready(self) -> None:
+        self._supervisor.end_start()
         self._supervisor.notify("READY=1")
         if self._launch is not None:
             self._node.check_removal().addCallback(self._report_success, self._launch)

@@ -14,9 +14,10 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from txvbcast.runtime.callbacks import periodic
@@ -30,6 +31,11 @@ FEED_INTERVAL_S_MAX: Final = 30.0
 HANG_VARIABLE: Final = "VBCAST_HANG_SECONDS"
 #: The number of checks into which that time is divided. A pause of any length counts as one.
 HANG_CHECKS: Final = 20
+#: The interval at which a starting node checks whether it needs more time.
+EXTEND_INTERVAL_S: Final = 1.0
+#: The time that is left for the start after an extension. It equals the unit's ``TimeoutStartSec``, because the whole
+#: replay of the log may still follow. An extension never shortens a longer timeout.
+START_EXTENSION_S: Final = 600
 
 
 class Supervisor:
@@ -46,6 +52,7 @@ class Supervisor:
         self._address = environment.get("NOTIFY_SOCKET", "")
         self._watchdog_s = _watchdog_s(environment)
         self._feeding = periodic(reactor, self._send, "WATCHDOG=1")
+        self._extending: LoopingCall | None = None
         hang_s = environment.get(HANG_VARIABLE, "")
         self._hang_s = int(hang_s) if hang_s.isdecimal() else 0
 
@@ -69,6 +76,22 @@ class Supervisor:
         )
         while not self._send("WATCHDOG=trigger"):
             time.sleep(RETRY_DELAY_S)
+
+    def extend_start(self, is_needed: Callable[[], bool]) -> None:
+        """Extend systemd's start timeout whenever ``is_needed`` returns True, until :meth:`end_start`."""
+
+        def extend() -> None:
+            if is_needed():
+                self._send(f"EXTEND_TIMEOUT_USEC={START_EXTENSION_S * 1_000_000}")
+
+        if self._address:
+            self._extending = periodic(self._reactor, extend)
+            self._extending.start(EXTEND_INTERVAL_S)
+
+    def end_start(self) -> None:
+        """Send no further extension, because systemd would apply it to the watchdog or to the stop timeout."""
+        if self._extending is not None and self._extending.running:
+            self._extending.stop()
 
     def expect_pause(self, pause_s: float) -> None:
         """Extend the configured watchdog timeout by ``pause_s`` seconds. Pass 0 to restore it."""

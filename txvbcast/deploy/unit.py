@@ -127,6 +127,7 @@ RestartPreventExitStatus={removed}
 # Send SIGTERM only to the node, which lets the running commands of hooks and actions finish.
 KillMode=mixed
 # Replaying a long log takes time, and the node waits up to a minute for its addresses to become available.
+# The node extends this limit while it restores a database.
 TimeoutStartSec=10min
 # Restart the node if its event loop stalls for this long. A pause of the machine does not count.
 Environment=VBCAST_HANG_SECONDS=60

@@ -166,6 +166,11 @@ class DatabaseCalls:
         return not self._pending
 
     @property
+    def is_restoring(self) -> bool:
+        """Whether the database is loading a dump, and has no outage."""
+        return not self.outage and self._exclusive is not None and self._exclusive.method in _RESTORING
+
+    @property
     def may_stop(self) -> bool:
         """Whether no pending call is worth waiting for. During an outage, only a vote ends by itself."""
         return all(self.outage and call is self._exclusive for call in self._pending)

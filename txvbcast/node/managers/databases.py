@@ -72,6 +72,11 @@ class Databases:
         """Whether no call is pending."""
         return all(each.is_idle for each in self.calls.values())
 
+    @property
+    def is_restoring(self) -> bool:
+        """Whether one of the databases is loading a dump, and has no outage."""
+        return any(each.is_restoring for each in self.calls.values())
+
     # --- calls as steps of the apply backlog ---
 
     def is_awaited(self) -> bool:
