@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from io import BytesIO
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, get_args
 
 import attrs
 from twisted.internet.defer import Deferred, succeed
@@ -26,12 +26,13 @@ from txvbcast.sql.database import Database
 from txvbcast.sql.dump_format import DumpParser
 from txvbcast.sql.position import TABLE
 from txvbcast.sql.restore import Restore
-from txvbcast.sql.results import Veto
+from txvbcast.sql.results import Veto, is_failure
 from txvbcast.sql.session import BLOCK_BYTES
 from txvbcast.sql.supervisor import Supervisor
 from txvbcast.sql.url import session_factory
 from txvbcast.sql.views import View, Views
 from txvbcast.sql.votes import Voter
+from txvbcast.wire.status import Incident
 
 
 @attrs.frozen
@@ -51,6 +52,7 @@ class SqlManager:
 
     :cvar plugin: the name that selects the subclass in ``resource_managers[].plugin``.
     :cvar tables: the exact names of all tables that ``apply`` reads or writes. They must exist when the node starts.
+    :ivar database_incidents: the number of incidents of each kind, for the node's status, its metrics and the doctor.
     """
 
     plugin: ClassVar[str]
@@ -71,6 +73,7 @@ class SqlManager:
         """
         self.name = name
         self.applied_seq = 0
+        self.database_incidents: dict[Incident, int] = dict.fromkeys(get_args(Incident), 0)
         self.__new_session = session_factory(url)
         self.__started: _Parts | None = None
         _check_subclass(self)
@@ -155,10 +158,20 @@ class SqlManager:
     async def commit(self, tx: Tx) -> bytes:
         """Apply a transaction together with its position, and return a result for ``read_result``."""
         parts = self.__parts
+        is_replay = (tx.seq, tx.index) <= (parts.database.position.seq, parts.database.position.index)
         result = await parts.supervisor.persist(lambda: parts.supervisor.run(lambda: parts.database.commit(tx)))
         parts.voter.release(tx)
         self.applied_seq = max(self.applied_seq, tx.seq - 1)
+        if is_failure(result) and not is_replay and self.__has_keys(tx):
+            self.database_incidents["failed_commit"] += 1
         return result
+
+    def __has_keys(self, tx: Tx) -> bool:
+        """Call ``keys`` again, because a node that was absent has not voted."""
+        try:
+            return bool(frozenset(self.keys(tx.payload)))
+        except Exception:  # noqa: BLE001 - the voters accepted the payload, so this node's code differs
+            return True
 
     def abort(self, tx: Tx) -> None:
         """Release a transaction's keys."""

@@ -49,3 +49,8 @@ def success(value: object) -> bytes:
 def failure(reason: str) -> bytes:
     """Frame the reason why a transaction failed."""
     return _FAILED + reason.encode(errors="backslashreplace")
+
+
+def is_failure(result: bytes) -> bool:
+    """Return whether a result comes from :func:`failure`."""
+    return result.startswith(_FAILED)

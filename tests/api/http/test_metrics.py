@@ -125,7 +125,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
         expected = {each.name for each in METRICS if "absences" in each.name or "_action_" in each.name}
         expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
-        expected |= {"txvbcast_database_available", "txvbcast_database_pending_seconds"}
+        expected |= {f"txvbcast_database_{name}" for name in ("available", "pending_seconds", "incidents_total")}
         expected |= {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining", "absent")}
         self.assertEqual(lacking, expected)
 
@@ -140,8 +140,8 @@ class MetricsTests(unittest.SynchronousTestCase):
         document["state_on_disk"] |= {"problem": "it raised", "merge_postponed": "no space"}
         document["members"][1] |= {"fault": "database", "absent_ms": 90_500}
         document["databases"] = [
-            {"name": ODD, "outage": "refused", "pending_call": None, "pending_ms": 0},
-            {"name": "slow", "outage": None, "pending_call": "commit", "pending_ms": 7500},
+            {"name": ODD, "outage": "refused", "pending_call": None, "pending_ms": 0, "incidents": {"wal_removed": 2}},
+            {"name": "slow", "outage": None, "pending_call": "commit", "pending_ms": 7500, "incidents": {}},
         ]
         found = self.samples()
         self.assertEqual([found[each] for each in flags], [1, 1, 1])
@@ -149,6 +149,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual(found["txvbcast_member_absent_seconds", "2", "node2"], 90.5)
         self.assertEqual([found["txvbcast_database_available", rm] for rm in (ODD, "slow")], [0, 1])
         self.assertEqual([found["txvbcast_database_pending_seconds", rm] for rm in (ODD, "slow")], [0, 7.5])
+        self.assertEqual(found["txvbcast_database_incidents_total", "wal_removed", ODD], 2)
 
     def test_other_lasting_warnings_of_the_doctor_are_reported(self) -> None:
         document = self.node.document

@@ -170,6 +170,11 @@ def _of_databases(name: str, help: str, read_database: Callable[[DatabaseStatus]
     return MetricSpec(name, help, ("rm",), read)
 
 
+def _incidents(sample: MetricsSample) -> Iterator[Sample]:
+    for database in sample.status["databases"]:
+        yield from ((database["name"], *each) for each in database["incidents"].items())
+
+
 def _alarms(sample: MetricsSample) -> Iterator[Sample]:
     for store in sample.status["kv_stores"]:
         raised = {each["alarm"] for each in store["alarms"]}
@@ -384,6 +389,13 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
     _of_databases("txvbcast_database_pending_seconds",
                   "Age of the resource manager's oldest pending call; 0 if there is none, and during an outage",
                   lambda database: database["pending_ms"] / 1000),
+    MetricSpec(
+        "txvbcast_database_incidents_total",
+        "Incidents of an SQL manager: failed_commit if a transaction with keys failed in its commit, and wal_removed "
+        "if SQLite's write-ahead log was removed",
+        ("rm", "kind"),
+        _incidents,
+    ),
     # key-value stores
     _of_stores("txvbcast_kv_keys", "Number of keys in the key-value store", lambda store: store["keys"]),
     _of_stores("txvbcast_kv_size_bytes", "Total size of the key-value store's current keys and values",

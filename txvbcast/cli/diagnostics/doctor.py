@@ -13,6 +13,7 @@ from txvbcast.adapters.pause import Clocks
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.diagnostics.cluster_checks import of_cluster, of_settings
+from txvbcast.cli.diagnostics.data_checks import of_incidents
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.cli.diagnostics.security_checks import (
@@ -124,6 +125,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += of_disk_size(status)
     findings += _snapshots(status)
     findings += map(_database, status["databases"])
+    findings += of_incidents(status["databases"])
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]

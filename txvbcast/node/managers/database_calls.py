@@ -135,6 +135,7 @@ class DatabaseCalls:
             "outage": self.outage or None,
             "pending_call": None if call is None else call.method,
             "pending_ms": 0 if call is None else round(1000 * call.pending_s),
+            "incidents": dict(getattr(self.manager, "database_incidents", ())),
         }
 
     # --- voting ---
