@@ -137,7 +137,7 @@ class SqlManager:
             Voter(reactor, database, supervisor, database_status),
             Views(reactor, database, supervisor),
         )
-        self.applied_seq = await supervisor.persist(lambda: supervisor.run(database.start), is_long=True)
+        self.applied_seq = await supervisor.start()
 
     async def stop(self) -> None:
         """Close all connections."""
@@ -159,7 +159,7 @@ class SqlManager:
         """Apply a transaction together with its position, and return a result for ``read_result``."""
         parts = self.__parts
         is_replay = (tx.seq, tx.index) <= (parts.database.position.seq, parts.database.position.index)
-        result = await parts.supervisor.persist(lambda: parts.supervisor.run(lambda: parts.database.commit(tx)))
+        result = await parts.supervisor.commit(tx)
         parts.voter.release(tx)
         self.applied_seq = max(self.applied_seq, tx.seq - 1)
         if is_failure(result) and not is_replay and self.__has_keys(tx):
@@ -199,7 +199,7 @@ class SqlManager:
             await supervisor.run(restore.commit)
 
         try:
-            await supervisor.persist(attempt, is_long=True)
+            await supervisor.restore(attempt)
         except BaseException:
             supervisor.run(database.disconnect)  # roll back
             raise

@@ -12,10 +12,11 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.errors import reason_of
-from txvbcast.interfaces import IDatabaseStatus
+from txvbcast.interfaces import IDatabaseStatus, Tx
 from txvbcast.sql.database import Database
 from txvbcast.sql.faults import Fault, Kind
 from txvbcast.sql.session import Session
+from txvbcast.sql.supervisor_machine import SupervisorMachine, SupervisorState
 from txvbcast.sql.worker import Worker
 
 log = Logger("txvbcast.sql")
@@ -45,11 +46,13 @@ STOP_S: Final = 2.0
 class Supervisor:
     """The reactor's side of a :class:`~txvbcast.sql.database.Database`.
 
+    :ivar state: the state of its machine, which alone sets it.
     :ivar outage: why the database is unavailable, or an empty string.
     :ivar on_sever: called when the server's connections are given up.
     """
 
     def __init__(self, reactor: Any, database: Database, status: IDatabaseStatus) -> None:
+        self.state = SupervisorState.STARTING
         self.outage = ""
         self.on_sever: set[Callable[[], None]] = set()
         self._reactor, self._database, self._status = reactor, database, status
@@ -62,41 +65,52 @@ class Supervisor:
         self._hold_ticks = 0
         self._busy_ticks = 0  # since the pending call began
         self._silent_ticks = 0  # since the server last responded
-        self._was_active = False  # whether a call has succeeded since the last tick
-        self._is_started = False
-        self._is_persisting = False
-        self._is_long = False
-        self._is_stopped = False
+        self._machine = SupervisorMachine(self)
         self._timer = reactor.callLater(TICK_S, self._on_tick)
 
     # --- operations ---
 
     def run(self, call: Callable[[], T]) -> Deferred[T]:
-        """Run a step of an operation that was passed to :meth:`persist`."""
+        """Run a call in the database's thread, such as a step of the operation that was passed to :meth:`restore`."""
         return self._worker.run(call)
 
-    async def persist(self, operation: Callable[[], Awaitable[T]], *, is_long: bool = False) -> T:
-        """Repeat an operation until it ends without a ``Fault``.
+    async def start(self) -> int:
+        """Wait for the database, and return the last log entry that it has applied completely."""
+        applied_seq = await self._persist(lambda: self.run(self._database.start))
+        self._machine.started()
+        return applied_seq
 
-        :param is_long: whether it may take any time, provided that the server responds.
-        """
-        self._is_persisting, self._is_long, locks = True, is_long, 0
+    async def commit(self, tx: Tx) -> bytes:
+        """Repeat a commit until it succeeds, and return its result."""
+        self._machine.commit()
         try:
-            while True:
-                try:
-                    result = await operation()
-                except Fault as fault:
-                    locks += 1
-                    is_brief = fault.kind is Kind.LOCK and locks <= LOCK_RETRIES
-                    if not is_brief:
-                        self._set_fault(str(fault))
-                    await deferLater(self._reactor, LOCK_RETRY_S if is_brief else TICK_S)
-                else:
-                    self._is_started = True
-                    self._on_success()
-                    return result
+            return await self._persist(lambda: self.run(lambda: self._database.commit(tx)))
         finally:
-            self._is_persisting = self._is_long = False
+            self._machine.ended()
+
+    async def restore(self, operation: Callable[[], Awaitable[None]]) -> None:
+        """Repeat a restore until it succeeds. It may take any time, provided that the server responds."""
+        self._machine.restore()
+        try:
+            await self._persist(operation)
+        finally:
+            self._machine.ended()
+
+    async def _persist(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an operation until it ends without a ``Fault``."""
+        locks = 0
+        while True:
+            try:
+                result = await operation()
+            except Fault as fault:
+                locks += 1
+                is_brief = fault.kind is Kind.LOCK and locks <= LOCK_RETRIES
+                if not is_brief:
+                    self._set_fault(str(fault))
+                await deferLater(self._reactor, LOCK_RETRY_S if is_brief else TICK_S)
+            else:
+                self._on_success()
+                return result
 
     async def attempt(self, call: Callable[[], T]) -> T:
         """Run a call once. Raise ``Fault`` if it fails, or as soon as the database is found to be unavailable."""
@@ -124,19 +138,29 @@ class Supervisor:
 
     async def stop(self) -> None:
         """Stop checking, and disconnect."""
-        if self._is_stopped:
+        if self.state is SupervisorState.STOPPED:
             return
-        self._is_stopped = True
-        self._timer.cancel()
-        if self._worker.pending:
-            self._database.sever()
-        self._sever_others()
-        self._fail_attempts("the node is stopping")
+        self._machine.stop()
         self._pinger.stop(lambda: None)
         closed: Deferred[None] = Deferred()  # a timeout of the worker's own Deferred would skip the call
         self._worker.stop(self._database.disconnect).chainDeferred(closed)
         with suppress(TimeoutError):
             await closed.addTimeout(STOP_S, self._reactor)
+
+    # --- the machine's outputs ---
+
+    def check(self) -> None:
+        """Test the database, unless a call is pending."""
+        if not self._worker.pending:
+            self.run(self._database.check).addCallbacks(lambda _: self._on_success(), self._on_check_failed)
+
+    def abandon_calls(self) -> None:
+        """Stop the timer, and make the pending calls fail."""
+        self._timer.cancel()
+        if self._worker.pending:
+            self._database.sever()
+        self._sever_others()
+        self._fail_attempts("the node is stopping")
 
     # --- availability ---
 
@@ -144,16 +168,15 @@ class Supervisor:
         if has_succeeded or self._busy_ticks < PING_TICKS:  # a prompt error is a response too
             self._silent_ticks = 0
         self._busy_ticks = 0
-        self._was_active |= has_succeeded
+        if has_succeeded:
+            self._machine.succeeded()
 
     def _on_tick(self) -> None:
         self._timer = self._reactor.callLater(TICK_S, self._on_tick)
         self._hold_ticks = max(0, self._hold_ticks - 1)
         if self._worker.pending:
             self._watch_pending_call()
-        elif self._is_started and not self._is_persisting and (self.outage or not self._was_active):
-            self._worker.run(self._database.check).addCallbacks(lambda _: self._on_success(), self._on_check_failed)
-        self._was_active = False
+        self._machine.tick()
         self._report()
 
     def _watch_pending_call(self) -> None:
@@ -189,10 +212,11 @@ class Supervisor:
         self._report()
 
     def _report(self) -> None:
-        if self._is_stopped:
+        if self.state is SupervisorState.STOPPED:
             return
         is_silent = self._silent_ticks >= SILENT_TICKS
-        is_slow = self._busy_ticks >= SLOW_TICKS and not self._is_long
+        is_long = self.state in (SupervisorState.STARTING, SupervisorState.RESTORING)
+        is_slow = self._busy_ticks >= SLOW_TICKS and not is_long
         reason = self._fault
         if is_silent:
             reason = "the server does not respond"

@@ -27,6 +27,7 @@ from txvbcast.core.transactions.flight_machines import (
     ParticipantMachine,
 )
 from txvbcast.node.absence.deferrable_changes import AbsenceInputs, AbsenceMachine, AbsenceState
+from txvbcast.sql.supervisor_machine import SupervisorInputs, SupervisorMachine, SupervisorState
 
 #: Automat's name for the output of a transition declared with ``.returns(None)``, which does nothing.
 _NO_BEHAVIOUR = "returns(None)"
@@ -247,6 +248,16 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         ),
         Never(("queued",), ("withdraw",), "Responses and the log order are checked only in `announced`."),
     ),
+    "SupervisorMachine": (
+        Never(("idle", "active", "committing", "restoring"), ("started",), "Each start creates a new supervisor."),
+        Never(
+            ("starting", "committing", "restoring", "stopped"),
+            ("commit", "restore"),
+            "The node makes these calls one at a time, after `start` and before `stop`.",
+        ),
+        Never(("starting", "idle", "active"), ("ended",), "Only a commit or restore in progress can end."),
+        Never(("stopped",), ("tick", "stop"), "The timer is cancelled, and a second `stop` returns at once."),
+    ),
 }
 
 # --- the machines ------------------------------------------------------------------------
@@ -327,6 +338,16 @@ STATE_TABLES: tuple[StateTable, ...] = (
         tuple(state.value for state in AbsenceState),
         FORBIDDEN["AbsenceMachine"],
     ),
+    StateTable(
+        "SupervisorMachine",
+        "SQL supervisor",
+        "Each SQL manager runs one of these machines (`txvbcast/sql/supervisor_machine.py`). A tick tests the database "
+        "in `idle`, and during an outage also in `active`. In `starting` and `restoring`, a slow call is no outage.",
+        SupervisorMachine,
+        SupervisorInputs,
+        tuple(state.value for state in SupervisorState),
+        FORBIDDEN["SupervisorMachine"],
+    ),
 )
 
 # --- the page ----------------------------------------------------------------------------
@@ -336,7 +357,7 @@ _HEAD = """\
 
 <!-- Generated from sim/reports/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.sim.test_state_tables -->
 
-Six small state machines determine a node's behaviour. Each has a table below with a row for every input and a column
+Seven small state machines determine a node's behaviour. Each has a table below with a row for every input and a column
 for every state. A cell contains one of the following:
 
 - **→ state**: the machine handles the input and moves to that state.
