@@ -7,10 +7,14 @@ from decimal import Decimal
 
 from twisted.internet.defer import Deferred
 
-from tests.sql.support import SOLD, SqlCase, Statements, applying, for_dialects, replicating, rows_of, statements
+from tests.sql.support import SOLD, Seats, SqlCase, Statements, applying, for_dialects, replicating, rows_of, statements
 from txvbcast.sql import Veto, read_result
 
 INSERT = "INSERT INTO seats VALUES ('b1', 'ann')"
+
+
+def throw(error):
+    raise error
 
 
 @for_dialects(globals())
@@ -50,6 +54,7 @@ class Transaction(SqlCase):
         await manager.commit(unvoted)
         self.assert_refused(await manager.prepare(self.tx(b"a1 cy")), "reserved", retry=True)
         self.assertEqual(await manager.commit(voted), b"failed:a1 belongs to ann")
+        self.assert_logged("11.0 failed after its vote: 'a1 belongs to ann'")
         self.assertEqual(rows_of(database), [("a1", "ann")])
 
     async def test_failed_commit_undoes_its_writes_but_stores_its_position(self):
@@ -126,20 +131,47 @@ class Transaction(SqlCase):
         self.assertEqual(await manager.commit(self.tx(b"veto")), b"failed:taken")
         self.assertEqual(rows_of(database), [("a1", "old")])
 
-    async def test_python_exception_is_raised_and_changes_nothing(self):
+    async def test_exception_is_raised_in_a_vote_and_fails_only_its_transaction_in_a_commit(self):
         def apply(cursor, payload):
             cursor.execute(INSERT)
-            if payload == b"overflow":
-                raise OverflowError("too much")
-            return {b"text": "text", b"fine": None}[payload]
+            return actions[payload](cursor)
 
+        actions = {
+            b"no row": lambda cursor: cursor.execute("SELECT 1 FROM seats WHERE seat = 'z9'").fetchone()[0],
+            b"wrong result": lambda _: "text",
+            b"wrong statement": lambda cursor: cursor.execute("COMMIT"),
+            b"overflow": lambda _: throw(OverflowError("too much")),
+            b"other connection": lambda _: throw(self.server.error("duplicate")),
+            b"exit": lambda _: throw(SystemExit(2)),
+        }
         manager = await self.start(database := self.seats(), applying(apply))
-        for payload, error in ((b"x", KeyError), (b"text", TypeError), (b"overflow", Exception)):
-            for call in (manager.prepare, manager.prepare, manager.commit):
-                await self.assert_fails(call(self.tx(payload)), error=error)
-        self.assertEqual(database.query("SELECT seq FROM txvbcast_position") + rows_of(database), [(0,)])
+        for payload in actions:
+            await self.assert_fails(manager.prepare(tx := self.tx(payload)), error=BaseException)
+            self.assertEqual(await manager.commit(tx), b"failed:internal error")
+            self.assertEqual(database.query("SELECT seq FROM txvbcast_position") + rows_of(database), [(tx.seq,)])
+            (logged,) = self.flushLoggedErrors()
+            self.assertIn("apply", logged.getTraceback())
+        actions[b"fine"] = lambda _: None
         self.assertEqual(await self.submit(manager, b"fine"), b"ok:")
         self.assertEqual(manager.context.outages, [])
+
+    async def test_exception_that_is_specific_to_a_node_is_raised_in_a_commit_and_changes_nothing(self):
+        def apply(cursor, payload):
+            cursor.execute(INSERT)
+            raise error("only here")
+
+        manager = await self.start(database := self.seats(), applying(apply))
+        for error in (MemoryError, FileNotFoundError, ModuleNotFoundError):
+            await self.assert_fails(manager.commit(self.tx(b"")), "only here", error=error)
+        self.assertEqual(database.query("SELECT seq FROM txvbcast_position") + rows_of(database), [(0,)])
+        self.assertEqual(manager.context.outages, [])
+
+    async def test_rival_without_keys_passes_its_vote_and_fails_without_a_warning(self):
+        manager = await self.start(self.seats(), type("Keyless", (Seats,), {"keys": lambda *_: ()}))
+        rivals = self.tx(b"a1 ann"), self.tx(b"a1 bob")
+        self.assertEqual([await manager.prepare(tx) for tx in rivals], [True, True])
+        self.assertEqual([await manager.commit(tx) for tx in rivals], [b"ok:sold a1", b"failed:a1 belongs to ann"])
+        self.assertEqual((self.logged, manager.database_incidents["failed_commit"]), ([], 0))
 
     async def test_apply_cannot_end_its_transaction(self):
         manager = await self.start(database := self.seats(), Statements)

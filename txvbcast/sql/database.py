@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from typing import Final
 
 from msgspec.structs import replace
-from twisted.logger import Logger
+from twisted.logger import Logger, LogLevel
+from twisted.python.failure import Failure
 
 from txvbcast.interfaces import Tx
 from txvbcast.sql import results
@@ -22,6 +23,26 @@ log = Logger("txvbcast.sql")
 
 #: A starting node ends this many views of its predecessor. A node has at most a dump and a few checksums open.
 VIEWS_EVICTED: Final = 4
+#: The reason for a commit in which ``apply`` has raised an exception. It is part of results, so it must never change.
+INTERNAL_ERROR: Final = "internal error"
+#: These exceptions stop the node instead, because the other nodes have probably applied the transaction.
+_LOCAL_ERRORS: Final = (MemoryError, OSError, ImportError)
+
+
+class _ApplyError(Exception):
+    """A wrapper for an exception of ``apply``, which must not be taken for an error of the session's driver."""
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__()
+        self.error = error
+
+
+@contextmanager
+def _unwrapping() -> Iterator[None]:
+    try:
+        yield
+    except _ApplyError as raised:
+        raise raised.error from raised.error.__cause__
 
 
 class Database:
@@ -29,6 +50,7 @@ class Database:
 
     :ivar position: where the database must be. Every operation checks that, and so notices lost commits.
     :ivar layout: the names of the tables and columns at the start.
+    :ivar last_failure: the cause of the latest failed result, with the server's message.
     :ivar initial: the cluster's initial rows, or, until the position has those, the rows found at the start.
     """
 
@@ -47,6 +69,7 @@ class Database:
         self.new_session, self.owner, self.tables, self.name = new_session, owner, tables, owner[0]
         self.position = Position()
         self.layout = ""
+        self.last_failure = ""
         self._apply = apply
         self._is_connected = False
         self._in_doubt: Position | None = None  # the position of a COMMIT that was not confirmed
@@ -167,20 +190,20 @@ class Database:
         with self.connected() as session:
             self.verify(session.begin(self.row.select))
             try:
-                self._run(payload, writable=self.tables)  # in a commit, that error would stop the node
+                self._run(Cursor(session, writable=self.tables), payload)  # a commit must not depend on the list
                 with session.translating():
                     session.rollback(check_constraints=True)
                 return None
-            except Exception as error:  # raised below, so that a malformed payload costs no connection
+            except (Veto, Fault, _ApplyError) as error:  # raised below, so that a malformed payload costs no connection
                 if isinstance(error, Fault) and error.kind is Kind.SERVER:
                     raise
                 session.rollback()
                 problem = error
             if isinstance(problem, Fault) and problem.kind is Kind.STATEMENT and self._has_lost_columns():
                 raise Fault(Kind.SERVER, f"a table has lost columns: {problem}")
-        if isinstance(problem, Veto | Fault):
-            return problem
-        raise problem
+        if isinstance(problem, _ApplyError):
+            raise problem.error
+        return problem
 
     def _has_lost_columns(self) -> bool:
         """Return whether a column has disappeared since the start or the last call."""
@@ -190,7 +213,7 @@ class Database:
 
     def commit(self, tx: Tx) -> bytes:
         """Apply a transaction together with its position, unless that has been done, and return its result."""
-        with self.connected() as session:
+        with _unwrapping(), self.connected() as session:
             self.verify(session.begin(self.row.select))
             here, last = (tx.seq, tx.index), (self.position.seq, self.position.index)
             if here <= last:
@@ -198,19 +221,23 @@ class Database:
                 return self._last_result if here == last else b""
             try:
                 with session.translating():  # COMMIT checks the deferred constraints
-                    return self._finish(tx, self._run(tx.payload))
+                    return self._finish(tx, self._run(Cursor(session), tx.payload))
             except Veto as veto:
-                reason = detail = str(veto)
+                reason = self.last_failure = str(veto)
             except Fault as fault:
                 if not fault.is_deterministic:
                     raise
                 # The server's message depends on its version, language and database name, but results must be equal.
-                reason, detail = fault.kind.value, str(fault)
-            log.warn(
-                "resource manager {rm}: transaction {seq}.{index} failed after its vote: {error!r}; either keys() has "
-                "omitted a key, or this database differs from the others",
-                rm=self.name, seq=tx.seq, index=tx.index, error=detail,
-            )  # fmt: skip
+                reason, self.last_failure = fault.kind.value, str(fault)
+            except _ApplyError as raised:
+                if isinstance(raised.error, _LOCAL_ERRORS):
+                    raise
+                log.failure(
+                    "resource manager {rm}: apply() raised an exception in the commit of transaction {seq}.{index}; "
+                    "corrected code must raise Veto in this case",
+                    Failure(raised.error), LogLevel.error, rm=self.name, seq=tx.seq, index=tx.index,
+                )  # fmt: skip
+                reason = self.last_failure = INTERNAL_ERROR
             session.rollback()
             self.verify(session.begin(self.row.select))
             return self._finish(tx, results.failure(reason))
@@ -220,13 +247,15 @@ class Database:
         self.store(tx.seq - 1, Position(tx.seq, tx.index, result, self.initial))
         return result
 
-    def _run(self, payload: bytes, writable: Sequence[str] | None = None) -> bytes:
-        """Call ``apply``, and return its framed result. A statement's error counts even if ``apply`` has caught it."""
-        cursor = Cursor(self.session, writable)
-        raised: Exception | None = None
+    def _run(self, cursor: Cursor, payload: bytes) -> bytes:
+        """Call ``apply``, and return its framed result, or raise ``Veto``, ``Fault`` or ``_ApplyError``.
+
+        A statement's error counts even if ``apply`` has caught it.
+        """
+        raised: BaseException | None = None
         try:
-            value = self._apply(cursor, payload)
-        except Exception as error:  # noqa: BLE001 - raised below, unless a statement's error takes precedence
+            result = results.success(self._apply(cursor, payload))
+        except BaseException as error:  # noqa: BLE001 - raised below, unless a statement's error takes precedence
             raised = error
         failed = invalidate(cursor)
         if isinstance(failed, self.session.errors):
@@ -235,11 +264,9 @@ class Database:
                 raise fault from failed
         elif failed is not None:
             raised = failed
-        if isinstance(raised, self.session.errors):  # it is not from the database, so it must not be translated
-            raise RuntimeError(f"apply() raised {raised!r}") from raised
         if raised is not None:
-            raise raised
-        return results.success(value)
+            raise raised if isinstance(raised, Veto | Fault) else _ApplyError(raised)
+        return result
 
 
 def describe(session: Session, names: Sequence[str]) -> list[Table]:

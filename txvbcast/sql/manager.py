@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Self, get_args
 
 import attrs
 from twisted.internet.defer import Deferred, succeed
+from twisted.logger import Logger
 from twisted.plugin import IPlugin
 from zope.interface import directlyProvides, implementer
 
@@ -33,6 +34,8 @@ from txvbcast.sql.url import session_factory
 from txvbcast.sql.views import View, Views
 from txvbcast.sql.votes import Voter
 from txvbcast.wire.status import Incident
+
+log = Logger("txvbcast.sql")
 
 
 @attrs.frozen
@@ -90,7 +93,8 @@ class SqlManager:
     def keys(self, payload: bytes) -> Iterable[Hashable]:
         """Return the keys of everything that a payload reads or writes, whether or not those rows exist.
 
-        Transactions with a common key are voted on one after the other. This runs in the reactor thread.
+        Transactions with a common key are voted on one after the other. Without keys, rivals pass their votes together,
+        and the loser fails in its commit. This runs in the reactor thread.
 
         :raises Veto: the payload is invalid.
         """
@@ -164,6 +168,11 @@ class SqlManager:
         self.applied_seq = max(self.applied_seq, tx.seq - 1)
         if is_failure(result) and not is_replay and self.__has_keys(tx):
             self.database_incidents["failed_commit"] += 1
+            log.warn(
+                "resource manager {rm}: transaction {seq}.{index} failed after its vote: {error!r}; either keys() has "
+                "omitted a key, or this database differs from the others",
+                rm=self.name, seq=tx.seq, index=tx.index, error=parts.database.last_failure,
+            )  # fmt: skip
         return result
 
     def __has_keys(self, tx: Tx) -> bool:
