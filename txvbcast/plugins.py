@@ -21,6 +21,7 @@ def make(
     factory_interface: Any,
     product_interface: Any,
     call: Callable[[Any], Any],
+    verify: Callable[[Any, Any], object] = verifyObject,
 ) -> Any:
     """Find the factory that ``wanted`` names, and return the object that it creates.
 
@@ -29,6 +30,7 @@ def make(
     :param where: the location in the configuration, for error messages.
     :param built_in: the built-in factories, by name.
     :param call: a function that takes the factory and creates the object with it.
+    :param verify: a function that takes the interface and the object, and raises ``Invalid`` if they do not match.
     :raises ConfigError: the plugin does not exist (the message lists those that do), rejects its options, or creates an
         object that does not provide ``product_interface``.
     """
@@ -39,7 +41,7 @@ def make(
     except Exception as error:
         raise ConfigError(f"{where}: {_explain(error, wanted)}") from error
     try:
-        verifyObject(product_interface, product)
+        verify(product_interface, product)
     except Invalid as error:
         raise ConfigError(
             f"{where}: plugin {plugin!r} did not create a valid {product_interface.getName()}: {error}"

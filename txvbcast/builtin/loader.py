@@ -5,6 +5,7 @@ from __future__ import annotations
 from txvbcast.builtin import BUILT_IN
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import IResourceManager, IResourceManagerFactory
+from txvbcast.node.managers.manager_methods import verify_manager
 from txvbcast.plugins import make
 
 
@@ -20,5 +21,6 @@ def load(wanted: PluginConfig) -> IResourceManager:
         IResourceManagerFactory,
         IResourceManager,
         lambda factory: factory.make(wanted.name, wanted.options),
+        verify_manager,
     )
     return manager
