@@ -131,6 +131,8 @@ class DebianTests(unittest.TestCase):
             script = f"source /usr/share/bash-completion/completions/vbcast; {asked}; echo ${{COMPREPLY[*]}}"
             self.assertEqual(run(script), f"{completed}\n")
         self.assertIn(".SH NAME\nvbcast\\-kv\\-put", run("zcat /usr/share/man/man1/vbcast-kv-put.1.gz"))
+        drivers = "import psycopg, pymysql; print(psycopg.pq.__impl__, psycopg.__file__, pymysql.__file__)"
+        self.assertRegex(run(f"/usr/lib/txvbcast/bin/python3 -c '{drivers}'"), r"^binary( /usr/lib/txvbcast/\S+){2}$")
 
     def check_upgrade(self) -> None:
         """An upgrade restarts only running nodes. The UUID becomes readable, and the disk keeps its identity."""

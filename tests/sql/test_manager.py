@@ -41,8 +41,8 @@ class DeclarationTests(unittest.SynchronousTestCase):
         self.assertEqual((manager.name, manager.required_mode, manager.initial_rows), ("hall", "2pc", None))
         self.successResultOf(Deferred.fromCoroutine(manager.stop()))
 
-    def test_options_other_than_url_are_rejected(self):
-        for options in ({}, {"dsn": URL}, {"url": URL, "timeout": 1}):
+    def test_options_other_than_either_url_or_url_file_are_rejected(self):
+        for options in ({}, {"dsn": URL}, {"url": URL, "timeout": 1}, {"url": URL, "url_file": "/url"}):
             self.assertIn("only the option url", str(self.assertRaises(ValueError, Seats.make, "seats", options)))
 
     def test_invalid_url_is_rejected_without_its_password(self):

@@ -30,7 +30,7 @@ from txvbcast.sql.restore import Restore
 from txvbcast.sql.results import Veto, is_failure
 from txvbcast.sql.session import BLOCK_BYTES
 from txvbcast.sql.supervisor import Supervisor
-from txvbcast.sql.url import session_factory
+from txvbcast.sql.url import read_url, session_factory
 from txvbcast.sql.views import View, Views
 from txvbcast.sql.votes import Voter
 from txvbcast.wire.status import Incident
@@ -72,7 +72,7 @@ class SqlManager:
 
         :param name: the name by which transactions address it.
         :param url: the database, as ``sqlite:///…``, ``postgresql://…`` or ``mariadb://…``.
-        :raises ValueError: the URL or the subclass is invalid, or the driver is not installed.
+        :raises ValueError: the URL or the subclass is invalid, or the driver is missing or too old.
         """
         self.name = name
         self.applied_seq = 0
@@ -83,9 +83,12 @@ class SqlManager:
 
     @classmethod
     def make(cls, name: str, options: Mapping[str, object]) -> Self:
-        """Create a manager from its configuration, whose only option is ``url``."""
+        """Create a manager from its configuration, whose only option is either ``url`` or ``url_file``."""
+        if set(options) == {"url_file"}:
+            return cls(name, read_url(options["url_file"]))
         if set(options) != {"url"}:
-            raise ValueError(f"expected only the option url; given options: {', '.join(map(str, options)) or 'none'}")
+            given = ", ".join(map(str, options)) or "none"
+            raise ValueError(f"expected only the option url, or only url_file; given options: {given}")
         return cls(name, str(options["url"]))
 
     # --- the application ---
