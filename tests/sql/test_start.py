@@ -12,7 +12,7 @@ from tests.sql.support import SOLD, SqlCase, for_dialects, replicating, rows_of,
 class InitialValue(SqlCase):
     async def test_rows_that_no_restore_could_insert_are_rejected(self):
         for column, value, problem in (
-            ("ENUM('a')", "'b'", "invalid value in the ENUM"),
+            ("ENUM('a', '')", "'b'", "invalid value in the ENUM"),
             ("LONGBLOB", "REPEAT('x', @@max_allowed_packet DIV 2)", "too large to restore"),
         ):
             database = self.seats(f"CREATE TABLE t (c {column})", f"INSERT IGNORE INTO t VALUES ({value})")

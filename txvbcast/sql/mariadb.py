@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -21,6 +22,7 @@ from txvbcast.sql.session import BLOCK_BYTES, CONNECT_TIMEOUT_S, Reply, Row, Ses
 
 #: MariaDB cannot disable triggers, so they must test this variable, which is set during a restore.
 RESTORING: Final = "@txvbcast_restoring"
+_RESTORE_MODES: Final = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
 
 _URL_OPTIONS: Final = ("unix_socket", "ssl_ca", "ssl_cert", "ssl_key")
 
@@ -97,9 +99,18 @@ class MariadbSession(Session):
             self._adopt(opened.dup())
             self._connection.connect(opened.dup())
         self._cursor = self._connection.cursor()
-        self.query(_SET_UP)
+        self._set_up()
         ((self._packet_bytes,),) = self.query("SELECT @@max_allowed_packet")
         self._is_connected = True
+
+    def _set_up(self) -> None:
+        try:
+            self.query(_SET_UP)
+        except pymysql.MySQLError as error:
+            version = self._connection.get_server_info()  # no proof by itself, because proxies report their own
+            if error.args[0] != ER.UNKNOWN_SYSTEM_VARIABLE or "mariadb" in version.lower():
+                raise
+            raise Fault(Kind.SERVER, f"the server is MySQL {version}, which is not supported; use MariaDB") from error
 
     def _open_socket(self) -> socket.socket:
         if path := self._parameters.get("unix_socket"):
@@ -200,6 +211,12 @@ class MariadbSession(Session):
             self.query(f"SELECT 1 FROM {self.quote(name)} LIMIT 0")
         return Table(name, [Column(*row) for row in rows])
 
+    def triggers(self, name: str) -> Sequence[Row]:
+        return self.query(
+            "SELECT trigger_name, IFNULL(action_statement, '') FROM information_schema.triggers "
+            f"WHERE event_object_schema = DATABASE() AND BINARY event_object_table = BINARY {self.literal(name)}"
+        )
+
     def validate(self, names: Sequence[str]) -> None:
         for name in names:
             if not self.has_table(name):
@@ -227,7 +244,8 @@ class MariadbSession(Session):
     def validate_rows(self, table: Table) -> None:
         rows = f"SELECT 1 FROM {self.quote(table.name)} WHERE"
         for column in table.columns:
-            if column.type.startswith("enum") and self.query(f"{rows} {self.quote(column.name)} + 0 = 0 LIMIT 1"):
+            # A dump has an empty string for an invalid value, which a restore would take for this member.
+            if "''" in _enum_members(column) and self.query(f"{rows} {self.quote(column.name)} + 0 = 0 LIMIT 1"):
                 raise unsupported(table.name, f"has an invalid value in the ENUM {column.name!r}", "correct those rows")
         large = [each for each in table.columns if each.type.endswith(("blob", "text"))]
         size = " + ".join(f"IFNULL(LENGTH({self._comparable(each)}), 0)" for each in large)
@@ -281,13 +299,35 @@ class MariadbSession(Session):
         return f"CAST({self._exact(column)} AS BINARY)"
 
     def begin_restore(self, select: str, names: Sequence[str]) -> Sequence[Row]:
-        self.query(
-            f"SET {RESTORING} = 1, foreign_key_checks = 0, "
-            "sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES'"
-        )
+        self.query(f"SET {RESTORING} = 1, foreign_key_checks = 0, sql_mode = 'STRICT_ALL_TABLES,{_RESTORE_MODES}'")
         return self.begin(select)
 
     def load(self, table: Table, dumped: Sequence[str], block: bytes) -> None:
         rows = row_blocks.unpack(block, dumped, table.names)
         values = ",".join(self._cursor.mogrify("%s", (row,)) for row in rows)
-        self.execute(f"INSERT INTO {self.quote(table.name)} ({self.column_list(table)}) VALUES {values}", None)
+        insert = f"INSERT INTO {self.quote(table.name)} ({self.column_list(table)}) VALUES {values}"
+        if not (invalid := _count_invalid_enums(table, rows)):
+            self.execute(insert, None)
+            return
+        # Strict mode rejects an invalid ENUM value. Without it, each causes one warning, as does any other mismatch.
+        settings = f"sql_mode = '{_RESTORE_MODES}', sql_notes = 0, max_error_count = 65535"
+        self.execute(f"SET STATEMENT {settings} FOR {insert}", None)
+        if self.query("SELECT @@warning_count")[0][0] != invalid:
+            warnings = dict.fromkeys(text.partition(" at row ")[0] for _, _, text in self.query("SHOW WARNINGS"))
+            shown = ", ".join(list(warnings)[: len(table.columns) + 1])
+            raise Fault(Kind.DATA, f"table {table.name!r} would change other values than invalid ENUMs: {shown}")
+
+
+def _enum_members(column: Column) -> list[str]:
+    """Return the members of an ENUM column as SQL strings, or none if it has another type."""
+    return re.findall("(?:'[^']*')+", column.type) if column.type.startswith("enum") else []
+
+
+def _count_invalid_enums(table: Table, rows: Sequence[Sequence[object]]) -> int:
+    """Count the empty strings in ENUM columns without such a member. ``INSERT IGNORE`` stores them for bad values."""
+    return sum(
+        row[index] in ("", b"")
+        for index, members in enumerate(map(_enum_members, table.columns))
+        if members and "''" not in members
+        for row in rows
+    )

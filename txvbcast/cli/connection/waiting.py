@@ -26,7 +26,7 @@ def describe(node: WaitingNode, may_be_unrelated: bool = False) -> tuple[str, st
     if node["outage"]:
         return (
             f"{running} while {node['outage']}",
-            "start the database, and the node continues by itself; a corrected address needs a restart",
+            "start the database, or do what the reason says, and the node continues; a new address needs a restart",
         )
     advice = "if that takes long, check the database, and see the node's log"
     return f"{running} until its database has started and applied the log", advice
