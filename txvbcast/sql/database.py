@@ -18,6 +18,7 @@ from txvbcast.sql.position import RESULT_BYTES_MAX, InitialRows, Position, Posit
 from txvbcast.sql.results import Veto
 from txvbcast.sql.schema import Table, layout_of, unsupported
 from txvbcast.sql.session import Row, Session
+from txvbcast.sql.volatile import describe_volatile
 
 log = Logger("txvbcast.sql")
 
@@ -128,6 +129,7 @@ class Database:
             self.verify(session.query(self.row.select))
             session.begin_view(self.tables)
             tables = describe(session, self.tables)
+            volatile = describe_volatile(session, tables)
             for table in () if self.position.initial else tables:
                 session.validate_rows(table)
             # Until the rows belong to the cluster, an operator may still load others between two starts.
@@ -135,18 +137,9 @@ class Database:
         self.disconnect()  # the view has changed the session's settings
         self._columns = _columns_of(tables)
         self.layout = repr(sorted(self._columns))
-        self._warn_of_defaults(tables)
+        if volatile:
+            log.warn("resource manager {rm}: {volatile}", rm=self.name, volatile=volatile)
         return applied_seq
-
-    def _warn_of_defaults(self, tables: Sequence[Table]) -> None:
-        for table in tables:
-            for column in table.columns:
-                if column.has_volatile_default:
-                    log.warn(
-                        "resource manager {rm}: the default of column {column!r} of table {table!r} ({default}) "
-                        "differs between nodes; apply() must always set this column",
-                        rm=self.name, table=table.name, column=column.name, default=column.default,
-                    )  # fmt: skip
 
     def verify(self, rows: Sequence[Row]) -> None:
         """Check the rows of the position's query, which also tell whether an unconfirmed COMMIT has succeeded."""

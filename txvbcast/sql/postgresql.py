@@ -153,6 +153,14 @@ class PostgresqlSession(Session):
         )
         return Table(name, [Column(*row) for row in rows])
 
+    def triggers(self, name: str) -> Sequence[Row]:
+        if not self.query("SELECT has_table_privilege('pg_proc', 'SELECT')")[0][0]:
+            return ()
+        return self.query(
+            "SELECT DISTINCT tgname, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid "
+            f"WHERE tgrelid IN ({self._family(name)}) AND NOT tgisinternal AND tgenabled <> 'D'"
+        )
+
     def _family(self, name: str) -> str:
         """Return a query for the OIDs of a table and its partitions."""
         return f"SELECT {self._oid(name)} UNION SELECT relid FROM pg_partition_tree({self._oid(name)})"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -18,14 +17,6 @@ EMPTY: Final = "empty"
 #: Column names by table name.
 Layout = dict[str, list[str]]
 
-_QUOTED: Final = re.compile(r"'(?:[^']|'')*'")
-_VOLATILE: Final = re.compile(
-    r"\b(?:current_(?:date|time|timestamp)|localtime(?:stamp)?|auto_?increment|identity)\b"
-    r"|\b(?:nextval|now|curdate|curtime|sysdate|timeofday|rand|sys_guid|unixepoch|julianday|strftime|date|time|datetime"
-    r"|utc_\w+|(?:clock|statement|transaction|unix)_timestamp|\w*random\w*|\w*uuid\w*)\(",
-    re.IGNORECASE,
-)
-
 
 @attrs.frozen
 class Column:
@@ -37,11 +28,6 @@ class Column:
     name: str
     type: str
     default: str = ""
-
-    @property
-    def has_volatile_default(self) -> bool:
-        """Whether the default comes from a sequence, a clock or random numbers, and so differs between nodes."""
-        return bool(_VOLATILE.search(_QUOTED.sub("''", self.default)))
 
 
 def _by_name(columns: Iterable[Column]) -> tuple[Column, ...]:

@@ -156,6 +156,10 @@ class Session(ABC):
         """Return a table's stored columns, or none if it does not exist."""
 
     @abstractmethod
+    def triggers(self, name: str) -> Sequence[Row]:
+        """Return the name and the source of each enabled trigger of a table, as far as this user may read them."""
+
+    @abstractmethod
     def validate(self, names: Sequence[str]) -> None:
         """Raise ``StoreError`` unless these tables exist and can be replicated."""
 

@@ -165,6 +165,10 @@ class SqliteSession(Session):
         )
         return Table(name, [Column(n, t, "AUTOINCREMENT" if pk and counts else sql or "") for n, t, sql, pk in rows])
 
+    def triggers(self, name: str) -> Sequence[Row]:
+        table = f"{self.literal(name)} COLLATE NOCASE"
+        return self.query(f"SELECT name, sql FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = {table}")
+
     def validate(self, names: Sequence[str]) -> None:
         kinds: dict[str, str] = dict(self.query("SELECT name, type FROM pragma_table_list WHERE schema = 'main'"))
         for name in names:
