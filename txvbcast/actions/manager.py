@@ -1,4 +1,11 @@
-"""The built-in resource manager for actions. Every node has it, regardless of configuration."""
+"""The built-in resource manager for actions. Every node has it, regardless of configuration.
+
+All client-facing ports and ``Service.submit`` reject transactions for this resource manager, so only nodes create them.
+These transactions, and those that manage login sessions, are the only ones that a witness submits.
+
+A run on n hosts takes 2n + 2 transactions. A cluster without runs writes no entries and sets no timers for actions, and
+its snapshots and checksums omit the resource manager.
+"""
 
 from __future__ import annotations
 

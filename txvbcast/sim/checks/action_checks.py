@@ -1,4 +1,17 @@
-"""The invariants of actions (``docs/design/actions.md``), checked against the commands that simulated hosts run."""
+"""The invariants of actions, checked against the commands that simulated hosts run.
+
+* A run commits only if no host refused during the vote, and every host that was normal throughout the vote has passed
+  its check.
+* A host runs ``apply`` only for a committed run, after its own successful check. It runs ``abort`` only after the vote,
+  and only if it may have started a check.
+* After a host has started a check, it runs either ``apply`` or ``abort``, but never both, before any command of another
+  run. It may run neither if the check refuses, or if the host loses its disk. It may run both if it returns to an older
+  disk, and the log has cancelled its step without a result, or has forgotten the run.
+* A host runs one command of an action at a time, applies runs in commit order, and checks a run only after it has
+  finished the earlier ones.
+* No command is repeated once its result is in the log or on the host's disk, except by a retry.
+* Once the faults end, every vote ends, and every host finishes each committed run as its ``missed`` policy requires.
+"""
 
 from __future__ import annotations
 
