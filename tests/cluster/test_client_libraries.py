@@ -1,6 +1,6 @@
 """Go's, npm's, Python's and Rust's etcd clients during an announced freeze of the master, directly and behind HAProxy.
 
-The timed tests print the figures of the table in ``docs/development/etcd-compatibility.md``.
+The timed tests print the figures behind the table in ``docs/development/etcd-compatibility.md``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""etcd's Auth service, backed by the cluster's users and roles. etcd's ``root`` role is called ``admin`` here."""
+"""etcd's Auth service, backed by the cluster's users and roles. etcd's ``root`` role is called ``admin`` here.
+
+UserAdd and UserChangePassword accept a base64-encoded bcrypt hash in ``hashedPassword``, if ``password`` is empty. If
+both are empty, the user has no password.
+"""
 
 from __future__ import annotations
 

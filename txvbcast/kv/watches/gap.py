@@ -3,6 +3,9 @@
 etcd's clients resume after their last event, however old it is. The proof is the key's value at the start of the
 history: if that was written at or before the watch's revision, no dropped event has followed it. An absent key proves
 nothing, and neither does a range, because a deletion leaves no trace. The proof uses only replicated state.
+
+If the key was last put at exactly the requested revision, that put is delivered, without ``prev_kv``. If its
+transaction wrote the key several times, only the last put is delivered.
 """
 
 from __future__ import annotations
