@@ -2,6 +2,9 @@
 
 One has a key usage without ``digitalSignature``. The other has the subject of its CA and no authority key identifier,
 so that OpenSSL takes it for self-signed. ``cryptography`` verifies their whole chain, independently of OpenSSL.
+
+This applies only under etcd's access policy, and against ``etcd.client_ca`` alone. Every certificate in the chain must
+be X.509 v3, and the CAs must have RSA or ECDSA keys.
 """
 
 from __future__ import annotations

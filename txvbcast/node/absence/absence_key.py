@@ -1,4 +1,7 @@
-"""The key by which a job identifies its absence on any node, even after the announcing node has restarted."""
+"""The key by which a job identifies its absence on any node, even after the announcing node has restarted.
+
+A job warns if its absence expired early, but it cannot do so if that node has forgotten the absence in a restart.
+"""
 
 from __future__ import annotations
 
