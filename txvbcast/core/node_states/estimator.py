@@ -2,6 +2,10 @@
 
 An estimate comes from the platform, from a formula over reported details such as memory size and bandwidth, from the
 durations of earlier changes, or from a fixed time per kind of change. See ``docs/adapters/estimates.md``.
+
+The node recalculates the estimate whenever the adapter reports new facts. It ignores past absences that were shorter
+than the time already elapsed. The node announces the new estimate if the expected end moves by at least a fifth of the
+remaining time. A recalculation with the basis ``configured`` or ``fixed`` is ignored.
 """
 
 from __future__ import annotations
