@@ -8,8 +8,8 @@ cluster does not confirm the absence, the adapter sends no approval, and the mai
 Without an absence slot, or for an event that the adapter does not approve, the node announces its absence ``lead``
 before ``NotBefore``, or immediately if the event starts earlier.
 
-The adapter never approves an event that also lists other VMs, because the approval would apply to them. Approving
-Preempt or Terminate would only remove the VM sooner. Events with a duration of 0 are ignored.
+The adapter never approves an event that also lists other VMs, because the approval would apply to them. Events with a
+duration of 0 are ignored.
 
 The expected duration is ``start_within`` plus the event's duration. Without an approval, ``lead`` is added too. After
 an approval, Azure may delay the maintenance until ``NotBefore`` while it waits for approvals from other VMs on the same

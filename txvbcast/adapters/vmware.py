@@ -8,8 +8,7 @@ The adapter checks that its token file is writable before registering, and regis
 recognizes the token.
 
 After a notification, the node announces its absence and waits for the cluster's confirmation. It waits at most for the
-remainder of the host's timeout, minus the ``margin`` option. If the host's and guest's clocks disagree too much to
-calculate the remainder, the node assumes the full timeout. The adapter then acknowledges the notification, with up to
+remainder of the host's timeout, minus the ``margin`` option. The adapter then acknowledges the notification, with up to
 five attempts. If the adapter's ``kinds`` setting excludes the operation, the notification is acknowledged immediately.
 
 The stun comes at the end of the memory copy, so the node keeps extending the absence to a minute ahead, or to

@@ -8,8 +8,7 @@ The situations with pauses are:
 * ``overlap``, ``bystander``: As ``long``, while all three VMs are being migrated, or only those of the first leader and
   of ``follower 2``.
 
-Announcements use ``keep_vote``, and wait up to 2 s for confirmation, except for migrations. After each pause, the load
-continues for 3 s, or for up to 20 s until the server serves again.
+Announcements use ``keep_vote``, and wait up to 2 s for confirmation, except for migrations.
 
 In ``overlap`` and ``bystander``, the migrations are announced one second apart, beginning with the leader's, whichever
 server is then paused. Mastership moves to the member that announces last or stays silent, which changes whose pause

@@ -10,10 +10,10 @@ The phases are:
 
 One client sends the writes to the master's native port. Whenever it is not at full speed, it overwrites existing keys
 at ``--rate``, or more slowly if the cluster cannot keep up. A write that fails or takes over five seconds is counted as
-failed, and retried. Any increase of the epoch number counts as an election.
+failed, and retried.
 
 For a store below 128 MiB, the benchmark lowers ``snapshot_every``, so that the log is compacted before the new member
-joins. Each wait is limited to two minutes, plus one second per 2000 keys and per MiB.
+joins.
 """
 
 from __future__ import annotations

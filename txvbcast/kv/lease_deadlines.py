@@ -3,10 +3,6 @@
 A lease is **due** when its TTL has passed since its last renewal. It is then **held** for as long as members have been
 absent since that renewal, up to ``hold_max``, and expires afterwards. An absence only advances one counter, so its cost
 does not depend on the number of leases.
-
-A master that stalls cannot receive renewals, so a stall extends every lease by its length. If a stall follows the
-previous one within a second, leases still age by one ``heartbeat.interval``. Otherwise they would never expire under a
-throttled master.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 After a pause, a socket can hold both a request and its cancellation: a stream reset, or the end of the connection. The
 client may since have written a newer value through another node, which the abandoned call would overwrite. The rule
 applies at all times, because a node whose clock was stopped does not know of its pause.
-
-A node does not start a unary call if the socket already holds its cancellation, or if the client has closed the
-connection.
 """
 
 from __future__ import annotations

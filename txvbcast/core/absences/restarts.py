@@ -4,7 +4,7 @@ The process that began such an absence never sees it end. So a record is written
 next process completes it at startup. Monotonic clocks restart with the machine, so the duration is measured by the wall
 clock and is only as accurate as that clock.
 
-If the wall clock went backwards, the record shows ``failed`` and 0 s.
+
 
 Records are written with the next log entries, or in a handover with the election promise, so a crash can lose the
 latest one. A node that cannot read or write them continues without them.
