@@ -141,7 +141,7 @@ class Outage(OutageCase):
         manager, _, _ = await self.lose_a_commit()
         await until(lambda: "lost commits" in manager.context.outage)
 
-    async def test_slow_vote_is_not_interrupted_and_is_an_outage_only_after_long(self):
+    async def test_slow_vote_without_other_voters_is_not_interrupted_and_is_an_outage_only_after_long(self):
         proceed, calls = threading.Event(), []
         self.addCleanup(proceed.set)
 

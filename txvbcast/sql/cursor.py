@@ -95,7 +95,7 @@ class Cursor:
         return self._rows
 
 
-def invalidate(cursor: Cursor) -> Exception | None:
+def invalidate(cursor: Cursor, reason: str = "the cursor was used after apply() had returned") -> Exception | None:
     """Make a cursor reject further statements, and return the first error that it has raised, if any."""
-    error, cursor._error = cursor._error, ValueError("the cursor was used after apply() had returned")
+    error, cursor._error = cursor._error, ValueError(reason)
     return error

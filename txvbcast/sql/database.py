@@ -15,6 +15,7 @@ from txvbcast.sql import results
 from txvbcast.sql.cursor import Cursor, invalidate
 from txvbcast.sql.faults import Fault, Kind
 from txvbcast.sql.position import RESULT_BYTES_MAX, InitialRows, Position, PositionRow
+from txvbcast.sql.rehearsal import Rehearsal
 from txvbcast.sql.results import Veto
 from txvbcast.sql.schema import Table, layout_of, unsupported
 from txvbcast.sql.session import Row, Session
@@ -178,13 +179,20 @@ class Database:
 
     # --- transactions ---
 
-    def rehearse(self, payload: bytes) -> Veto | Fault | None:
-        """Run a payload and roll it back. Return None if it succeeds, and otherwise its veto or its SQL error."""
+    def rehearse(self, payload: bytes, rehearsal: Rehearsal) -> Veto | Fault | None:
+        """Run a payload and roll it back. Return None if it succeeds, and otherwise its veto or its SQL error.
+
+        :raises Cancelled: another thread has cancelled the rehearsal.
+        """
         with self.connected() as session:
             self.verify(session.begin(self.row.select))
+            cursor = Cursor(session, writable=self.tables)  # not in a commit, because the nodes' lists may differ
             try:
-                self._run(Cursor(session, writable=self.tables), payload)  # a commit must not depend on the list
-                with session.translating():
+                with rehearsal.cancellable(session, cursor), session.translating():
+                    try:
+                        self._run(cursor, payload)
+                    finally:
+                        rehearsal.has_applied = True
                     session.rollback(check_constraints=True)
                 return None
             except (Veto, Fault, _ApplyError) as error:  # raised below, so that a malformed payload costs no connection
@@ -228,7 +236,7 @@ class Database:
                 log.failure(
                     "resource manager {rm}: apply() raised an exception in the commit of transaction {seq}.{index}; "
                     "corrected code must raise Veto in this case",
-                    Failure(raised.error), LogLevel.error, rm=self.name, seq=tx.seq, index=tx.index,
+                    Failure(raised.error), LogLevel.error, rm=self.name, seq=tx.seq, index=tx.index, mistake="commit",
                 )  # fmt: skip
                 reason = self.last_failure = INTERNAL_ERROR
             session.rollback()

@@ -166,7 +166,7 @@ class SqlManager:
         """Apply a transaction together with its position, and return a result for ``read_result``."""
         parts = self.__parts
         is_replay = (tx.seq, tx.index) <= (parts.database.position.seq, parts.database.position.index)
-        result = await parts.supervisor.commit(tx)
+        result = await parts.supervisor.commit(tx, parts.voter.delegated_for_s(tx))
         parts.voter.release(tx)
         self.applied_seq = max(self.applied_seq, tx.seq - 1)
         if is_failure(result) and not is_replay and self.__has_keys(tx):

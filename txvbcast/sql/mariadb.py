@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pymysql
@@ -126,12 +126,20 @@ class MariadbSession(Session):
         self.evict(role)
         if not self.query(f"SELECT GET_LOCK({self._key(role)}, 1)")[0][0]:  # an evicted session needs a moment to exit
             raise Fault(Kind.LOCK, "an earlier session of this node has not ended yet")
+        self._claimed = role, self.query("SELECT CONNECTION_ID()")[0][0]
 
     def evict(self, role: str) -> None:
-        ((holder,),) = self.query(f"SELECT NULLIF(IS_USED_LOCK({self._key(role)}), CONNECTION_ID())")
+        self._kill("CONNECTION", f"NULLIF(IS_USED_LOCK({self._key(role)}), CONNECTION_ID())")
+
+    def interrupt(self, other: Self) -> None:
+        role, number = other._claimed  # a later session has the same role, and a stranger may get the same ID
+        self._kill("QUERY", f"IF(IS_USED_LOCK({self._key(role)}) = {number:d}, {number:d}, NULL)")
+
+    def _kill(self, what: str, id_sql: str) -> None:
+        ((number,),) = self.query(f"SELECT {id_sql}")
         try:
-            if holder is not None:
-                self.query(f"KILL CONNECTION {int(holder)}")
+            if number is not None:
+                self.query(f"KILL {what} {int(number)}")
         except pymysql.MySQLError as error:
             if error.args[0] != ER.NO_SUCH_THREAD:
                 raise

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
@@ -91,12 +91,20 @@ class PostgresqlSession(Session):
         self.evict(role)
         # An evicted session needs a moment to exit.
         self.query(f"BEGIN; SET LOCAL lock_timeout = 1000; SELECT pg_advisory_lock({self._key(role)}); COMMIT")
+        self._claimed = role, self.query("SELECT pg_backend_pid()")[0][0]  # a proxy's handshake gives another ID
 
     def evict(self, role: str) -> None:
-        self.query(
-            "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 "
+        self.query(f"SELECT pg_terminate_backend(pid) FROM {self._holder(role)} AND pid <> pg_backend_pid()")
+
+    def interrupt(self, other: Self) -> None:
+        role, pid = other._claimed  # a later session has the same role, and a stranger may get the same ID
+        self.query(f"SELECT pg_cancel_backend(pid) FROM {self._holder(role)} AND pid = {pid:d}")
+
+    def _holder(self, role: str) -> str:
+        return (
+            "pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 "
             "AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) "
-            f"AND (classid::bigint << 32 | objid::bigint) = {self._key(role)} AND pid <> pg_backend_pid()"
+            f"AND (classid::bigint << 32 | objid::bigint) = {self._key(role)}"
         )
 
     def _key(self, role: str) -> int:

@@ -7,7 +7,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Self
 
 import attrs
 
@@ -73,6 +73,13 @@ class Session(ABC):
     @abstractmethod
     def evict(self, role: str) -> None:
         """End the session that has claimed ``role``, if any."""
+
+    @abstractmethod
+    def interrupt(self, other: Self) -> None:
+        """Ask the server to end the current statement of another session, which has claimed a role.
+
+        Unlike :meth:`sever`, this leaves that session waiting until the server has really ended the statement.
+        """
 
     def close(self) -> None:
         """Disconnect, which rolls back an open transaction. This never raises."""

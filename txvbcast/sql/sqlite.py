@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import Any, Final, Self
 from urllib.parse import unquote
 from uuid import UUID
 
@@ -73,6 +73,9 @@ class SqliteSession(Session):
 
     def evict(self, role: str) -> None:
         pass
+
+    def interrupt(self, other: Self) -> None:
+        other.sever()
 
     def close(self) -> None:
         with self._lock:

@@ -13,8 +13,10 @@ from twisted.python.failure import Failure
 
 from txvbcast.errors import reason_of
 from txvbcast.interfaces import IDatabaseStatus, Tx
+from txvbcast.sql.call_timer import PROMPT_TICKS, CallTimer
 from txvbcast.sql.database import Database
 from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.rehearsal import Rehearsal
 from txvbcast.sql.session import Session
 from txvbcast.sql.supervisor_machine import SupervisorMachine, SupervisorState
 from txvbcast.sql.worker import Worker
@@ -31,7 +33,7 @@ PING_TICKS: Final = 2
 SILENT_TICKS: Final = 6
 #: Its connections are then given up after this long, because their host may be gone.
 SEVER_TICKS: Final = 40
-#: A vote or commit that takes this long is an outage even if the server responds. It is not interrupted.
+#: A vote that takes this long is cancelled. A commit is not interrupted, but is an outage even if the server responds.
 SLOW_TICKS: Final = 40
 #: An outage that a vote has found lasts this long, so that the transaction's next attempt proceeds without this node.
 #: Votes are refused for good after a second of outage.
@@ -63,7 +65,8 @@ class Supervisor:
         self._fault = ""  # the error of the last operation
         self._logged: set[str] = set()  # the reasons given during this outage
         self._hold_ticks = 0
-        self._busy_ticks = 0  # since the pending call began
+        self._calls = CallTimer()
+        self._commit_ticks = SLOW_TICKS  # when the commit in progress is an outage
         self._silent_ticks = 0  # since the server last responded
         self._machine = SupervisorMachine(self)
         self._timer = reactor.callLater(TICK_S, self._on_tick)
@@ -72,6 +75,7 @@ class Supervisor:
 
     def run(self, call: Callable[[], T]) -> Deferred[T]:
         """Run a call in the database's thread, such as a step of the operation that was passed to :meth:`restore`."""
+        self._calls.on_queued(call)
         return self._worker.run(call)
 
     async def start(self) -> int:
@@ -80,8 +84,14 @@ class Supervisor:
         self._machine.started()
         return applied_seq
 
-    async def commit(self, tx: Tx) -> bytes:
-        """Repeat a commit until it succeeds, and return its result."""
+    async def commit(self, tx: Tx, expected_s: float | None = None) -> bytes:
+        """Repeat a commit until it succeeds, and return its result.
+
+        :param expected_s: how long it takes on a sound server, if that is known. Much longer is then an outage.
+        """
+        self._commit_ticks = SLOW_TICKS
+        if expected_s is not None:
+            self._commit_ticks = min(SLOW_TICKS, PROMPT_TICKS + round(2 * expected_s / TICK_S))
         self._machine.commit()
         try:
             return await self._persist(lambda: self.run(lambda: self._database.commit(tx)))
@@ -117,7 +127,7 @@ class Supervisor:
         if self.outage:
             raise Fault(Kind.SERVER, self.outage)
         try:
-            return await self.unless_frozen(self._worker.run(call))
+            return await self.unless_frozen(self.run(call))
         except Fault as fault:
             if fault.kind is not Kind.LOCK and not self.outage:
                 self.suspect(str(fault))
@@ -143,6 +153,7 @@ class Supervisor:
         self._machine.stop()
         self._pinger.stop(lambda: None)
         closed: Deferred[None] = Deferred()  # a timeout of the worker's own Deferred would skip the call
+        self._calls.on_queued(self._database.disconnect)
         self._worker.stop(self._database.disconnect).chainDeferred(closed)
         with suppress(TimeoutError):
             await closed.addTimeout(STOP_S, self._reactor)
@@ -165,9 +176,9 @@ class Supervisor:
     # --- availability ---
 
     def _on_done(self, has_succeeded: bool) -> None:
-        if has_succeeded or self._busy_ticks < PING_TICKS:  # a prompt error is a response too
+        if has_succeeded or self._calls.ticks < PING_TICKS:  # a prompt error is a response too
             self._silent_ticks = 0
-        self._busy_ticks = 0
+        self._calls.on_done()
         if has_succeeded:
             self._machine.succeeded()
 
@@ -180,14 +191,18 @@ class Supervisor:
         self._report()
 
     def _watch_pending_call(self) -> None:
-        self._busy_ticks += 1
+        self._calls.on_tick()
+        # Only a node's context has this method. Without other voters, a long vote holds up no other node, and can pass.
+        if getattr(self._status, "other_voters", tuple)():
+            self._calls.cancel_slow_votes(SLOW_TICKS)
         self._silent_ticks += 1
         if self._silent_ticks % SEVER_TICKS == 0:
             self._database.sever()
             self._sever_others()
-        if self._silent_ticks >= PING_TICKS and not self._pinger.pending:
+        vote = self._calls.vote  # it is interrupted at every tick, because a server ignores that between statements
+        if (self._silent_ticks >= PING_TICKS or (vote and vote.is_cancelled)) and not self._pinger.pending:
             self._ping = session = self._database.new_session()
-            self._pinger.run(lambda: _ping(session)).addBoth(self._on_ping_ended, self._silent_ticks)
+            self._pinger.run(lambda: _ping(session, vote)).addBoth(self._on_ping_ended, self._silent_ticks)
 
     def _sever_others(self) -> None:
         if self._ping is not None:
@@ -216,12 +231,14 @@ class Supervisor:
             return
         is_silent = self._silent_ticks >= SILENT_TICKS
         is_long = self.state in (SupervisorState.STARTING, SupervisorState.RESTORING)
-        is_slow = self._busy_ticks >= SLOW_TICKS and not is_long
+        is_commit = self.state is SupervisorState.COMMITTING and self._calls.vote is None
+        limit_ticks = self._commit_ticks if is_commit else SLOW_TICKS
+        is_slow = self._calls.is_slow(limit_ticks) and not is_long
         reason = self._fault
         if is_silent:
             reason = "the server does not respond"
         elif is_slow:
-            reason = reason or f"a statement has been running for over {SLOW_TICKS * TICK_S:.0f} s"
+            reason = reason or f"a statement has been running for over {limit_ticks * TICK_S:g} s"
         if reason != self.outage:
             self._announce(reason)
         if is_silent or is_slow:
@@ -248,6 +265,8 @@ class Supervisor:
                 pending.errback(Fault(Kind.SERVER, reason))
 
 
-def _ping(session: Session) -> None:
+def _ping(session: Session, vote: Rehearsal | None) -> None:
     with closing(session), session.translating():
         session.connect()
+        if vote is not None:
+            vote.interrupt(session)

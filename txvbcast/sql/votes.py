@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable
 from typing import Any, Final
 
@@ -11,8 +12,9 @@ from twisted.logger import Logger
 from txvbcast.interfaces import IDatabaseContext, PrepareAnswer, Refused, Tx
 from txvbcast.sql.database import Database
 from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.rehearsal import Cancelled, Rehearsal
 from txvbcast.sql.results import Veto
-from txvbcast.sql.supervisor import Supervisor
+from txvbcast.sql.supervisor import SLOW_TICKS, TICK_S, Supervisor
 
 log = Logger("txvbcast.sql")
 
@@ -24,6 +26,11 @@ STREAK_S: Final = 1.0
 GAP_S: Final = 2.0
 #: The number of causes that are remembered at once.
 CAUSES_MAX: Final = 1000
+#: For this long after an overdue vote, a node leaves rehearsals to the coordinators. If its server alone is slow, its
+#: votes would outlast every client's timeout, so no commit would ever make it absent. The value is a rough choice.
+DELEGATE_S: Final = 60.0
+
+_OVERDUE: Final = f"the vote was cancelled after {SLOW_TICKS * TICK_S:g} s; split the work into smaller transactions"
 
 
 @attrs.define
@@ -44,6 +51,8 @@ class Voter:
         self._keys: dict[tuple[str, int], frozenset[Hashable]] = {}
         self._reserved: set[Hashable] = set()
         self._streaks: dict[Hashable, _Streak] = {}
+        self._delegate_until_s = -math.inf
+        self._delegated_s: dict[tuple[str, int], float] = {}  # the time of each yes whose rehearsal was cancelled
 
     async def vote(self, tx: Tx, keys: frozenset[Hashable]) -> PrepareAnswer:
         """Vote on a transaction. After a yes, its keys stay reserved until :meth:`release`."""
@@ -52,9 +61,14 @@ class Voter:
             return Refused("another transaction has reserved one of its keys", retry=True)
         self._keys[tx.flight, tx.index] = keys
         self._reserved |= keys
+        rehearsal = Rehearsal(lambda this: self._database.rehearse(tx.payload, this))
+        if self._clock.seconds() < self._delegate_until_s and self._context.coordinator_also_votes(tx):
+            rehearsal.cancel()  # it still waits in the queue, or else its commit would, and hold up all managers
         answer: PrepareAnswer = False
         try:
-            answer = self._answer(tx, await self._supervisor.attempt(lambda: self._database.rehearse(tx.payload)))
+            answer = self._answer(tx, await self._supervisor.attempt(rehearsal))
+        except Cancelled:
+            answer = self._judge_cancelled(tx, rehearsal)
         except Fault as fault:
             answer = self._refuse_for_now(tx, fault)
         finally:
@@ -65,6 +79,12 @@ class Voter:
     def release(self, tx: Tx) -> None:
         """Release a transaction's keys, if it has reserved any."""
         self._reserved -= self._keys.pop((tx.flight, tx.index), frozenset())
+        self._delegated_s.pop((tx.flight, tx.index), None)
+
+    def delegated_for_s(self, tx: Tx) -> float | None:
+        """Return for how long the coordinator has voted in place of this node, or None if it has not."""
+        since_s = self._delegated_s.get((tx.flight, tx.index))
+        return None if since_s is None else self._clock.seconds() - since_s
 
     def _answer(self, tx: Tx, problem: Veto | Fault | None) -> PrepareAnswer:
         if isinstance(problem, Fault) and problem.kind is Kind.LOCK:
@@ -85,6 +105,16 @@ class Voter:
             if any(map(self._is_lasting, streaks)):
                 self._supervisor.suspect(f"another session holds a lock: {fault}")
         return Refused(f"the database of node {self._node_id} is unavailable: {fault}", retry=True)
+
+    def _judge_cancelled(self, tx: Tx, rehearsal: Rehearsal) -> PrepareAnswer:
+        if self._supervisor.outage:  # it has not ended promptly, so the server may be at fault
+            return self._refuse_for_now(tx, Fault(Kind.SERVER, self._supervisor.outage))
+        now_s = self._delegated_s[tx.flight, tx.index] = self._clock.seconds()
+        if rehearsal.is_overdue:
+            self._delegate_until_s = now_s + DELEGATE_S
+            return self._judge_statement(tx, Fault(Kind.STATEMENT, _OVERDUE))
+        reason = f"the database of node {self._node_id} is busy with slow votes; split long transactions"
+        return self._context.coordinator_also_votes(tx) or Refused(reason, retry=True)
 
     def _judge_statement(self, tx: Tx, fault: Fault) -> PrepareAnswer:
         """Vote on a transaction with an SQL error that may be this node's fault or the application's.

@@ -1,0 +1,72 @@
+"""A vote's run of ``apply``, which other threads can cancel."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from txvbcast.sql.cursor import Cursor, invalidate
+from txvbcast.sql.faults import Fault
+from txvbcast.sql.results import Veto
+from txvbcast.sql.session import Session
+
+
+class Cancelled(Exception):
+    """A rehearsal was cancelled, so this node does not know whether its payload is valid."""
+
+
+class Rehearsal:
+    """A call for the database's thread. Once cancelled, it raises :class:`Cancelled` instead of giving a result.
+
+    :param run: runs the payload within :meth:`cancellable`, and returns its problem, if any.
+    :ivar has_begun: whether it has reached ``apply``. A delay before that is not the payload's fault.
+    :ivar has_applied: whether ``apply`` has ended, so that only the rollback remains.
+    :ivar is_overdue: whether it was cancelled because of its own duration.
+    """
+
+    def __init__(self, run: Callable[[Rehearsal], Veto | Fault | None]) -> None:
+        self.has_begun = self.has_applied = self.is_cancelled = self.is_overdue = False
+        self._run = run
+        self._lock = threading.Lock()
+        self._running: tuple[Session, Cursor] | None = None
+
+    def __call__(self) -> Veto | Fault | None:
+        """Run the payload, unless this was cancelled in the queue."""
+        if self.is_cancelled:
+            raise Cancelled
+        return self._run(self)
+
+    @contextmanager
+    def cancellable(self, session: Session, cursor: Cursor) -> Iterator[None]:
+        """Let other threads interrupt the block.
+
+        :raises Cancelled: the caller must close the session, because a late interrupt could hit a commit.
+        """
+        with self._lock:
+            if self.is_cancelled:
+                raise Cancelled
+            self._running, self.has_begun = (session, cursor), True
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._running, is_cancelled = None, self.is_cancelled
+            if is_cancelled:
+                with suppress(Fault), session.translating():
+                    session.rollback()  # otherwise the next session could meet this one's locks
+                raise Cancelled
+
+    def cancel(self) -> None:
+        """Make all further statements fail. This does not block, and leaves the current one to :meth:`interrupt`."""
+        with self._lock:
+            self.is_cancelled = True
+            if self._running is not None:
+                invalidate(self._running[1], "the vote was cancelled, because it took too long")
+
+    def interrupt(self, through: Session) -> None:
+        """If this is cancelled, end its current statement through another session. This blocks."""
+        with self._lock:
+            running = self._running if self.is_cancelled else None
+        if running is not None:
+            through.interrupt(running[0])
