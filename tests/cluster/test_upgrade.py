@@ -173,6 +173,8 @@ class UpgradeFromLevel7Tests(ClusterCase):
     commit = WITHOUT_CHAIN
     #: Whether a node is also downgraded, and two are restarted at the end. CI does that only for recent releases.
     is_full = THOROUGH
+    #: Whether the whole cluster finally returns to the earlier version, which must have the same feature level.
+    rolls_back = False
 
     def check_cluster(self) -> None:
         """Run the checks that do not need an uncompacted log."""
@@ -192,6 +194,8 @@ class UpgradeFromLevel7Tests(ClusterCase):
         before, after = [new[3], new[2], new[1]], []
         if self.is_full:
             before, after = [new[3], earlier[3], *before], [new[2], new[3]]
+        if self.rolls_back:
+            after = list(earlier.values())
         for node in before:
             self.exchange(node)
         self.wait_until("the feature level has risen", lambda: (new[3].status() or {}).get("level") == LEVEL)
@@ -238,7 +242,6 @@ class UpgradeFromLevel14Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.6.0."""
 
     commit = "b08e205a"
-    is_full = True
 
 
 class UpgradeFromLevel15Tests(UpgradeFromLevel7Tests):
@@ -246,6 +249,13 @@ class UpgradeFromLevel15Tests(UpgradeFromLevel7Tests):
 
     commit = "15053c41"
     is_full = True
+
+
+class UpgradeAndRollbackTests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.8.0, to which all nodes then return."""
+
+    commit = "92cae276"
+    rolls_back = True
 
 
 @extended

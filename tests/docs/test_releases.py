@@ -53,14 +53,14 @@ class VersionTests(unittest.SynchronousTestCase):
 
 
 class ChangeListTests(unittest.SynchronousTestCase):
-    """The changelog has each release's list of changes. The upgrade guide links to it, and has only the steps."""
+    """The changelog has each release's changes and upgrade steps. The upgrade guide has only the procedure."""
 
-    def test_each_upgrade_links_to_the_changes_of_the_next_release(self) -> None:
+    def test_each_release_has_the_steps_from_the_one_before_it(self) -> None:
         releases = [row[0] for row in rows(UPGRADING.read_text(), "## Feature levels")]
-        sections = dict(re.findall(r"(?ms)^## Upgrading from (\S+)$(.*?)(?=^## |\Z)", UPGRADING.read_text()))
-        self.assertEqual(list(sections), releases[-2::-1])
+        sections = dict(re.findall(r"(?ms)^## (\S+)$(.*?)(?=^## |\Z)", CHANGELOG.read_text()))
         for old, new in itertools.pairwise(releases):
-            self.assertIn(f"CHANGELOG.md#{new.replace('.', '')})", sections[old])
+            self.assertEqual(re.findall(r"(?m)^### Upgrading from (\S+)$", sections[new]), [old])
+        self.assertNotIn("# Upgrading from", UPGRADING.read_text())
 
     def test_upgrade_guide_copies_no_sentence_of_the_changelog(self) -> None:
         self.assertEqual(sentences(UPGRADING.read_text()) & sentences(CHANGELOG.read_text()), set())

@@ -20,6 +20,7 @@ from tests.released.trees import (
     VERSION_0_5,
     VERSION_0_6,
     VERSION_0_7,
+    VERSION_0_8,
     tree_of,
 )
 from tests.tiers import extended, thorough
@@ -106,8 +107,13 @@ class OwnLibrary06Tests(OwnLibrary01Tests):
     commit = VERSION_0_6
 
 
+@thorough
 class OwnLibrary07Tests(OwnLibrary01Tests):
     commit = VERSION_0_7
+
+
+class OwnLibrary08Tests(OwnLibrary01Tests):
+    commit = VERSION_0_8
 
 
 class Counter01Tests(Version01, test_votes.CounterExampleTests):
