@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, ClassVar, Final, Self
 
@@ -14,6 +14,7 @@ import attrs
 from txvbcast.errors import reason_of
 from txvbcast.sql.faults import Fault, Kind
 from txvbcast.sql.schema import Table, digest_of
+from txvbcast.wire.status import Incident
 
 #: The approximate size of a block of rows. A larger one holds the GIL for longer, and a smaller one needs more calls.
 BLOCK_BYTES: Final = 256 * 1024
@@ -57,6 +58,8 @@ class Session(ABC):
     position_types: ClassVar[tuple[str, str, str]] = ("TEXT", "TEXT", "")
 
     def __init__(self) -> None:
+        #: Called in any thread with a mistake that the session has survived.
+        self.on_incident: Callable[[Incident], None] = lambda _: None
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
 
