@@ -28,7 +28,7 @@ from txvbcast.sql.dump_format import DumpParser
 from txvbcast.sql.position import TABLE
 from txvbcast.sql.restore import Restore
 from txvbcast.sql.results import Veto, is_failure
-from txvbcast.sql.session import BLOCK_BYTES
+from txvbcast.sql.session import BLOCK_BYTES, Session
 from txvbcast.sql.supervisor import Supervisor
 from txvbcast.sql.url import read_url, session_factory
 from txvbcast.sql.views import View, Views
@@ -77,7 +77,7 @@ class SqlManager:
         self.name = name
         self.applied_seq = 0
         self.database_incidents: dict[Incident, int] = dict.fromkeys(get_args(Incident), 0)
-        self.__new_session = session_factory(url)
+        self.__session_factory = session_factory(url)
         self.__started: _Parts | None = None
         _check_subclass(self)
 
@@ -131,6 +131,14 @@ class SqlManager:
             raise RuntimeError(f"resource manager {self.name} has not been started")
         return self.__started
 
+    def __new_session(self) -> Session:
+        session = self.__session_factory()
+        session.on_incident = self.__count
+        return session
+
+    def __count(self, incident: Incident) -> None:
+        self.database_incidents[incident] += 1
+
     async def start(self, database_status: IDatabaseContext) -> None:  # type: ignore[override]
         """Wait for the database, check its tables and its owner, and set ``applied_seq``."""
         from twisted.internet import reactor  # importing a plugin must not install a reactor
@@ -170,7 +178,7 @@ class SqlManager:
         parts.voter.release(tx)
         self.applied_seq = max(self.applied_seq, tx.seq - 1)
         if is_failure(result) and not is_replay and self.__has_keys(tx):
-            self.database_incidents["failed_commit"] += 1
+            self.__count("failed_commit")
             log.warn(
                 "resource manager {rm}: transaction {seq}.{index} failed after its vote: {error!r}; either keys() has "
                 "omitted a key, or this database differs from the others",

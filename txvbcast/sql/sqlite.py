@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import datetime
 import hashlib
-import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from decimal import Decimal
 from functools import lru_cache, partial
 from typing import Any, Final, Self
@@ -17,11 +15,11 @@ from uuid import UUID
 import apsw
 import msgspec
 
-from txvbcast.errors import StoreError
 from txvbcast.sql import row_blocks
 from txvbcast.sql.faults import Fault, Kind
 from txvbcast.sql.schema import Column, Table, check_foreign_keys, missing, unsupported
-from txvbcast.sql.session import LOCK_TIMEOUT_MS, Reply, Row, Session
+from txvbcast.sql.session import Reply, Row, Session
+from txvbcast.sql.sqlite_file import Handle, SqliteFile, file_at
 
 #: The servers' drivers accept parameters of these types. SQLite receives their text.
 _AS_TEXT: Final = (Decimal, UUID, datetime.date, datetime.time)
@@ -34,7 +32,8 @@ def session_factory(url: str) -> Callable[[], Session]:
     path = url.removeprefix("sqlite://")
     if not path.startswith("/") or not path.strip("/") or "?" in path:
         raise ValueError("url is invalid; expected sqlite:///ABSOLUTE/PATH, without options")
-    return partial(SqliteSession, "/" + unquote(path).lstrip("/"))
+    path = "/" + unquote(path).lstrip("/")
+    return partial(SqliteSession, path, file_at(path))
 
 
 class SqliteSession(Session):
@@ -44,29 +43,27 @@ class SqliteSession(Session):
     errors = (apsw.Error, OverflowError)
     read_only_sql = "0"  # BEGIN IMMEDIATE reports it
 
-    def __init__(self, path: str) -> None:
+    _handle: Handle
+
+    def __init__(self, path: str, file: SqliteFile) -> None:
         super().__init__()
-        self._path = path
-        self._is_open = False
+        self._path, self._file = path, file
         self._is_severed = False
 
     def connect(self) -> None:
-        self._file_id = self._identify_file()
-        self._connection = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READWRITE)
-        self._is_open = True
-        self._connection.set_busy_timeout(LOCK_TIMEOUT_MS)
-        if self._connection.readonly("main"):
-            raise Fault(Kind.SERVER, f"{self._path} is read-only")
-        if self.query("PRAGMA journal_mode = WAL") != [("wal",)]:  # otherwise a dump would block commits
-            raise StoreError(f"{self._path} cannot use a write-ahead log; move it to a local file system")
-        self.query("PRAGMA synchronous = FULL; PRAGMA foreign_keys = ON; PRAGMA journal_size_limit = 67108864")
+        self._handle = self._file.open(self._path, self.on_incident)
 
-    def _identify_file(self) -> tuple[int, int]:
-        try:
-            status = os.stat(self._path)
-        except OSError as error:
-            raise Fault(Kind.SERVER, f"cannot open {self._path}: {error.strerror}") from error
-        return status.st_dev, status.st_ino
+    def _checked(self) -> Handle:
+        """Return the handle, which is closed if the write-ahead log was removed within its transaction."""
+        if self._is_severed:  # an interrupt only affects a running statement
+            raise Fault(Kind.SERVER, "the connection is closed")
+        self._file.check_log()
+        if not self._handle.in_transaction:
+            if self._handle.is_replaced:
+                raise Fault(Kind.SERVER, f"{self._path} was replaced or deleted")
+            if self._handle.is_closed:
+                self.connect()  # the position then tells whether commits were lost
+        return self._handle
 
     def claim(self, role: str) -> None:
         pass  # the kernel releases the locks of a process that has ended
@@ -78,17 +75,14 @@ class SqliteSession(Session):
         other.sever()
 
     def close(self) -> None:
-        with self._lock:
-            was_open, self._is_open = self._is_open, False
-        if was_open:
-            with suppress(apsw.Error):
-                self._connection.close(True)
+        self._is_severed = True
+        if hasattr(self, "_handle"):
+            self._file.close(self._handle)
 
     def sever(self) -> None:
-        with self._lock:
-            self._is_severed = True
-            if self._is_open:
-                self._connection.interrupt()
+        self._is_severed = True
+        if hasattr(self, "_handle"):
+            self._handle.interrupt()
 
     def classify(self, error: Exception) -> Kind:
         if isinstance(error, apsw.ConstraintError):
@@ -100,14 +94,14 @@ class SqliteSession(Session):
         return Kind.STATEMENT if isinstance(error, _STATEMENT_ERRORS) else Kind.SERVER
 
     def query(self, sql: str) -> Sequence[Row]:
-        if self._is_severed:  # an interrupt only affects a running statement
-            raise Fault(Kind.SERVER, "the connection is closed")
-        # SQLite would continue to use a file that has been deleted or replaced.
-        if not self._connection.in_transaction and self._identify_file() != self._file_id:
-            raise Fault(Kind.SERVER, f"{self._path} was replaced")
-        return self._connection.execute(sql).fetchall()
+        with self._checked() as connection:
+            return connection.execute(sql).fetchall()
 
     def execute(self, sql: str, parameters: Sequence[object] | None) -> Reply:
+        with self._handle as connection:
+            return self._execute(connection, sql, parameters)
+
+    def _execute(self, connection: apsw.Connection, sql: str, parameters: Sequence[object] | None) -> Reply:
         values: Any = None
         if parameters is not None:
             sql = _with_question_marks(sql)
@@ -119,23 +113,23 @@ class SqliteSession(Session):
                 descriptions.append(cursor.description)
             return len(descriptions) <= 1
 
-        cursor = self._connection.cursor()
+        cursor = connection.cursor()
         cursor.exec_trace = on_compiled
         try:
             rows = cursor.execute(sql, values).fetchall()
         except apsw.SQLError as error:
             # Malformed JSON and an overflow have the same code as an unknown column, but occur after compilation.
-            if descriptions and self._compiles(sql, values):
+            if descriptions and self._compiles(connection, sql, values):
                 raise apsw.MismatchError(str(error)) from error
             raise
         except apsw.ExecTraceAbort:
             raise apsw.SQLError("cannot execute several statements at once") from None
         description = descriptions[0] or None
-        return Reply(rows, len(rows) if description else self._connection.changes(), description)
+        return Reply(rows, len(rows) if description else connection.changes(), description)
 
-    def _compiles(self, sql: str, values: Any) -> bool:
+    def _compiles(self, connection: apsw.Connection, sql: str, values: Any) -> bool:
         """Compile a statement again, because a cached one is only checked against the schema when it runs."""
-        cursor = self._connection.cursor()
+        cursor = connection.cursor()
         cursor.exec_trace = lambda *_: False
         try:
             cursor.execute(sql, values, can_cache=False)
@@ -150,11 +144,15 @@ class SqliteSession(Session):
 
     def commit(self, update: str) -> None:
         self.query(f"{update}; COMMIT")
+        self._file.check_log()
+        self._handle.require_open()  # otherwise the commit is in doubt
 
     def rollback(self, *, check_constraints: bool = False) -> None:
-        if check_constraints and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
-            raise apsw.ConstraintError("FOREIGN KEY constraint failed")
-        if self._connection.in_transaction:
+        if check_constraints:
+            with self._handle as connection:
+                if connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
+                    raise apsw.ConstraintError("FOREIGN KEY constraint failed")
+        if self._handle.in_transaction:
             self.query("ROLLBACK")
 
     def has_table(self, name: str) -> bool:
@@ -193,9 +191,12 @@ class SqliteSession(Session):
         # Unless it is qualified, the quoted name of a missing column is taken for a string.
         columns = ", ".join(f"t.{self.quote(name)}" for name in table.names)
         try:
-            yield from self._connection.execute(f"SELECT {columns} FROM {self.quote(table.name)} AS t")
+            with self._handle as connection:
+                rows = connection.execute(f"SELECT {columns} FROM {self.quote(table.name)} AS t")
+            yield from self._handle.fetch(rows)
         except UnicodeDecodeError:
             raise unsupported(table.name, "has text that is not valid UTF-8", "store it as a BLOB") from None
+        self._checked().require_open()  # another library's checkpoint ignores this view, and may have changed its rows
 
     def dump(self, table: Table) -> Iterator[bytes]:
         return row_blocks.pack(self._rows(table))
@@ -208,16 +209,17 @@ class SqliteSession(Session):
         return count, total
 
     def begin_restore(self, select: str, names: Sequence[str]) -> Sequence[Row]:
-        self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
-        self.query("PRAGMA foreign_keys = OFF")
-        return self.begin(select)
+        with self._checked() as connection:
+            connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+            return connection.execute(f"PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; {select}").fetchall()
 
     def load(self, table: Table, dumped: Sequence[str], block: bytes) -> None:
         marks = ", ".join("?" * len(table.columns))
-        self._connection.executemany(  # OR ABORT overrides a table's ON CONFLICT clause, which could drop rows
-            f"INSERT OR ABORT INTO {self.quote(table.name)} ({self.column_list(table)}) VALUES ({marks})",
-            row_blocks.unpack(block, dumped, table.names),
-        )
+        with self._checked() as connection:
+            connection.executemany(  # OR ABORT overrides a table's ON CONFLICT clause, which could drop rows
+                f"INSERT OR ABORT INTO {self.quote(table.name)} ({self.column_list(table)}) VALUES ({marks})",
+                row_blocks.unpack(block, dumped, table.names),
+            )
 
 
 @lru_cache(maxsize=256)
