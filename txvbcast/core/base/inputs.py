@@ -16,6 +16,7 @@ from txvbcast.wire.messages import (
     Addresses,
     ChangeMember,
     Entry,
+    Fetch,
     FlightId,
     Label,
     LogSummary,
@@ -260,7 +261,7 @@ class InitialRows(enum.Enum):
 
     #: The node has no database, or no prospect of a snapshot.
     NONE = "none"
-    #: The node's snapshot lacks a database.
+    #: The node's snapshot lacks a database, and new members wait for one that has it.
     UNSAVED = "unsaved"
     SAVED = "saved"
 
@@ -268,11 +269,18 @@ class InitialRows(enum.Enum):
 class InitialRowsChanged(msgspec.Struct, frozen=True):
     """The state of a node with databases, at its start and whenever its snapshot has changed or failed.
 
-    :ivar snapshot_after: asks for one snapshot, as soon as an entry after this seq is dispatched.
+    :ivar snapshot_after: asks for one extra snapshot, as soon as an entry after this seq is dispatched.
     """
 
     state: InitialRows
     snapshot_after: int | None = None
+
+
+class NewDiskReady(msgspec.Struct, frozen=True):
+    """The response to a ``NewDiskFetched`` effect if no further dump is to be awaited."""
+
+    peer: int
+    fetch: Fetch
 
 
 class SnapshotUnreadable(msgspec.Struct, frozen=True):
@@ -498,7 +506,7 @@ class StopRequested(msgspec.Struct, frozen=True):
 Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
-    SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt, InitialRowsChanged,
+    SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt, InitialRowsChanged, NewDiskReady,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
     Arriving, Delivered, ApplyProgressed,

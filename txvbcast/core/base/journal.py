@@ -157,6 +157,7 @@ class Journal:
         self.begin = stored.begin
         self.snapshot_seq = 0
         self.initial_rows = InitialRows.NONE
+        self.has_databases = False
         self.marks: deque[CompactionPoint] = deque()
         self.chain = Chain()
         self._first = 0  # the seq of the first element of ``_bytes``
@@ -225,6 +226,10 @@ class Journal:
     def is_bootstrapped(self) -> bool:
         """Whether the cluster is bootstrapped: the log is not empty and does not end with a bootstrap entry."""
         return self.tail > 0 and self._bootstrap_seqs[-1:] != [self.tail]
+
+    def may_snapshot_after(self, seq: int) -> bool:
+        """Return whether a snapshot can be taken now that covers an entry after ``seq``, and after the bootstrap."""
+        return self.is_bootstrapped and self.dispatched > max(seq, BOOTSTRAP_SEQ)
 
     @property
     def bootstrap_epoch(self) -> int:

@@ -77,7 +77,7 @@ class ApplyLoop:
 
     def prepare_first_snapshot(self) -> None:
         """Begin the dumps for which no client should wait. Call this after the replay, before the node joins."""
-        if rest := begin(self._managers.dumps.capture_in_advance()):
+        if rest := begin(self._managers.dumps.capture_in_advance(self._host.snapshotter.rules.to_dump_in_advance())):
             self._begin_backlog(self.backlog.applied, self.backlog.applied, rest)
 
     def halt(self) -> None:
@@ -150,7 +150,8 @@ class ApplyLoop:
         yield from steps
 
     def _snapshot(self, effect: effects.TakeSnapshot) -> None:
-        if rest := begin(self._host.snapshotter.take_in_steps(effect.prefix, effect.overdue_after, effect.is_repair)):
+        take = self._host.snapshotter.take_in_steps
+        if rest := begin(take(effect.prefix, effect.overdue_after, effect.is_repair, effect.is_extra)):
             self._begin_backlog(effect.prefix.seq, effect.prefix.seq, rest)
 
     # --- the backlog -----------------------------------------------------------------------
