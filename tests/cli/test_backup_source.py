@@ -7,7 +7,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred, fail, succeed
 
 from tests.api.fake_node import FakeNode
-from tests.api.http.test_backup import FakeBackup
+from tests.api.http.test_backup import FakeBackup, FakeWait
 from tests.cli.test_backup import BackupCase
 from tests.node.test_backup_format import pieces, title
 from txvbcast.api.http.app import HttpApi
@@ -25,13 +25,17 @@ class BackupNode(FakeNode):
     def __init__(self, seq: int, has_quorum: bool) -> None:
         super().__init__()
         self.applied = seq
+        self.wait = FakeWait()
         self._has_quorum = has_quorum
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         return succeed(self.applied) if self._has_quorum else fail(NoQuorum("this node knows of no master"))
 
-    def is_ready(self) -> bool:
-        return True
+    def check(self) -> None:
+        pass
+
+    def wait_for_dump(self) -> FakeWait:
+        return self.wait
 
     def begin(self, without_quorum: bool) -> FakeBackup:
         marked = msgspec.structs.replace(title(self.applied), without_quorum=without_quorum)

@@ -71,9 +71,11 @@ class UnchangedDatabaseTests(DumpCase):
         self.assertEqual(self.dumps(), 1)
 
     def test_member_that_is_behind_receives_the_earlier_dump_after_merges(self):
-        self.write(1)
+        self.world.crash(3)
+        self.write(1, mode=Mode.BROADCAST)
         self.grow_log(12)
-        self.replace_disk()
+        self.databases[3] = Database()
+        self.world.restart(3)
         self.settle()
         self.assertEqual((self.dumps(1), self.dumps(2), len(self.databases[3].rows)), (2, 2, 1))
 
@@ -194,7 +196,7 @@ class SpacingTests(DumpCase):
         change = ChangeMember(MemberChange.ADD, 4, "node4", "127.0.0.1:8404", Role.WITNESS)
         self.outcome(self.world.change_member(1, change))
         self.write(1)
-        self.until(lambda: self.snapshot(4)["seq"])
+        self.until(lambda: self.world.disks[4].state)
         copy = self.world.disks[4].state
         for _ in range(3):
             self.grow_log()
@@ -377,10 +379,13 @@ class UnsupportedSnapshotTests(InitialRowsCase):
         self.until(lambda: self.databases[4].rows == [b"0"])
         self.assertIs(self.driver(1).snapshotter.initial_rows, InitialRows.NONE)
 
-    def test_others_wait_if_an_outage_has_caused_the_failure(self):
+    def test_failed_dump_is_not_repeated_and_a_backup_warns_at_once_even_in_an_outage(self):
         self.stop_databases(1)
-        self.world.run(SNAPSHOT_RETRY_S)
-        self.assertIs(self.driver(1).snapshotter.initial_rows, InitialRows.UNSAVED)
+        self.world.run(SNAPSHOT_RETRY_S + 1)
+        wait = self.driver(1).dump_waits.for_backup()
+        self.assertEqual((wait.is_over(), self.dumps(1), self.dumps(2)), (True, 1, 1))
+        self.assertRegex(wait.warning(), "initial rows of resource manager table may be missing .*snapshot failed")
+        self.assertIn("snapshot failed", self.snapshot(1)["problem"])
 
 
 class ComparisonTests(DumpCase):

@@ -55,14 +55,35 @@ class BackupStreamSource(Protocol):
         """Stop reading the backup and release its resources."""
 
 
+class BackupWait(Protocol):
+    """A backup's wait for a dump.  See :class:`txvbcast.node.snapshots.dump_waits.DumpWait`."""
+
+    @property
+    def dumped_bytes(self) -> int:
+        """The number of bytes that the latest dump has read."""
+
+    @property
+    def has_fallback(self) -> bool:
+        """Whether the backup may begin without a new dump."""
+
+    def is_over(self) -> bool:
+        """Return whether the backup should begin now. If not, ask for the dump."""
+
+    def stalled_s(self) -> float:
+        """Return the time since the dump last advanced."""
+
+    def warning(self) -> str:
+        """Return what a backup may lack if it begins now, or an empty string."""
+
+
 class BackupProvider(Protocol):
     """Creates backups of a node.  See :class:`txvbcast.store.backups.Backups`."""
 
-    def is_ready(self) -> bool:
-        """Return whether a backup would be complete, or must wait for the node's first snapshot of a database.
+    def check(self) -> None:
+        """Raise NoQuorum if the first snapshot of a streaming manager's database has failed."""
 
-        :raises NoQuorum: that snapshot has failed.
-        """
+    def wait_for_dump(self) -> BackupWait:
+        """Begin to wait for a new dump of the node's databases."""
 
     def begin(self, without_quorum: bool) -> BackupStreamSource:
         """Start a backup of everything that the node has applied.
@@ -82,12 +103,12 @@ class HttpLimits:
     :ivar viewers_max: the maximum number of open dashboards.
     :ivar event_backlog_bytes_max: a client that leaves more bytes of events unread is disconnected.
     :ivar keep_alive_s: the interval between keep-alive messages on a stream.
-    :ivar backups_max: the maximum number of concurrent backups.
+    :ivar backups_max: the maximum number of concurrent backups, including those that wait for a dump.
     :ivar backup_stall_s: a client that stops reading a backup for this long is disconnected, because an open backup
         takes disk space.
     :ivar backup_quorum_s: how long a backup waits for a quorum to confirm that the node is up to date.
-    :ivar backup_snapshot_s: how long it then waits for the first snapshot of a database. ``vbcast backup`` waits for
-        40 s in all.
+    :ivar backup_snapshot_s: how long it then waits for a dump, or, if it reports its progress, for the dump to advance.
+        ``vbcast backup`` accepts 40 s of silence.
     """
 
     payload_bytes_max: int = LimitsConfig().payload

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from itertools import repeat
@@ -11,6 +12,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectionDone
 
 from tests.api.http.test_app import HttpCase, until
+from txvbcast.api.http import backup
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
@@ -41,10 +43,28 @@ class FakeBackup:
         self.closed += 1
 
 
+class FakeWait:
+    """A wait for a dump that is over once ``readiness`` is exhausted."""
+
+    def __init__(self) -> None:
+        self.readiness: Iterator[bool] = iter(())
+        self.dumped_bytes, self.has_fallback, self.stall_s, self.risk = 0, True, 0.0, ""
+
+    def is_over(self) -> bool:
+        self.dumped_bytes += 1
+        return next(self.readiness, True)
+
+    def stalled_s(self) -> float:
+        return self.stall_s
+
+    def warning(self) -> str:
+        return self.risk
+
+
 class BackupTests(HttpCase):
     """``GET /v1/backup``.  The test case is also the node's backup provider."""
 
-    limits = HttpLimits(backups_max=1, backup_stall_s=0.1, backup_snapshot_s=1.0)
+    limits = HttpLimits(backups_max=1, backup_stall_s=0.1, backup_snapshot_s=0.2)
 
     def setUp(self) -> None:
         self.backups = self
@@ -52,10 +72,14 @@ class BackupTests(HttpCase):
         self.node.submit("kv", put_payload("key", b"value"))
         self.chunks: Iterable[bytes | Exception] = [b"one", b"two"]
         self.begun: list[FakeBackup] = []
-        self.readiness = iter(())
+        self.wait = FakeWait()
+        self.patch(backup, "REPORT_INTERVAL_S", 0.0)
 
-    def is_ready(self) -> bool:
-        return next(self.readiness, True)
+    def check(self) -> None:
+        pass
+
+    def wait_for_dump(self) -> FakeWait:
+        return self.wait
 
     def begin(self, without_quorum: bool) -> FakeBackup:
         self.without_quorum = without_quorum
@@ -66,13 +90,39 @@ class BackupTests(HttpCase):
         kv = self.node.service(self.clock)
         return HttpApi(self.node, 1, self.clock, kv, limits=self.limits, backups=self.backups, access=self.node.users)
 
-    async def test_backup_waits_for_the_first_snapshot_of_a_database(self) -> None:
-        self.readiness = iter([False] * 3)
-        self.assertEqual((await self.ask("GET", "/v1/backup"))[:2], (200, b"onetwo"))
-        self.assertEqual(list(self.readiness), [])
+    async def test_backup_with_reports_waits_beyond_the_limit_while_the_dump_advances(self) -> None:
+        self.wait.readiness = iter([False] * 8)
+        *lines, rest = (await self.ask("GET", "/v1/backup?progress=true"))[1].split(b"\n")
+        expected = [*({"dumped_bytes": size} for size in range(1, 9)), {"dumped_bytes": 9, "ready": True}]
+        self.assertEqual((list(map(json.loads, lines)), rest), (expected, b"onetwo"))
 
-    async def test_backup_fails_if_that_snapshot_takes_too_long_but_head_does_not_wait(self) -> None:
-        self.readiness = repeat(False)
+    async def test_backup_with_reports_falls_back_if_the_dump_stalls(self) -> None:
+        self.wait.readiness, self.wait.stall_s, self.wait.risk = repeat(False), 1.0, "old"
+        _, body, _ = await self.ask("GET", "/v1/backup?progress=true")
+        self.assertEqual(body, b'{"dumped_bytes":1,"ready":true,"warning":"old"}\nonetwo')
+
+    async def test_failure_after_a_report_is_the_last_report(self) -> None:
+        self.wait.readiness, self.wait.has_fallback = repeat(False), False
+        self.patch(self.wait, "stalled_s", iter([0.0, 1.0]).__next__)
+        _, body, _ = await self.ask("GET", "/v1/backup?progress=true")
+        self.assertIn("first snapshot of a database", json.loads(body.splitlines()[-1])["error"])
+
+    async def test_backup_without_reports_falls_back_at_the_limit_with_an_escaped_warning(self) -> None:
+        self.wait.readiness, self.wait.risk = repeat(False), "old\r\nX: y"
+        code, body, headers = await self.ask("GET", "/v1/backup")
+        self.assertEqual((code, body, headers.getRawHeaders("vbcast-warning")), (200, b"onetwo", [r"old\r\nX: y"]))
+
+    async def test_waiting_backup_takes_a_slot_until_its_client_disconnects(self) -> None:
+        self.wait.readiness = repeat(False)
+        client = await self.raw(GET.replace(b"backup", b"backup?progress=true"))
+        await until(lambda: client.got)
+        await self.refused(429, "overloaded", "GET", "/v1/backup")
+        client.transport.abortConnection()
+        await until(lambda: not self.api._backups._waiting)
+        self.assertEqual(self.begun, [])
+
+    async def test_backup_fails_if_the_first_snapshot_takes_too_long_but_head_does_not_wait(self) -> None:
+        self.wait.readiness, self.wait.has_fallback = repeat(False), False
         self.assertEqual((await self.ask("HEAD", "/v1/backup"))[0], 200)
         code, body, _ = await self.ask("GET", "/v1/backup")
         self.assertEqual((code, self.begun), (503, []))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IPushProducer, IReactorTime
 from twisted.internet.task import deferLater
@@ -12,21 +13,25 @@ from twisted.python.failure import Failure
 from twisted.web.server import Request
 from zope.interface import implementer
 
-from txvbcast.api.http.parsing import read_query
+from txvbcast.api.http.parsing import choice, read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import abort_connection, auth_of, recheck
-from txvbcast.api.interfaces import BackupProvider, BackupStreamSource, HttpLimits
+from txvbcast.api.interfaces import BackupProvider, BackupStreamSource, BackupWait, HttpLimits
 from txvbcast.errors import NoQuorum
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import OPERATE
+from txvbcast.wire.backup_progress import BackupProgress
 from txvbcast.wire.key_range import EVERYTHING
 
 _log = Logger()
 
-#: The interval at which a waiting backup checks for the node's first snapshot of a database.
+#: The interval at which a waiting backup checks for its dump, and the interval between its progress reports.
 POLL_INTERVAL_S = 0.05
+REPORT_INTERVAL_S = 1.0
+#: The length at which a warning or an error is cut off. It can quote a resource manager's exception.
+TEXT_CHARS_MAX = 1000
 
 
 @implementer(IPushProducer)
@@ -132,23 +137,38 @@ class BackupRequests:
         self._limits = limits
         self._clock = clock
         self._streams: set[BackupStream] = set()
+        self._waiting: set[Request] = set()
 
     def close(self) -> None:
         """Abort all backups."""
         for stream in tuple(self._streams):
             stream.close()
+        for request in tuple(self._waiting):
+            abort_connection(request)
 
-    async def _wait_until_ready(self, backups: BackupProvider) -> None:
-        deadline_s = self._clock.seconds() + self._limits.backup_snapshot_s
-        while not backups.is_ready():
-            if self._clock.seconds() >= deadline_s:
+    async def _wait(self, request: Request, backups: BackupProvider, wait: BackupWait, reports: bool) -> None:
+        """Wait until the backup should begin, or its client can wait no longer.
+
+        :raises NoQuorum: the backup would lack a database.
+        """
+        began_s = reported_s = self._clock.seconds()
+        while not wait.is_over():
+            backups.check()
+            now_s = self._clock.seconds()
+            if (wait.stalled_s() if reports else now_s - began_s) >= self._limits.backup_snapshot_s:
+                if wait.has_fallback:
+                    return
                 raise NoQuorum("this node is still taking its first snapshot of a database; try again later")
+            if reports and now_s - reported_s >= REPORT_INTERVAL_S:
+                reported_s = now_s
+                request.write(_line(BackupProgress(wait.dumped_bytes)))
             await deferLater(self._clock, POLL_INTERVAL_S)
 
     @route("GET", "/v1/backup", OPERATE)
     async def back_up(self, request: Request) -> bytes | None:
         """Stream a backup of everything that this node has applied."""
-        read_query(request.uri)
+        query = read_query(request.uri, "progress")
+        reports = choice("progress", query.get("progress", "false"), ("true", "false")) == "true"
         if self._backups is None:
             raise Problem("not-found", "cannot back up: this node has no data directory")
         try:
@@ -157,8 +177,8 @@ class BackupRequests:
             without_quorum = True
         else:
             without_quorum = False
-        if self._node.applied and not self._backups.is_ready() and request.method != b"HEAD":
-            await self._wait_until_ready(self._backups)
+        if self._node.applied:
+            self._backups.check()
         recheck(request)
         if not self._node.applied:
             raise Problem(
@@ -167,20 +187,48 @@ class BackupRequests:
             )
         if without_quorum and not self._node.has_caught_up:
             raise NoQuorum("this node has a new disk, and has fetched only a part of the data; use another node")
-        if len(self._streams) >= self._limits.backups_max:
-            raise Problem("overloaded", f"too many backups in progress ({len(self._streams)}); retry later")
+        if (count := len(self._streams) + len(self._waiting)) >= self._limits.backups_max:
+            raise Problem("overloaded", f"too many backups in progress ({count}); retry later")
         request.setHeader(b"Content-Type", b"application/octet-stream")
         request.setHeader(b"Vbcast-Applied", b"%d" % self._node.applied)
         request.setHeader(b"Vbcast-Quorum", b"false" if without_quorum else b"true")
         if request.method == b"HEAD":
+            request.setHeader(b"Vbcast-Progress", b"true")
             return b""
         release = self._access.hold(auth_of(request), Action.OPERATE, EVERYTHING, lambda _: abort_connection(request))
         request.notifyFinish().addBoth(lambda _: release())
-        stream = BackupStream(request, self._backups.begin(without_quorum), self._limits.backup_stall_s, self._clock)
+        wait = self._backups.wait_for_dump()
+        self._waiting.add(request)
+        try:
+            await self._wait(request, self._backups, wait, reports)
+        except NoQuorum as error:
+            if not request.startedWriting:
+                raise
+            request.write(_line(BackupProgress(wait.dumped_bytes, error=str(error)[:TEXT_CHARS_MAX])))
+            return None
+        finally:
+            self._waiting.remove(request)
+        self._announce(request, wait, reports)
+        await self._send(request, self._backups.begin(without_quorum))
+        return None
+
+    def _announce(self, request: Request, wait: BackupWait, reports: bool) -> None:
+        if warning := wait.warning()[:TEXT_CHARS_MAX]:
+            _log.warn("sending a backup, but {risk}", risk=warning)
+            request.setHeader(b"Vbcast-Warning", warning.encode("unicode_escape"))
+        request.setHeader(b"Vbcast-Applied", b"%d" % self._node.applied)
+        if reports:
+            request.write(_line(BackupProgress(wait.dumped_bytes, ready=True, warning=warning)))
+
+    async def _send(self, request: Request, backup: BackupStreamSource) -> None:
+        stream = BackupStream(request, backup, self._limits.backup_stall_s, self._clock)
         self._streams.add(stream)
         try:
             stream.start()
             await stream.done
         finally:
             self._streams.discard(stream)
-        return None
+
+
+def _line(report: BackupProgress) -> bytes:
+    return msgspec.json.encode(report) + b"\n"

@@ -23,12 +23,14 @@ class BackupSource:
     :ivar applied: the last seq that the node has applied, or 0 if it did not report it.
     :ivar is_current: whether a quorum has confirmed that the node has every acknowledged write.
     :ivar checks_quorum: whether the node itself marks a backup that it takes without a quorum.
+    :ivar reports_progress: whether the node can report the progress of a dump.
     """
 
     api: Api
     applied: int = 0
     is_current: bool = False
     checks_quorum: bool = False
+    reports_progress: bool = False
 
 
 def choose_source(nodes: Sequence[Api]) -> BackupSource:
@@ -53,7 +55,8 @@ def _examine(api: Api) -> BackupSource:
     applied = headers.get("vbcast-applied", "")
     quorum = headers.get("vbcast-quorum")
     is_current = _serves_linearizable_read(api) if quorum is None else quorum == "true"
-    return BackupSource(api, int(applied) if applied.isdecimal() else 0, is_current, checks_quorum=quorum is not None)
+    seq = int(applied) if applied.isdecimal() else 0
+    return BackupSource(api, seq, is_current, quorum is not None, reports_progress="vbcast-progress" in headers)
 
 
 def _serves_linearizable_read(api: Api) -> bool:

@@ -11,6 +11,7 @@ from txvbcast.core.base.compacted_prefix import CompactedPrefix
 from txvbcast.events import AbsenceOutcome, Event, details_of
 from txvbcast.wire.messages import (
     Entry,
+    Fetch,
     Flight,
     FlightId,
     Forward,
@@ -120,11 +121,21 @@ class TakeSnapshot(msgspec.Struct, frozen=True):
     :ivar overdue_after: the seq of the latest snapshot, if the log has grown so much since then that the node must not
         skip this one to save time.
     :ivar is_repair: whether the snapshot is to replace corrupt log entries.
+    :ivar is_extra: whether the node has asked for it only to dump its databases.
     """
 
     prefix: CompactedPrefix
     overdue_after: int | None = None
     is_repair: bool = False
+    is_extra: bool = False
+
+
+class NewDiskFetched(msgspec.Struct, frozen=True):
+    """A member with a new disk needs this node's databases. Unless it must wait, ``NewDiskReady`` follows at once."""
+
+    peer: int
+    disk_id: str
+    fetch: Fetch
 
 
 class ReadSnapshot(msgspec.Struct, frozen=True):
@@ -415,7 +426,7 @@ class Notify(msgspec.Struct, frozen=True):
 
 Effect = Union[
     Persist, Send, SendDatagram, SetTimer, DropDatagrams, ResetLinks, MembersKnown, ReadLog, TakeSnapshot,
-    ConfirmDelivery,
+    ConfirmDelivery, NewDiskFetched,
     StopForRepair, ReadSnapshot, ReceiveSnapshotChunk,
     RetainSnapshot, Install, Prepare, Release, Apply, LevelReached, LeaseMessageReceived,
     ReplyCommitted, ReplyForwarded, ReplyAborted, ReplyUnknown, ReplyOverloaded, SubmitForwarded, ForgetResults,

@@ -25,11 +25,18 @@ from msgspec import UNSET, UnsetType
 from txvbcast.core.base.compacted_prefix import SnapshotInfo
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
-from txvbcast.core.base.effects import ConfirmDelivery, ReadLog, ReadSnapshot, ReceiveSnapshotChunk, Send
+from txvbcast.core.base.effects import (
+    ConfirmDelivery,
+    NewDiskFetched,
+    ReadLog,
+    ReadSnapshot,
+    ReceiveSnapshotChunk,
+    Send,
+)
 from txvbcast.core.base.inputs import InitialRows, SnapshotChunkStored, SnapshotRead
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.base.signals import Advanced
-from txvbcast.core.queue.new_disks import must_wait, needs_snapshot
+from txvbcast.core.queue.new_disks import may_wait, must_wait, needs_snapshot
 from txvbcast.core.queue.streams import (
     IN_FLIGHT_BYTES_MAX,
     Offer,
@@ -324,15 +331,20 @@ class FetchServer:
         if self.journal.snapshot_seq:
             self.pins[peer] = LogPin(seq, self.journal.tail, self.context.now_s)
 
-    def on_fetch(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
+    def on_fetch(self, peer: int, fetch: Fetch | FetchSnapshot, has_waited: bool = False) -> None:
         """Handle a peer's request for log entries or a snapshot chunk.
 
         The request is rejected if it refers to another epoch, or to data that this node does not have.
+
+        :param has_waited: whether the node has reported that this peer's wait for a dump is over.
         """
         if isinstance(fetch, Fetch) and fetch.first > self.journal.begin:
             self._pin(peer, fetch.first - 1)  # responses that are in flight may be lost with their link
         if self._refuse(peer, fetch):
             self.context.reach(CoverageProbe.FETCH_REFUSED)
+        elif not has_waited and peer in self.context.links and may_wait(self.context, self.journal, peer, fetch):
+            assert isinstance(fetch, Fetch)
+            self.context.out.append(NewDiskFetched(peer, self.context.links[peer].disk_id, fetch))
         elif self._cancelled_reads >= CANCELLED_READS_MAX or must_wait(self.context, self.journal, peer, fetch):
             return  # the peer asks again
         elif self._is_being_read(peer, fetch):

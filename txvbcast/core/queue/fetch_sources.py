@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.core.base.context import ReplicaContext
-from txvbcast.core.base.inputs import InitialRows, SnapshotChunkStored
+from txvbcast.core.base.inputs import SnapshotChunkStored
 from txvbcast.core.base.journal import BOOTSTRAP_SEQ, Journal
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES, Transfer
 from txvbcast.errors import StoreError
@@ -48,7 +48,7 @@ class FetchSources:
     @property
     def unsuitable(self) -> set[int]:
         """The members that may be witnesses, if this node may need initial rows, which a witness may lack."""
-        if self.journal.initial_rows is InitialRows.NONE or self.journal.tail > BOOTSTRAP_SEQ:
+        if not self.journal.has_databases or self.journal.tail > BOOTSTRAP_SEQ:
             return set()
         links = self.context.links
         return {k for k in (*links, *self.context.others) if k not in links or links[k].witness}

@@ -19,11 +19,16 @@ def needs_snapshot(context: ReplicaContext, journal: Journal, peer: int, fetch: 
 
 
 def must_wait(context: ReplicaContext, journal: Journal, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
-    """Return whether ``fetch`` must be ignored until this node has a snapshot of its databases.
+    """Return whether ``fetch`` must be ignored until this node has a snapshot of its databases."""
+    return journal.initial_rows is InitialRows.UNSAVED and may_wait(context, journal, peer, fetch)
+
+
+def may_wait(context: ReplicaContext, journal: Journal, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
+    """Return whether ``fetch`` is from a new disk that can wait for a dump of this node's databases.
 
     A candidate or a voter never waits, because writes would wait with it.
     """
-    if journal.initial_rows is not InitialRows.UNSAVED or fetch.epoch != fetch.log_epoch:
+    if not journal.has_databases or fetch.epoch != fetch.log_epoch:
         return False
     member = _registered(context, journal, peer)
     return not (member and member.voter) and _lacks_initial_rows(context, journal, peer, fetch)

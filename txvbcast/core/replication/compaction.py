@@ -12,7 +12,7 @@ from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import TakeSnapshot
 from txvbcast.core.base.inputs import InitialRowsChanged
-from txvbcast.core.base.journal import BOOTSTRAP_SEQ, Journal
+from txvbcast.core.base.journal import Journal
 from txvbcast.core.queue.catchup import FetchServer
 from txvbcast.core.replication.follower import Follower
 from txvbcast.core.replication.witness_snapshot import WitnessSnapshots
@@ -42,7 +42,7 @@ class Compaction:
     """The snapshot and compaction policy of one node.
 
     :ivar passed: how many multiples of ``state_bytes`` had been applied when the last snapshot was taken.
-    :ivar wanted_after: a seq after which the node wants a snapshot at once, because its latest one lacks a database.
+    :ivar wanted_after: a seq after which the node wants a snapshot at once, to dump its databases.
     """
 
     context: ReplicaContext
@@ -68,15 +68,15 @@ class Compaction:
     def on_initial_rows(self, event: InitialRowsChanged) -> None:
         """Record whether the node's snapshot has its databases, and whether it asks for one that does."""
         self.journal.initial_rows, self.wanted_after = event.state, event.snapshot_after
+        self.journal.has_databases = True
         self.take_wanted()
 
     def take_wanted(self) -> None:
         """Request the snapshot of :attr:`wanted_after`, if that is possible now."""
-        if self.wanted_after is None or not (self.context.started and self.journal.is_bootstrapped):
-            return
-        if self.journal.dispatched > max(self.wanted_after, BOOTSTRAP_SEQ):
+        after = self.wanted_after
+        if after is not None and self.context.started and self.journal.may_snapshot_after(after):
             self.wanted_after = None
-            self._take_snapshot()
+            self.context.out.append(TakeSnapshot(self.journal.prefix(), is_extra=True))
 
     def on_dispatched(self) -> None:
         """Request a snapshot if enough of the log has been applied since the last snapshot."""

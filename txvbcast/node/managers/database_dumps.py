@@ -1,4 +1,4 @@
-"""Decide which databases a snapshot must dump, capture their dumps, and restore them."""
+"""Capture and restore the dumps of databases. :mod:`txvbcast.node.snapshots.dump_rules` decides when."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
+from txvbcast.errors import reason_of
 from txvbcast.interfaces import ISnapshotReader, IStreamingResourceManager
 from txvbcast.node.formats.snapshot_format import FRAME_BYTES, Loaded, Rows, joined, pack_rows
 from txvbcast.node.managers.database_views import DatabaseView, ViewFailed
 from txvbcast.node.managers.databases import Databases
 from txvbcast.runtime.steps import Steps
+
+log = Logger("txvbcast.node.database_dumps")
 
 #: The suffix of the snapshot part that records the ``dump_layout`` with which a manager's latest dump was taken.
 LAYOUT_SUFFIX: Final = "\0layout"
@@ -55,6 +59,10 @@ class DatabaseDumps:
     """The dumps of one node's databases. A delta leaves out an unchanged database, whose earlier dump stays valid.
 
     :ivar streaming: the names of the managers that provide :class:`~txvbcast.interfaces.IStreamingResourceManager`.
+    :ivar blocking: the names of the other managers, whose dumps stop the node.
+    :ivar kept: those of them that have kept their rows at the start, so that the snapshot's dump may be outdated.
+    :ivar awaited: those that were dumped in advance, until a snapshot with them has been saved or has failed.
+    :ivar failures: why the latest dump of such a manager has failed, by name.
     :ivar captured: for the snapshot in progress, each database's result of ``snapshot()``, its stream, or its error.
     """
 
@@ -64,6 +72,12 @@ class DatabaseDumps:
         self.streaming = {
             name for name, each in self._calls.items() if IStreamingResourceManager.providedBy(each.manager)
         }
+        self.blocking = [name for name in self._calls if name not in self.streaming]
+        self.kept: set[str] = set()
+        self.awaited: set[str] = set()
+        self.failures: dict[str, str] = {}
+        self._in_advance: dict[str, tuple[int, object]] = {}  # each dump, after the number of changes that it reflects
+        self._last_streams: list[DumpStream] = []
         self.captured: dict[str, object] = {}
         self._captured_changes: dict[str, int] = {}
         self._saved_changes: dict[str, int] = {}  # as of this process's latest dump that is on disk
@@ -76,8 +90,36 @@ class DatabaseDumps:
         self._saved_layouts = {
             name: loaded.parts.get(name + LAYOUT_SUFFIX, {}).get("", ("",))[0]
             for name in self._calls
-            if _has_dump(loaded, name)
+            if has_dump(loaded, name) and name not in self.kept
         }
+        self._forget_attempts(self._saved_layouts)
+
+    def _forget_attempts(self, saved: Iterable[str]) -> None:
+        for name in saved:
+            self.kept.discard(name)
+            self.awaited.discard(name)
+            self.failures.pop(name, None)
+            self._in_advance.pop(name, None)
+
+    @property
+    def has_any(self) -> bool:
+        """Whether the latest snapshot has a dump to send to a new member."""
+        return bool(self._saved_layouts)
+
+    @property
+    def lacks_stream(self) -> bool:
+        """Whether a streaming manager is among :attr:`unsaved`."""
+        return not self.streaming.isdisjoint(self.unsaved)
+
+    @property
+    def in_advance(self) -> list[str]:
+        """The names of the databases whose dump from :meth:`capture_in_advance` is unsaved and still current."""
+        return [name for name, (changes, _) in self._in_advance.items() if changes == self._calls[name].changes]
+
+    @property
+    def streamed_bytes(self) -> int:
+        """The number of bytes that the streams of the latest capture have read."""
+        return sum(each.size for each in self._last_streams)
 
     @property
     def unsaved(self) -> list[str]:
@@ -91,44 +133,65 @@ class DatabaseDumps:
         return str(getattr(self._calls[name].manager, "dump_layout", "")) if name in self.streaming else ""
 
     @property
-    def _changed(self) -> list[str]:
+    def changed(self) -> list[str]:
+        """The names of the databases of which this process has saved no current dump."""
         unsaved, saved = self.unsaved, self._saved_changes
         return [name for name, each in self._calls.items() if name in unsaved or each.changes != saved.get(name)]
 
     def is_too_soon(self, log_bytes: int) -> bool:
         """Return whether a database needs a dump, and the log has not yet grown by the size of its previous one."""
-        return any(log_bytes < self._due_bytes.get(name, 0) for name in self._changed)
+        return any(log_bytes < self._due_bytes.get(name, 0) for name in self.changed)
 
-    def capture(self, is_full: bool) -> Steps[None]:
-        """Fill :attr:`captured` for the changed databases, or for all. Nothing may be applied meanwhile."""
-        return self._capture(list(self._calls) if is_full else self._changed)
-
-    def capture_in_advance(self) -> Steps[None]:
-        """Dump the unsaved databases that do not stream. :meth:`capture` keeps a dump that is still current."""
-        yield from self._capture([name for name in self.unsaved if name not in self.streaming])
-        if any(isinstance(each, Exception) for each in self.captured.values()):
-            self.discard()
-
-    def _capture(self, names: Iterable[str]) -> Steps[None]:
+    def capture_in_advance(self, names: Iterable[str]) -> Steps[None]:
+        """Dump databases that do not stream. :meth:`capture` uses such a dump while it is current."""
         for name in names:
-            if self._captured_changes.get(name) == self._calls[name].changes:
-                continue
-            self._captured_changes[name] = self._calls[name].changes
-            try:
-                if name in self.streaming:
-                    view = yield from self._databases.call(name, "open_snapshot")
-                    self.captured[name] = DumpStream(view, self._layout_of(name))
-                else:
-                    self.captured[name] = yield from self._databases.call(name, "snapshot")
-            except Exception as error:  # noqa: BLE001 - the capture of the other managers reports it
-                self.captured[name] = error
-                return
+            dump = yield from self._dump(name)
+            if problem := problem_of(dump):
+                log.warn(
+                    "cannot take a snapshot of resource manager {rm}, so backups and new members may lack its initial "
+                    "rows until a regular snapshot or a restart: {reason}",
+                    rm=name, reason=problem,
+                )  # fmt: skip
+            else:
+                self._in_advance[name] = self._calls[name].changes, dump
+                self.awaited.add(name)
 
-    def on_saved(self, log_bytes: int) -> None:
-        """Record that the captured dumps are on disk, in a snapshot of a log of ``log_bytes``."""
+    def free_outdated(self) -> None:
+        """Free the dumps from :meth:`capture_in_advance` that are no longer current."""
+        self._in_advance = {name: self._in_advance[name] for name in self.in_advance}
+
+    def capture(self, names: Iterable[str]) -> Steps[str]:
+        """Fill :attr:`captured`, and return why that has failed or an empty string. Apply nothing meanwhile."""
+        for name in names:
+            self._captured_changes[name] = self._calls[name].changes
+            dump = self._in_advance[name][1] if name in self.in_advance else (yield from self._dump(name))
+            self.captured[name] = dump
+            if problem := problem_of(dump):
+                return problem
+        self._last_streams = list(self._streams.values())
+        return ""
+
+    def _dump(self, name: str) -> Steps[object]:
+        try:
+            if name in self.streaming:
+                return DumpStream((yield from self._databases.call(name, "open_snapshot")), self._layout_of(name))
+            dump: object = yield from self._databases.call(name, "snapshot")
+        except Exception as error:  # noqa: BLE001 - the caller reports it
+            dump = error
+        if name in self.blocking and (problem := problem_of(dump)):
+            self.failures[name] = f"cannot take a snapshot of resource manager {name}: {problem}"
+        return dump
+
+    def on_saved(self, log_bytes: int, was_requested: bool) -> None:
+        """Record that the captured dumps are on disk, in a snapshot of a log of ``log_bytes``.
+
+        :param was_requested: keeps the spacing, so that all nodes still take their regular snapshots at the same seqs.
+        """
+        self._forget_attempts(self.captured)
         self._saved_changes |= self._captured_changes
         self._saved_layouts |= {name: getattr(each, "layout", "") for name, each in self.captured.items()}
-        self._due_bytes |= {name: log_bytes + each.size for name, each in self._streams.items()}
+        if not was_requested:
+            self._due_bytes |= {name: log_bytes + each.size for name, each in self._streams.items()}
         self.discard()
 
     def discard(self) -> None:
@@ -142,15 +205,24 @@ class DatabaseDumps:
         return {name: each for name, each in self.captured.items() if isinstance(each, DumpStream)}
 
     def restore(self, name: str, loaded: Loaded, open_dump: OpenDump | None) -> Steps[None]:
-        """Restore a database from a snapshot, if that has a dump of it."""
+        """Restore a database from a snapshot, if that has a dump of it and its rows are not :attr:`kept`."""
         seq = loaded.prefix.seq
         if name not in self.streaming:
-            if rows := loaded.parts.get(name):
+            if name not in self.kept and (rows := loaded.parts.get(name)):
                 yield from self._databases.call_when_settled(name, "restore", joined(rows), seq)
-        elif _has_dump(loaded, name):
+        elif has_dump(loaded, name):
             assert open_dump is not None
             yield from self._databases.call_when_settled(name, "restore_stream", open_dump(loaded, name), seq)
 
 
-def _has_dump(loaded: Loaded, name: str) -> bool:
+def problem_of(dump: object) -> str:
+    """Return why a stream, an error or a result of ``snapshot()`` cannot be saved, or an empty string."""
+    if isinstance(dump, Exception):
+        return reason_of(dump) or type(dump).__name__
+    is_valid = isinstance(dump, (DumpStream, bytes, bytearray)) and dump
+    return "" if is_valid else f"snapshot() returned {shortened(dump)}"
+
+
+def has_dump(loaded: Loaded, name: str) -> bool:
+    """Return whether a snapshot has a dump of the database of resource manager ``name``."""
     return any(name in delta.header.whole for delta in loaded.deltas)

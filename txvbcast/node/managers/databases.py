@@ -34,6 +34,7 @@ class Databases:
     """The providers of :class:`~txvbcast.interfaces.IDatabaseResourceManager` among ``managers``.
 
     :ivar calls: the calls of each of them, by name.
+    :ivar last_seqs: the latest entry with a transaction for each of them that this process has seen, or 0.
     :ivar listeners: called when a call has ended, or a database's availability has changed.
     :raises TypeError: one of them also provides an incompatible interface.
     """
@@ -45,6 +46,7 @@ class Databases:
             for name, manager in managers.items()
             if interfaces.IDatabaseResourceManager.providedBy(manager)
         }
+        self.last_seqs = dict.fromkeys(self.calls, 0)
         self._started: list[DatabaseCalls] = []
         self._awaited: Callable[[], object] | None = None
         for name in self.calls:

@@ -119,6 +119,8 @@ class Applier:
         if name not in self._managers:
             self._skip(name, run)
             return [b""] * len(run)
+        if name in self._databases.calls:
+            self._databases.last_seqs[name] = run.seq
         if run.seq <= self._held_at_start[name]:
             return [b""] * len(run)
         self.count += len(run.payloads)

@@ -139,6 +139,7 @@ class SnapshotStorage:
     :param in_transfer: returns the names of the files that are being sent or received, which must not be deleted.
     :param on_corrupt: called when a snapshot is unpinned, if it was found to be corrupt.
     :ivar latest: the snapshot that the node would load if it restarted now.
+    :ivar written_bytes: the number of bytes that this process has written to snapshot files.
     """
 
     def __init__(
@@ -153,6 +154,7 @@ class SnapshotStorage:
     ) -> None:
         self.files = files
         self.latest = StoredSnapshot()
+        self.written_bytes = 0
         self._persist = persist
         self._tasks = tasks
         self._wall_s = wall_s
@@ -303,6 +305,7 @@ class SnapshotStorage:
         """
         written: Deferred[None] = Deferred()
         self._checksums[name].add(data)
+        self.written_bytes += len(data)
         self.files.write(name, size, data, partial(written.callback, None), ends, syncs)
         return written
 

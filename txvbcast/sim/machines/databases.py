@@ -23,6 +23,7 @@ from txvbcast.core.base.inputs import InitialRows
 from txvbcast.core.base.journal import BOOTSTRAP_SEQ
 from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
 from txvbcast.interfaces import IDatabaseResourceManager, ISnapshotReader, ISnapshotView, IStreamingResourceManager, Tx
+from txvbcast.node.snapshots.dump_waits import DumpWait
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
@@ -33,6 +34,8 @@ from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Mode
 #: The mean time between two transactions of the ledger's client, and between two faults of a database.
 WRITE_EVERY_S: Final = 0.2
 FAULT_EVERY_S: Final = 3.0
+#: The mean time between two backups' requests for a dump.
+BACKUP_EVERY_S: Final = 2.0
 #: The longest hang or outage. It is long enough for a node to count as behind.
 FAULT_S_MAX: Final = 4.0
 #: The interval at which a waiting call checks whether the fault has ended.
@@ -163,11 +166,14 @@ class LedgerView:
 
     ledger: StreamingLedger
     rest: bytes
+    number: int
 
     async def read(self) -> bytes:
         """Return the next chunk."""
         await self.ledger.read_chunk()
         chunk, self.rest = self.rest[:CHUNK_BYTES], self.rest[CHUNK_BYTES:]
+        if not chunk:
+            self.ledger.completed = self.number
         return chunk
 
     def close(self) -> None:
@@ -180,17 +186,21 @@ class StreamingLedger(Ledger):
     """A :class:`Ledger` that streams its snapshots.
 
     :ivar views: the open views.
+    :ivar opened: the number of dumps that have begun.
+    :ivar completed: the number of the latest dump that was read to its end.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.views: list[LedgerView] = []
+        self.opened = self.completed = 0
 
     async def open_snapshot(self) -> LedgerView:
         """Fix a view of the rows."""
         if self.views:
             self._node.recorder.wrong("open_snapshot while a view is open")
-        self.views.append(LedgerView(self, await self.snapshot()))
+        self.opened += 1
+        self.views.append(LedgerView(self, await self.snapshot(), self.opened))
         return self.views[-1]
 
     async def read_chunk(self) -> None:
@@ -218,6 +228,7 @@ class Databases(Watcher):
     """A watcher that gives each node a :class:`Ledger`, writes to it, and injects faults into the databases.
 
     It checks invariant 59: a database has the committed rows up to its node's position, and all end with the same.
+    A backup without a warning has a streamed dump that began after its request.
 
     :ivar faults: the number of faults that were injected.
     """
@@ -230,6 +241,7 @@ class Databases(Watcher):
         self._ledgers: dict[int, Ledger] = {}
         self._answers: dict[bytes, object] = {}
         self._outstanding: dict[bytes, SimNode] = {}
+        self._backups: dict[DumpWait, SimNode] = {}
         self._numbers = count()
         self._is_stopped = False
 
@@ -239,6 +251,7 @@ class Databases(Watcher):
         world.further_managers = lambda: [*others(), StreamingLedger() if self._options.streams else Ledger()]
         world.clock.post(1.0, self._write)
         world.clock.post(1.0, self._inject)
+        world.clock.post(1.0, self._back_up)
 
     def on_life(self, node: SimNode) -> None:
         ledger = next((each for each in node.managers if isinstance(each, Ledger)), None)
@@ -281,8 +294,32 @@ class Databases(Watcher):
             node = self._outstanding[payload] = self._random.choice(able)
             node.driver.submit(Ledger.name, payload, mode).addBoth(self._on_answer, payload)
 
+    def _back_up(self) -> None:
+        if self._is_stopped:
+            return
+        self.world.clock.post(self._random.expovariate(1 / BACKUP_EVERY_S), self._back_up)
+        if able := [node for node in self.world.serving.values() if node.able and not node.driver.is_starting]:
+            node = self._random.choice(able)
+            wait, ledger = node.driver.dump_waits.for_backup(), self._ledgers[node.node_id]
+            self._backups[wait] = node
+            self._poll_backup(wait, ledger, getattr(ledger, "opened", 0), node.driver.applied)
+
+    def _poll_backup(self, wait: DumpWait, ledger: Ledger, opened: int, applied: int) -> None:
+        node = self._backups[wait]
+        if wait.is_over():
+            covers = node.driver.snapshotter.to_json()["seq"] >= applied
+            if isinstance(ledger, StreamingLedger) and not (wait.warning() or (covers and ledger.completed > opened)):
+                raise Violation(f"invariant 59: a backup of node {node.node_id} has an earlier dump")
+        elif wait.has_fallback or not node.driver.resource_managers.snapshot_problem:
+            node.clock.callLater(POLL_INTERVAL_S, self._poll_backup, wait, ledger, opened, applied)
+            return
+        del self._backups[wait]
+
     def unfinished(self) -> Iterator[str]:
         """Describe what must still happen, each as the violation that it is if it never does."""
+        for node in self._backups.values():
+            if node.running:
+                yield f"invariant 15: a backup of node {node.node_id} keeps waiting for its dump"
         for payload, node in self._outstanding.items():
             if node.running:
                 yield f"invariant 15: node {node.node_id} does not respond to {payload!r}"

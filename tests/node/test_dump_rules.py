@@ -1,0 +1,296 @@
+"""Tests of the dumps for backups and new members, and of reloads at a start, in simulated clusters."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from twisted.logger import formatEvent, globalLogPublisher
+
+from tests.node.database import Database, Table
+from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
+from tests.node.test_database_snapshots import DumpCase, InitialRowsCase
+from txvbcast.core.base.membership_table import RESTORED
+from txvbcast.errors import NoQuorum
+from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
+from txvbcast.node.snapshots import dump_waits
+from txvbcast.node.snapshots.free_space import FreeSpace
+from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
+from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Standing
+
+
+class RulesCase(InitialRowsCase):
+    def setUp(self):
+        self.events = []
+        globalLogPublisher.addObserver(self.events.append)
+        self.addCleanup(globalLogPublisher.removeObserver, self.events.append)
+        super().setUp()
+        self.world.run(0.5)
+
+    def logged(self):
+        return "\n".join(map(formatEvent, self.events))
+
+    def request(self, node=3):
+        return self.driver(node).dump_waits.for_backup()
+
+    def back_up(self, node=3):
+        """Wait as a backup does, and return its warning."""
+        wait = self.request(node)
+        self.until(wait.is_over, 5.0)
+        return wait.warning()
+
+    def load_by_hand(self):
+        for database in self.databases.values():
+            database.rows.append(b"loaded")
+
+    def restart(self, node=3):
+        self.world.crash(node)
+        self.world.restart(node)
+        self.until(self.world.quiet)
+        self.world.run(0.5)
+
+
+class BackupTests(RulesCase):
+    def test_database_is_dumped_without_a_commit_and_without_a_quorum(self):
+        self.load_by_hand()
+        for node in (1, 2):
+            self.world.crash(node)
+        self.until(lambda: self.driver(3).no_quorum_reason)
+        self.assertEqual((self.back_up(), self.dumps()), ("", 2))
+        for node in (1, 2):
+            self.world.restart(node)
+        self.restart_empty_alone()
+        self.assertEqual(self.databases[3].rows, [b"initial", b"loaded"])
+
+    def restart_empty_alone(self):
+        self.databases[3] = Database()
+        self.restart()
+
+    def test_requests_during_a_dump_share_the_next_one_and_writes_continue(self):
+        self.databases[3].held.add("read")
+        first = self.request()
+        self.until(lambda: first.is_over() or first.dumped_bytes and self.dumps() == 2)
+        later = [self.request(), self.request()]
+        self.write(3)
+        self.assertEqual([each.is_over() for each in (first, *later)], [False] * 3)
+        self.databases[3].release()
+        self.until(lambda: {each.is_over() for each in (first, *later)} == {True})
+        self.assertEqual((self.dumps(), later[0].warning(), self.snapshot()["seq"]), (3, "", self.driver(3).applied))
+
+    def test_backups_in_a_loop_leave_one_dump_in_few_files(self):
+        self.databases[3].rows.append(b"x" * 400_000)
+        for _ in range(20):
+            self.assertEqual(self.back_up(), "")
+            self.assertLess(self.snapshot()["size_bytes"], 450_000)
+        self.world.run(1.0)
+        self.assertLess(len(self.world.disks[3].files), 6)
+
+    def test_failed_dumps_fall_back_are_not_repeated_and_lose_no_key(self):
+        for method in ("snapshot", "read") * FAILURES_MAX:
+            self.put(3)
+            self.databases[3].failing = {method}
+            self.assertRegex(self.back_up(), f"earlier dump of resource manager table.*{method} failed")
+        self.databases[3].failing.clear()
+        self.world.run(SNAPSHOT_RETRY_S + 1)
+        self.assertEqual((self.dumps(), self.snapshot()["problem"]), (1 + 2 * FAILURES_MAX, None))
+        self.assertEqual(self.back_up(), "")
+        self.restart_empty()
+
+    def test_dump_that_does_not_fit_is_not_read(self):
+        self.patch(self.driver(3).snapshotter._storage.files, "measure", lambda done: done(FreeSpace(1 << 20, 1 << 20)))
+        self.assertIn("disk space", self.back_up())
+        self.assertEqual((self.request().dumped_bytes, self.world.nodes[3].table.views), (0, []))
+
+    def test_outage_falls_back_at_once(self):
+        self.stop_databases(3)
+        self.assertTrue(self.request().is_over())
+        self.assertIn("connection refused", self.back_up())
+
+
+class NoSnapshotTests(RulesCase):
+    failing = frozenset({"read"})
+
+    def test_backup_has_no_fallback(self):
+        self.assertFalse(self.request().has_fallback)
+        self.assertRaises(NoQuorum, self.driver(3).dump_waits.check_backup)
+
+
+class NewMemberTests(RulesCase):
+    def hold_dumps(self):
+        for database in self.databases.values():
+            database.held.add("read")
+
+    def test_each_disk_waits_for_one_new_dump_per_node_while_writes_continue(self):
+        self.load_by_hand()
+        self.hold_dumps()
+        self.join()
+        self.world.run(25.0)
+        self.write(1)
+        self.assertEqual(self.databases[4].calls, ["start"])
+        for database in self.databases.values():
+            database.release()
+        self.settle()
+        self.assertEqual(max(map(self.dumps, (1, 2, 3))), 2)
+        self.load_by_hand()
+        self.replace_disk(4)
+        self.settle()
+        self.assertEqual((self.databases[4].rows, self.dumps(1)), ([b"initial", b"loaded", b"0", b"loaded"], 3))
+
+    def test_last_snapshot_serves_if_the_dump_fails(self):
+        self.databases[1].failing.add("read")
+        self.join()
+        self.settle()
+        self.assertEqual(self.dumps(1), 2)
+        self.assertRegex(self.logged(), "serving the new disk of node 4, but .*read failed")
+
+    def test_last_snapshot_serves_if_the_dump_stalls(self):
+        self.patch(dump_waits, "JOIN_STALL_S", 3.0)
+        self.hold_dumps()
+        self.join()
+        self.until(lambda: self.databases[4].rows)
+        self.assertRegex(self.logged(), "serving the new disk of node 4, but .*has not ended in time")
+
+    def test_recovery_of_lost_disks_does_not_wait_for_the_dump(self):
+        self.hold_dumps()
+        self.lose_quorum_of_disks()
+        self.until(lambda: self.driver(1).view.master, 10.0)
+        self.write(1)
+
+
+class WithoutStreamsTests(RulesCase):
+    table = Table
+
+    def test_backups_and_new_members_cause_no_dump(self):
+        self.write(1)
+        self.join()
+        self.settle()
+        self.assertEqual((self.back_up(1), self.dumps(1)), ("", 1))
+
+    def test_survivor_whose_first_snapshot_cannot_come_is_backed_up_at_once(self):
+        self.write(1)
+        self.settle()
+        for node in self.databases:
+            self.world.crash(node)
+        self.world.disks[3].state = ""
+        self.world.restart(3)
+        self.until(lambda: not self.driver(3).is_starting)
+        self.assertTrue(self.request().is_over())
+        self.assertIn("initial rows of resource manager table may be missing", self.back_up())
+
+    def test_rows_that_are_loaded_before_the_first_transaction_are_kept_and_dumped_again(self):
+        self.put(1)
+        self.load_by_hand()
+        for node in (1, 2, 3):
+            self.restart(node)
+        self.assertEqual((self.dumps(), self.databases[3].calls.count("restore")), (2, 0))
+        self.join()
+        self.settle()
+        self.assertEqual(self.databases[4].rows, [b"initial", b"loaded"])
+
+    def test_outdated_dump_is_not_sent_if_the_kept_rows_cannot_be_dumped(self):
+        self.load_by_hand()
+        for node in (1, 2, 3):
+            self.databases[node].failing.add("snapshot")
+            self.restart(node)
+        self.join()
+        self.until(self.world.quiet)
+        self.assertNotIn("restore", self.databases[4].calls)
+        self.assertRegex(self.logged(), "node 4, but the initial rows of resource manager table may be missing")
+
+    def test_emptied_database_is_reloaded_after_a_transaction_that_the_snapshot_covers(self):
+        self.write(3)
+        self.outcome(self.driver(3).rewrite_snapshot())
+        self.world.crash(3)
+        self.databases[3] = Database(held={"restore"})
+        self.world.restart(3)
+        self.until(lambda: self.databases[3].waiting)
+        self.assertRegex(self.logged(), "reloading the database of resource manager table.*has a transaction for it")
+        self.databases[3].release()
+        self.settle()
+
+    def test_database_is_reloaded_if_the_log_lacks_its_beginning(self):
+        self.join()
+        self.settle()
+        self.restart_empty(4)
+        self.assertRegex(self.logged(), "reloading the database .*the log begins after seq")
+
+    def test_restored_log_is_a_reason_to_reload(self):
+        end = Entry(1, 1, members=MembersEntry((MemberRow(1, RESTORED, True, Standing.NORMAL, 0, 0, LEVEL),)))
+        self.assertIn("restored", self.driver(3).snapshotter.rules._reasons_to_reload({"table"}, [end])["table"])
+
+
+class TwoManagersCase(RulesCase):
+    """Each node has the manager ``second``, which has no streams, unless :attr:`has_second` is false at its start."""
+
+    has_second = True
+
+    def setUp(self):
+        self.second, case = defaultdict(Database), self
+
+        class Node(NodeWithStore):
+            def make_resource_managers(self, config):
+                managers = list(super().make_resource_managers(config)._managers.values())
+                if case.has_second:
+                    managers.append(Table(case.second[self.node_id]))
+                    managers[-1].name = "second"
+                return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None)
+
+        self.patch(WorldWithStores, "node_class", Node)
+        super().setUp()
+
+    def write_second(self):
+        self.outcome(self.driver(3).submit("second", b"row"))
+
+
+class MixedManagersTests(TwoManagersCase):
+    def test_backup_gets_a_dump_only_while_the_manager_without_streams_needs_none(self):
+        self.assertEqual((self.back_up(), self.dumps()), ("", 2))
+        self.write_second()
+        self.assertIn("second, which has no streams", self.back_up())
+        self.restart()
+        self.assertIn("second, which has no streams", self.back_up())
+        self.assertEqual(self.second[3].calls.count("snapshot"), 1)
+        self.outcome(self.driver(3).rewrite_snapshot())
+        self.restart()
+        self.assertEqual((self.back_up(), self.second[3].calls.count("snapshot")), ("", 2))
+
+    def test_first_snapshot_of_new_tables_includes_the_other_database(self):
+        self.write_second()
+        self.databases[3].columns = "more"
+        self.restart()
+        self.assertEqual(self.snapshot()["made"], 1)
+
+
+class ForgottenManagerTests(TwoManagersCase):
+    config = DumpCase.config
+
+    def forget(self):
+        self.grow_log(4)
+        self.write_second()
+        self.assertTrue(self.driver(3).view.log_begin)
+        self.has_second, self.databases[3].columns = False, "more"
+        self.restart()
+
+    def test_nothing_is_dumped_or_awaited_so_the_manager_can_return(self):
+        self.forget()
+        self.assertTrue(self.request().is_over())
+        self.assertIn("removal of resource manager second", self.back_up())
+        self.assertEqual((self.dumps(), self.snapshot()["made"]), (1, 0))
+        self.has_second, self.second[3] = True, Database()
+        self.restart()
+        self.assertEqual(self.second[3].rows, [b"row"])
+
+    def test_new_member_does_not_wait(self):
+        self.forget()
+        for node in (2, 1):
+            self.restart(node)
+        self.join()
+        self.settle()
+        self.assertEqual([self.dumps(node) for node in (1, 2, 3)], [1] * 3)
+
+    def test_regular_snapshot_makes_the_removal_final_and_dumps_resume(self):
+        self.forget()
+        self.grow_log()
+        self.assertEqual(self.back_up(), "")
+        self.restart()
+        self.assertEqual(self.back_up(), "")

@@ -1,0 +1,138 @@
+"""Decide when a database is dumped, and when a start reloads it.
+
+A dump without streams stops its node, so only the first of these occasions is free to take one.
+
+===================== ============================ ==========================================================
+occasion              manager with streams         manager without streams
+===================== ============================ ==========================================================
+regular snapshot      dumped if changed            dumped if changed
+first snapshot        dumped, until that succeeds  dumped before the ports open; not again after a failure
+backup or new member  dumped                       never dumped; if it needs a dump, the last snapshot serves
+start                 reloaded if behind           reloaded if behind, but not before its first transaction
+===================== ============================ ==========================================================
+
+The first snapshot and a requested one are *extra* snapshots. None is taken while it could end the chance to add a
+forgotten manager again. A snapshot has all managers at one seq, so the first one repeats a successful dump that a
+transaction has overtaken, as after a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import attrs
+from twisted.logger import Logger
+
+from txvbcast.core.base.inputs import InitialRows
+from txvbcast.core.base.membership_table import RESTORED
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.database_dumps import DatabaseDumps, has_dump
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage
+from txvbcast.wire.labels import labels_of
+from txvbcast.wire.messages import Entry
+
+log = Logger("txvbcast.node.dump_rules")
+
+
+@attrs.frozen
+class DumpRules:
+    """The rules for the databases of one node.
+
+    :ivar log_begin: returns the seq after which the stored log begins.
+    """
+
+    managers: ResourceManagers
+    dumps: DatabaseDumps
+    storage: SnapshotStorage
+    log_begin: Callable[[], int]
+
+    # --- dumping ---
+
+    @property
+    def needs_all_rows(self) -> bool:
+        """Whether the next snapshot must be a full one, which dumps every database."""
+        is_corrupt = self.storage.latest.corruption is not None
+        return (is_corrupt or self.managers.needs_full_snapshot) and not self.managers.unscannable
+
+    def to_dump_in_advance(self) -> list[str]:
+        """Return the databases without streams that the first snapshot needs, to dump before the ports open."""
+        unsaved = self.dumps.unsaved
+        if not unsaved or self._forgotten():
+            return []
+        return [name for name in self.dumps.blocking if name in unsaved or name in self._blocking_dumps()]
+
+    def to_dump(self, is_extra: bool) -> list[str]:
+        """Return the databases that the next snapshot includes."""
+        if is_extra:
+            return [*sorted(self.dumps.streaming), *self.dumps.in_advance, *self._blocking_dumps()]
+        return list(self.managers.databases.calls) if self.needs_all_rows else self.dumps.changed
+
+    def _blocking_dumps(self) -> list[str]:
+        """Return the databases without streams of which an extra snapshot would need a new dump."""
+        seq, last_seqs = self.storage.latest.seq, self.managers.databases.last_seqs
+        others = (name for name in self.dumps.blocking if name not in self.dumps.in_advance)
+        pending = self.dumps.kept | self.dumps.awaited
+        return [name for name in others if self.needs_all_rows or name in pending or last_seqs[name] > seq]
+
+    @property
+    def wants_first_snapshot(self) -> bool:
+        """Whether the latest snapshot lacks a database, and an extra snapshot may add it."""
+        is_awaited = self.dumps.lacks_stream or bool(self.dumps.awaited)
+        return is_awaited and not self._forgotten() and self.dumps.failures.keys().isdisjoint(self._blocking_dumps())
+
+    def obstacle(self) -> str:
+        """Return why a backup or a new member gets no dump now, or an empty string."""
+        if names := self._forgotten():
+            return f"a snapshot could make the removal of resource manager {names[0]} final"
+        if names := self._blocking_dumps():
+            return f"a dump of resource manager {names[0]}, which has no streams, would stall the cluster"
+        return self.managers.databases.outage
+
+    def _forgotten(self) -> list[str]:
+        """Return the ignored managers that can still be added again, but perhaps not after another snapshot."""
+        latest, held = self.storage.latest, self.managers.ignored_data
+        if not latest.deltas:
+            return []
+        names = {name for name, seq in held.items() if seq >= latest.seq or self.needs_all_rows}
+        names |= {name for name in self.managers.lacking if name in held or self.log_begin()}
+        return sorted(names.difference(latest.deltas[-1].header.lacking))
+
+    def initial_rows(self) -> InitialRows:
+        """Return whether new members wait for the first snapshot, receive the latest one, or fetch the log."""
+        if self.wants_first_snapshot:
+            return InitialRows.UNSAVED
+        return InitialRows.SAVED if self.dumps.has_any else InitialRows.NONE
+
+    # --- reloading ---
+
+    def plan_start(self, loaded: Loaded, stored_log: Iterable[Entry]) -> None:
+        """Choose the databases that keep their rows at this start, and log why the others are reloaded."""
+        seq, held = loaded.prefix.seq, self.managers.held_at_start
+        dumped = [name for name in self.managers.databases.calls if has_dump(loaded, name)]
+        blocking = set(dumped) - self.dumps.streaming
+        reasons = self._reasons_to_reload(blocking, stored_log) if blocking else {}
+        self.dumps.kept = blocking - reasons.keys()
+        for name in dumped:
+            if name in self.dumps.kept:
+                log.info("keeping the rows of resource manager {rm}, which has had no transaction", rm=name)
+            elif held[name] < seq:
+                log.info(
+                    "reloading the database of resource manager {rm}: restoring the snapshot at seq {seq}, "
+                    "because its applied_seq is only {held}{more}",
+                    rm=name, seq=seq, held=held[name], more=f" and {reasons[name]}" if name in reasons else "",
+                )  # fmt: skip
+
+    def _reasons_to_reload(self, names: set[str], stored_log: Iterable[Entry]) -> dict[str, str]:
+        """Return why each manager may have had a transaction. An emptied database's ``applied_seq`` would deny it."""
+        if self.log_begin():
+            return dict.fromkeys(names, f"the log begins after seq {self.log_begin()}")
+        reasons: dict[str, str] = {}
+        for entry in stored_log:
+            if entry.members and any(row.disk_id == RESTORED for row in entry.members.rows):
+                return dict.fromkeys(names, "the log was restored from another cluster")
+            for name in names.intersection(label.rm for label in labels_of(entry.flight)) if entry.flight else ():
+                reasons.setdefault(name, f"the log has a transaction for it at seq {entry.seq}")
+            if len(reasons) == len(names):
+                break
+        return reasons
