@@ -16,10 +16,13 @@ from txvbcast.admin_client.exit_codes import ExitCode
 
 #: Log text that indicates a bug.
 _BUG = re.compile("Traceback|Unhandled error|#critical|#error")
+#: The report of the exception that the bank raises on purpose, in a vote or in a commit.
+_PLANTED = re.compile(r"(failed to vote|raised an exception in the commit)(?s:.*)\n\t\S+\.PlantedError: .*\s*$")
 
 
 def logged_bugs(node: Node) -> list[str]:
-    return [line for line in node.log.read_text(errors="replace").splitlines() if _BUG.search(line)]
+    events = re.split(r"\n(?!\t)", node.log.read_text(errors="replace"))  # a traceback's lines are indented
+    return [line for each in events if not _PLANTED.search(each) for line in each.splitlines() if _BUG.search(line)]
 
 
 def audit(

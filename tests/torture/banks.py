@@ -48,8 +48,8 @@ class Bank:
         """Return the names of a database's prepared transactions."""
         return []
 
-    def payload(self, row: Row, has_wrong_keys: bool = False) -> bytes:
-        """Return the payload of a transfer. A bank that declares no keys ignores ``has_wrong_keys``."""
+    def payload(self, row: Row, variant: sql_bank.Variant) -> bytes:
+        """Return the payload of a transfer. A bank that declares no keys ignores ``variant``."""
         return " ".join(map(str, row)).encode()
 
     def read_result(self, result: bytes) -> bytes:
@@ -118,8 +118,8 @@ class SqlManagerBank(Bank):
             database.query(f"INSERT INTO accounts VALUES {rows}")
         return database
 
-    def payload(self, row: Row, has_wrong_keys: bool = False) -> bytes:
-        return super().payload(row) + (b" without-keys" if has_wrong_keys else b"")
+    def payload(self, row: Row, variant: sql_bank.Variant) -> bytes:
+        return super().payload(row, variant) + f" {variant}".encode()
 
     def read_result(self, result: bytes) -> bytes:
         return read_result(result)

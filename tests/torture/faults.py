@@ -23,12 +23,13 @@ from examples.postgres_bank.sandbox.cluster import start_all, wait_current
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
 from tests.torture import databases
 from tests.torture.audit import audit_cluster, logged_bugs
-from tests.torture.banks import EXAMPLE_BANK, OPENING_BALANCE, SQL_BANK, Bank
+from tests.torture.banks import EXAMPLE_BANK, SQL_BANK, Bank
 from tests.torture.cluster import ID_MAX, new_cluster, vbcast
 from tests.torture.compaction import write_until
+from tests.torture.mistakes import contend_for_hot_rows, skew_writes, vote_endlessly
 from tests.torture.sql_bank import BALLAST
 from tests.torture.target import BUSY_ACCOUNTS, Target
-from tests.torture.transfers import ABORTED, COMMITTED, FAILED, Transfers, submit
+from tests.torture.transfers import Transfers, submit
 
 Fault = Callable[[Target], None]
 
@@ -92,24 +93,6 @@ def return_by_snapshot(target: Target) -> None:
         target.wait_left_behind()
         restored = target.set_trap(target.bank.restoring, "note")
     wait_until("the node has restored a snapshot", restored.exists)
-
-
-def skew_writes(target: Target) -> None:
-    """Withdraw a pair's whole sum from both of its accounts at once, while the node is absent and cannot vote."""
-    (first, second), amount = target.others, 2 * OPENING_BALANCE
-    last_used = max(BUSY_ACCOUNTS, *(each.row[2] for each in (*target.earlier, *target.load.ended)))
-    unused = iter(range(last_used + last_used % 2 + 1, target.bank.accounts - 3, 4))
-
-    def race(has_wrong_keys: bool, wanted: set[str]) -> bool:
-        pair = next(unused)
-        moves = (first, pair, pair + 2, amount), (second, pair + 1, pair + 3, amount)
-        outcomes = target.load.race(moves, has_wrong_keys)
-        return set(outcomes) in (wanted, {COMMITTED})  # the audit reports two commits
-
-    with target.absent(), target.cut_off(), target.frozen():
-        target.wait_others_commit()
-        wait_until("one withdrawal loses its vote", partial(race, False, {COMMITTED, ABORTED}))
-        wait_until("one withdrawal without keys fails after its vote", partial(race, True, {COMMITTED, FAILED}))
 
 
 # --- databases that start empty ---
@@ -344,6 +327,9 @@ def faults_for(bank: Bank, dialect: str) -> tuple[dict[str, Fault], dict[str, Fa
         basic["snapshot received during a dump"] = receive_snapshot_dumping
         basic["commits during a dump"] = finish_dump_late
         basic["full disk"] = fill_disk
+        # These take long, so a short run has each on one kind of database only.
+        (basic if dialect == "postgresql" else more)["endless vote"] = vote_endlessly
+        (basic if dialect == "sqlite" else more)["hot rows"] = contend_for_hot_rows
     if dialect == "sqlite":
         basic |= {"read-only file": make_file_read_only, "locked file": lock_file}
         return basic, basic | more

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+
+from tests.sql.endless import ENDLESS
 from txvbcast.sql import Cursor, SqlManager, Veto
 
 #: The table ``transfers`` has no key, so that it shows a transfer that was applied twice.
@@ -12,6 +15,21 @@ SCHEMA = (
 )
 #: A payload that needs a megabyte of disk space, and changes nothing.
 BALLAST = b"ballast"
+#: A payload whose query does not end.
+ENDLESS_VOTE = b"endless"
+
+
+class Variant(StrEnum):
+    """The ways in which an application might have written a transfer."""
+
+    CORRECT = "correct"
+    NO_KEYS = "keyless"  # as the manual advises for hot rows
+    WRONG_KEYS = "miskeyed"  # it overlooks the source's partner
+    RAISING = "raising"  # it does so too, and raises an exception instead of a veto
+
+
+class PlantedError(Exception):
+    """The exception of :attr:`Variant.RAISING`, which the audit expects in the logs."""
 
 
 def partner(account: int) -> int:
@@ -22,27 +40,33 @@ def partner(account: int) -> int:
 class SqlBank(SqlManager):
     """Accounts that may be overdrawn, as long as the sum of each pair is not negative.
 
-    A payload is ``REFERENCE SOURCE TARGET AMOUNT``. With a fifth word it declares no keys, as a faulty application
-    might. Its result is the sum of the source's pair before the transfer, which is also stored as ``funds``.
+    A payload is ``REFERENCE SOURCE TARGET AMOUNT VARIANT``. Its result is the sum of the source's pair before the
+    transfer, which is also stored as ``funds``.
     """
 
     plugin = "sql-bank"
     tables = ("accounts", "transfers", "ballast")
 
     def keys(self, payload: bytes) -> list[int]:
-        words = payload.split()
-        return [int(words[1]), partner(int(words[1])), int(words[2])] if len(words) == 4 else []
+        words = payload.decode().split()
+        if len(words) == 1 or words[-1] == Variant.NO_KEYS:
+            return []
+        source, target = int(words[1]), int(words[2])
+        return [source, partner(source), target] if words[-1] == Variant.CORRECT else [source, target]
 
     def apply(self, cursor: Cursor, payload: bytes) -> bytes | None:
         if payload == BALLAST:
             return _write_ballast(cursor)
-        reference, *numbers = payload.decode().split()[:4]
+        if payload == ENDLESS_VOTE:
+            return b"%d" % cursor.execute(ENDLESS).fetchone()
+        reference, *numbers, variant = payload.decode().split()
         source, target, amount = map(int, numbers)
         cursor.execute("SELECT balance FROM accounts WHERE id IN (%s, %s)", (source, partner(source)))
         funds = sum(balance for (balance,) in cursor)
         cursor.execute("UPDATE accounts SET balance = balance - %s WHERE id = %s", (amount, source))
         if funds < amount:  # after a write, which the veto must undo
-            raise Veto(f"account {source} and its partner have only {funds}")
+            error = PlantedError if variant == Variant.RAISING else Veto
+            raise error(f"account {source} and its partner have only {funds}")
         cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", (amount, target))
         cursor.execute("INSERT INTO transfers VALUES (%s, %s, %s, %s, %s)", (reference, source, target, amount, funds))
         return b"%d" % funds

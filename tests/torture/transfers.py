@@ -21,24 +21,27 @@ from examples.postgres_bank.sandbox.cluster import Node
 from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.patience import WAIT_S
 from tests.torture.banks import EXAMPLE_BANK, Bank, Row
+from tests.torture.sql_bank import Variant
 from txvbcast.sql import ResultUnavailable, Veto
 
 COMMITTED, ABORTED, UNKNOWN = "committed", "aborted", "outcome-unknown"
 #: The outcome of a transfer that passed its vote, and whose result says that it failed.
 FAILED = "failed"
+#: Likewise, but because of an exception.
+CRASHED = "crashed"
 MODES = "2pc", "3pc"
 TIMEOUT_S = 3
-#: The share of the transfers that declare wrong keys.
-WRONG_KEYS_SHARE = 0.25
-CLIENTS_MAX = 32
+#: Each transfer draws one of these.
+VARIANTS = (*Variant, *[Variant.CORRECT] * 6)
+CLIENTS_MAX = 96
 
 
 @attrs.frozen
 class Transfer:
     """A transfer and what its client knows of it.
 
-    :ivar outcome: ``COMMITTED``, ``FAILED``, or the kind of the HTTP API's error.
-    :ivar result: the result of a committed transfer.
+    :ivar outcome: ``COMMITTED``, ``FAILED``, ``CRASHED``, or the kind of the HTTP API's error.
+    :ivar result: the result of a committed transfer, or the reason for a failure.
     """
 
     row: Row
@@ -61,7 +64,7 @@ def _request(connection: HTTPSConnection, payload: bytes, mode: str, timeout_s: 
         connection.close()
         return "unreachable" if isinstance(error, ConnectionRefusedError) else UNKNOWN, b""
     if response.status != 200:
-        return document["type"].rpartition(":")[2], b""
+        return document["type"].rpartition(":")[2], document["detail"].encode()
     return COMMITTED, document["result"].encode()
 
 
@@ -122,18 +125,20 @@ class Transfers:
                 lambda node=node: {each.mode for each in self.commits(node, now_s)} == set(MODES),
             )
 
-    def race(self, moves: Sequence[tuple[Node, int, int, int]], has_wrong_keys: bool) -> list[str]:
-        """Send transfers at the same moment, and return their outcomes.
+    def race(
+        self, moves: Sequence[tuple[Node, int, int, int]], variant: Variant, timeout_s: int = TIMEOUT_S
+    ) -> list[Transfer]:
+        """Send transfers at the same moment, and return them with their outcomes.
 
         :param moves: the node, source, target and amount of each.
         """
         barrier = threading.Barrier(len(moves))
 
-        def send(node: Node, source: int, target: int, amount: int) -> str:
+        def send(node: Node, source: int, target: int, amount: int) -> Transfer:
             with closing(node.https()) as connection:
                 connection.connect()
                 barrier.wait(WAIT_S)
-                return self._send(connection, node, MODES[0], (source, target, amount), has_wrong_keys)
+                return self._send(connection, node, MODES[0], (source, target, amount), variant, timeout_s)
 
         return [each.result() for each in [self._pool.submit(send, *move) for move in moves]]
 
@@ -141,21 +146,27 @@ class Transfers:
         with closing(node.https()) as connection:
             while not self._stopping.wait(0.05):
                 move = *self._rng.sample(self._accounts, 2), self._rng.randint(1, 50)
-                self._send(connection, node, mode, move, self._rng.random() < WRONG_KEYS_SHARE)
+                self._send(connection, node, mode, move, self._rng.choice(VARIANTS), TIMEOUT_S)
 
     def _send(
-        self, connection: HTTPSConnection, node: Node, mode: str, move: tuple[int, ...], has_wrong_keys: bool
-    ) -> str:
+        self,
+        connection: HTTPSConnection,
+        node: Node,
+        mode: str,
+        move: tuple[int, ...],
+        variant: Variant,
+        timeout_s: int,
+    ) -> Transfer:
         row = uuid.uuid4().hex, *move
         sent = self._pending[row] = Transfer(row, node.id, mode, UNKNOWN, time.monotonic(), math.inf)
-        outcome, result = _request(connection, self._bank.payload(row, has_wrong_keys), mode, TIMEOUT_S)
+        outcome, result = _request(connection, self._bank.payload(row, variant), mode, timeout_s)
         if outcome == COMMITTED:
             try:
                 result = self._bank.read_result(result)
             except Veto:
-                outcome = FAILED
+                outcome = CRASHED if result == b"failed:internal error" else FAILED
             except ResultUnavailable:
                 outcome = UNKNOWN
-        self.ended.append(attrs.evolve(sent, outcome=outcome, ended_s=time.monotonic(), result=result))
+        self.ended.append(ended := attrs.evolve(sent, outcome=outcome, ended_s=time.monotonic(), result=result))
         del self._pending[row]
-        return outcome
+        return ended
