@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.logger import ILogObserver, globalLogPublisher
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, implementer, providedBy
 
@@ -141,7 +142,7 @@ class Guard:
 
     def commit(self, tx: Tx) -> object:
         """Apply a transaction, after the calls that :attr:`votes` asks for."""
-        with self._committing([tx]):
+        with self._committing([tx]), _raising_logged():
             result = self.call("commit", tx)
         return b"" if self._time.error else result
 
@@ -394,6 +395,21 @@ class Guards:
                 guard.close()
         finally:
             self.time.release_threads()
+
+
+@contextlib.contextmanager
+def _raising_logged() -> Iterator[None]:
+    """Raise the exception that an SQL manager has logged within the block, and turned into a failed result."""
+    events: list[dict[str, Any]] = []
+    observer = cast(ILogObserver, events.append)
+    globalLogPublisher.addObserver(observer)
+    try:
+        yield
+    finally:
+        globalLogPublisher.removeObserver(observer)
+    for event in events:
+        if event.get("mistake") == "commit":
+            event["log_failure"].raiseException()
 
 
 def _unwrap(result: object) -> object:

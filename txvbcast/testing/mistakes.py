@@ -21,7 +21,7 @@ class ManagerMistake(AssertionError):
 
 _MISTAKES: Final = {
     "methods": "is incomplete",
-    "commit": "raises an exception in commit(), which stops the node",
+    "commit": "raises an exception in commit(), which stops the node or fails an SQL transaction",
     "result": "returns a value of the wrong type",
     "abort": "does not undo prepare() in abort()",
     "determinism": "is not deterministic",
