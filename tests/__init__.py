@@ -1,4 +1,4 @@
-"""The tests of txvbcast. The folders mirror those of the source, and ``cluster`` has the tests of real processes.
+"""The tests of txvbcast. The folders mirror those of the source.
 
 These packages go beyond unit tests:
 
@@ -6,14 +6,14 @@ These packages go beyond unit tests:
   files.
 * ``tests/cluster/``: real nodes, whose logs are compared with each other and with the clients' results; also with etcd,
   Kubernetes, Patroni, HAProxy, Prometheus, nginx and Chromium. A real QEMU guest is backed up, and reverted with its
-  memory as master and as follower. Another must hand over when a migration's auto-converge throttles it. These tests
+  memory as master and as follower. Another must hand over when a migration's auto-converge throttles it. The QEMU tests
   need ``--thorough``, root, ``qemu-img`` and mmdebstrap.
 * ``tests/postgres_bank/``: the bank example with real databases.
 * ``tests/torture/``: that bank, and one on ``txvbcast.sql``, under faults.
 * ``tests/conformance/``: one case of each section, against this version and the previous release. ``--thorough`` runs
   all cases, also against two older releases, the minimal follower and deliberately wrong nodes.
 * ``tests/released/``: the examples, clients and commands of the earlier releases. CI runs the first and the last, and
-  each client library.
+  each client library. Those releases come from the Git history, and are cached in ``__pycache__``.
 * ``tests/adapters/``: real QEMU, libvirt, logind, cgroups and uevents; mock clouds and vSphere.
 * ``tests/test_debian.py``: the package under ``systemd-nspawn``.
 * ``tests/docs/``: the manual's links, commands, keys and examples.

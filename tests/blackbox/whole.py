@@ -2,24 +2,23 @@
 
 The checks use only what clients observe:
 
-* Three HTTP clients' history is linearizable, a fault explains every error, and every workload succeeds at least once.
+* The HTTP clients' history is linearizable, a fault explains every error, and every workload succeeds at least once.
 * No write is lost, and none fails during a confirmed absence, join, removal or rolling restart.
 * Watches, resource managers and actions receive exactly what was committed, once and in order. Rivals never buy the
   same seat. Two nodes' managers have the database interface, and one of them streams its snapshots.
 * Abandoned leases expire, never early, and a lock's holder is first in its queue.
-* Bursts of 200 logins succeed, and bursts of 100 TLS connections are released.
+* Bursts of logins succeed, and bursts of TLS connections are released.
 * Withdrawn credentials fail, old certificates are renewed, and admitted etcd certificates can write but not list users.
 * Restored backups have the data of their seq, and no node differs.
 
-Clock steps are omitted, because libfaketime 0.9.10 breaks a backup's ``time.sleep``. These additional faults hit a
-healthy cluster:
+These additional faults hit a healthy cluster:
 
 * Of queued, simultaneous or crossed absences, one is confirmed at a time. Writes commit meanwhile, even if all nodes
   announce.
 * A job's absence outlasts its estimate, and a queued job that is ended through another node never runs.
-* While every sync on every node takes 150 ms longer, a master that announces is replaced, and writes commit.
+* While every sync on every node is slow, a master that announces is replaced, and writes commit.
 * A node whose absence outlasts the retained log returns with one snapshot.
-* A frozen master is replaced within five heartbeat timeouts, and a throttled one hands over.
+* A frozen master is replaced promptly, and a throttled one hands over.
 * A client whose node is frozen throughout its turn does not get the lock.
 * Corrupted, wiped, rolled-back and joining nodes, and added stores, end with equal data.
 * A node that bootstraps a second cluster stops when it meets the first.

@@ -17,9 +17,6 @@ No target may raise an undeclared exception, leave timers behind or log unescape
 * ``etcd_snapshots``: a file is rejected with a reason, or converts to a loadable snapshot.
 * ``joins``: only the invitation's secret has an effect. It yields only that node's certificate, and is never logged.
 * ``config``: a file survives a round trip, or the error names an existing line.
-
-Random changes would fail checksums, so each target mutates the parsed input. MessagePack is decoded in C, so targets
-report message types, field sizes and rejected fields as extra coverage.
 """
 
 from __future__ import annotations

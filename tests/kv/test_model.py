@@ -7,8 +7,7 @@ model applies the log to a dictionary. A run fails if:
 * progress passes an undelivered event, goes backwards, or stays unreported after the fault;
 * a response contradicts the log, no fault explains an error, or the cluster does not recover.
 
-It does not check reads, renewals, expiry times or rejection reasons. With ``--thorough``, it must find three restored
-bugs.
+The model does not check reads, renewals, expiry times or rejection reasons.
 """
 
 from __future__ import annotations

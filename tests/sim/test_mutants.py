@@ -1,12 +1,6 @@
 """Tests that random runs find the protocol's mutants, and that each invariant check is triggered by one.
 
 CI only repeats the recorded seeds of the main mutants. The thorough tier searches for all, from their recorded seeds.
-
-The expected check must find the mutant within 150 seeds, and the same seed must pass without the mutant. Every
-invariant must be violated by at least one mutant.
-
-The model checker must report a violation of the listed invariant within 400,000 states, and the counterexample must
-replay to the same violation with production drivers.
 """
 
 from __future__ import annotations

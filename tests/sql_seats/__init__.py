@@ -8,18 +8,14 @@ steps follow:
 * ``restart``: node 3 is shut down cleanly, starts, and becomes normal with a current database.
 * ``backup``: ``vbcast backup`` reads a complete file from node 3.
 
-Nodes 1 and 2 each receive five SQL transactions and five key-value puts per second, from one sender for each kind. The
+Nodes 1 and 2 each receive SQL transactions and key-value puts at a fixed rate, from one sender for each kind. The
 senders use the HTTP API, and neither retry nor fail over. A Python client keeps a lease alive. ``--timeout`` sets both
-the requests' timeout and the lease's TTL, by default to 5 s. The columns are:
+the requests' timeout and the lease's TTL. The columns are:
 
-* longest gap: The longest time between two successes of one sender, which is 0.2 s without any delay. A gap that
-  overlaps the step counts in full.
+* longest gap: The longest time between two successes of one sender. A gap that overlaps the step counts in full.
 * lease: ``lost`` if the client has reported a loss, or the lease's key is gone.
 * peak MiB by node: The highest ``VmHWM`` since the node first started. It excludes the database server.
 * dump: The size of a snapshot, which holds almost nothing else.
-* peak of a data directory: The highest disk use of any node, sampled ten times per second. It excludes the database.
+* peak of a data directory: The highest sampled disk use of any node. It excludes the database.
 * restart reloads the table: Whether the ``xmin`` of a row that the load leaves alone has changed.
-
-No request may fail, the lease must be held, and the restart must not reload the table. Each node's peak memory may
-differ by at most 50 MiB between the sizes.
 """

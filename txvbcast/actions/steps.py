@@ -1,12 +1,4 @@
-"""Derive a host's next step for an action from the replicated state.
-
-Besides a veto or a dry run, ``abort`` runs in these cases:
-
-* The check timed out or was killed.
-* A crash or a stop interrupted the check. ``abort`` runs once the host is normal again, unless the host repeats the
-  check and applies the run.
-* The run is dropped for this host, or a recovery cancels it, before the host has applied it.
-"""
+"""Derive a host's next step for an action from the replicated state."""
 
 from __future__ import annotations
 

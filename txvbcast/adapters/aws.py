@@ -3,17 +3,8 @@
 The protocol follows Amazon's pages "Scheduled events for your instances", "Spot Instance interruption notices", "EC2
 instance rebalance recommendations" and "Use the Instance Metadata Service" (IMDSv2).
 
-If EC2 postpones an event, its absence is cancelled and announced again later.
-
-The absence for a scheduled event ends in any of these cases:
-
-* The event is no longer scheduled, or ``events/maintenance/history`` lists it as ``completed`` or ``canceled``.
-* The machine has booted since ``NotBefore``. This also applies to network maintenance, which the adapter cannot
-  distinguish from power maintenance.
-* ``NotAfter`` has passed.
-
-A 403 response means that the metadata service is disabled. While some requests fail, the adapter is ``lost``, but still
-announces known events on time. Malformed events are logged and skipped.
+A boot after ``NotBefore`` ends an event's absence. That includes network maintenance, which the adapter cannot
+distinguish from power maintenance. While requests fail, the adapter still announces known events on time.
 """
 
 from __future__ import annotations

@@ -1,26 +1,6 @@
 """The ``azure`` adapter: polls Azure Scheduled Events, and approves an event once the cluster confirms the absence.
 
 The protocol follows Microsoft's page "Scheduled Events for Linux VMs", API version 2020-07-01.
-
-The adapter sends an approval (``StartRequests``) after the first poll that follows the cluster's confirmation. If the
-cluster does not confirm the absence, the adapter sends no approval, and the maintenance starts at ``NotBefore``.
-
-Without an absence slot, or for an event that the adapter does not approve, the node announces its absence ``lead``
-before ``NotBefore``, or immediately if the event starts earlier.
-
-The adapter never approves an event that also lists other VMs, because the approval would apply to them. Events with a
-duration of 0 are ignored.
-
-The expected duration is ``start_within`` plus the event's duration. Without an approval, ``lead`` is added too. After
-an approval, Azure may delay the maintenance until ``NotBefore`` while it waits for approvals from other VMs on the same
-host. The node stays absent during that delay, and keeps extending its absence.
-
-Azure still lists a Reboot or Redeploy once the VM runs again, so one that is already ``Started`` when the node starts
-counts as finished.
-
-Malformed events are logged and skipped. A rejected approval is retried until ``NotBefore``, because the metadata
-service returns 410 for up to 70 seconds during its updates. The adapter tolerates a reset of ``DocumentIncarnation``,
-and a mock that changes an event's ID.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ In cgroup v2, ``cgroup.events`` has a line ``frozen 0`` or ``frozen 1``. The ker
 Twisted's reactors ignore, together with POLLERR, which makes them close the file. So the adapter waits for POLLPRI in
 its own epoll instance, and gives that instance's descriptor to the reactor. (inotify also reports changes, but not the
 removal of the cgroup.)
-
-Freezing a parent group also freezes its children. If the group is removed while frozen, the absence ends as ``failed``.
 """
 
 from __future__ import annotations

@@ -3,10 +3,6 @@
 The program prints lines such as ``{"event": "begin", "id": "backup-7", "kind": "snapshot", "holdable": true, "hold":
 "10s"}``. When that change may proceed, the program receives a line such as ``{"event": "go", "id": "backup-7",
 "confirmed": true, "unsafe": ""}`` on its stdin.
-
-The adapter counts as connected once the program has printed a valid line or has run for a second.
-
-If the program exits but a background process keeps its pipes open, the adapter handles the exit two seconds later.
 """
 
 from __future__ import annotations

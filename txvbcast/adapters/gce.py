@@ -3,28 +3,8 @@
 The protocol follows Google's pages "Query metadata server for maintenance event notices", "Handle GPU host maintenance
 events", "Monitor and plan for a host maintenance event", "Create and use Spot VMs" and "View and query VM metadata".
 
-The absence for a termination starts later than its notice in two cases:
-
-* If ``termination_notice`` is set, the absence starts ``lead`` before that notice period ends. Some confidential VMs
-  get a week's notice.
-* If the machine type provides the metadata key ``upcoming-maintenance``, the absence starts no earlier than that key's
-  ``window_start_time`` minus ``lead``. If its ``maintenance_status`` is ``ONGOING``, as after you start the maintenance
-  yourself, the absence starts at once.
-
-Google does not report how long maintenance takes. After every poll, the adapter extends the absence by the configured
-estimate, and the node uses a learned duration instead if past maintenance took longer.
-
-The absence ends when ``maintenance-event`` returns to ``NONE``. If a migration turns into a termination, the first
-change ends as ``failed`` and a second change begins. An unknown value of ``maintenance-event`` is reported as an error
-and does not end the change.
-
-A preemption is announced as soon as ``preempted`` is ``TRUE``. With the default settings, the adapter detects a
-preemption within 25 seconds even if the long poll's connection has silently died. With a longer ``wait`` option, the
-adapter could miss the notice.
-
-The metadata service may return 503 during maintenance. The adapter is then ``lost`` and retries every second, while the
-absence continues. Other errors use the normal backoff. Responses without the header ``Metadata-Flavor: Google`` are
-rejected.
+Google does not report how long maintenance takes, so the adapter reports the configured length. A long poll's
+connection can die silently, so ``wait`` and ``timeout`` must leave time to detect a preemption within its notice.
 """
 
 from __future__ import annotations

@@ -2,9 +2,8 @@
 
 The VM generation is a value that the hypervisor changes whenever it restores a VM from a saved state.
 
-To detect changes that happen while the node is down, the adapter saves the last generation counter and a SHA-256 hash
-of each generation file in ``DATA_DIR/pause.json``. If ``pause.json`` is corrupt, the node logs that, keeps its vote and
-rewrites the file. A counter of 0 at startup indicates a normal boot rather than a restore.
+The record holds the vmclock's generation counter, and a SHA-256 hash of each generation file. If it is corrupt, the
+node rewrites it and keeps its vote.
 """
 
 from __future__ import annotations

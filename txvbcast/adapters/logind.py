@@ -5,16 +5,8 @@ signal, and then waits until all such locks are closed, for at most ``InhibitDel
 earlier signal distinguishes a reboot from a power-off. See systemd's pages "Inhibitor Locks" and
 org.freedesktop.login1(5).
 
-The adapter holds one delay lock each for sleep and shutdown, releases both to let the operation proceed, and acquires
-new ones afterwards. It also releases them if it loses logind while no operation is pending.
-
-If an operation begins while the adapter is disconnected, logind waits only if the adapter still holds a lock from
-before the disconnection.
-
 The adapter accepts signals only from the owner of ``org.freedesktop.login1``, because any bus client could forge them.
-
-Power-offs do not affect the learned duration of reboots. If ``kinds`` includes ``reboot`` but not ``redeploy``, a
-power-off is announced as a ``reboot`` of that maximum length.
+If an operation begins while the adapter is disconnected, logind waits only if the adapter still holds an earlier lock.
 """
 
 from __future__ import annotations

@@ -3,17 +3,6 @@
 VMware Tools forwards ``vm-operation-notification`` RPCs to the host. An application registers once, receives a token,
 and uses the token to poll for events. It must acknowledge each ``start`` event, or the host waits until its timeout.
 Requests, replies and error messages follow VMware's documentation and public scripts.
-
-The adapter checks that its token file is writable before registering, and registers again if the host no longer
-recognizes the token.
-
-After a notification, the node announces its absence and waits for the cluster's confirmation. It waits at most for the
-remainder of the host's timeout, minus the ``margin`` option. The adapter then acknowledges the notification, with up to
-five attempts. If the adapter's ``kinds`` setting excludes the operation, the notification is acknowledged immediately.
-
-The stun comes at the end of the memory copy, so the node keeps extending the absence to a minute ahead, or to
-``estimates.migrate_out`` if that is longer. The absence ends as ``done`` if the host reports ``success``, and as
-``failed`` otherwise. A change to the host's timeout is logged and applies from the next migration.
 """
 
 from __future__ import annotations

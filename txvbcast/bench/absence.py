@@ -1,16 +1,4 @@
-"""``vbcast bench absence``: measure how a node's absence affects clients, and how fast the node catches up.
-
-In ``absence``, every transaction of the single client that is not reported as committed counts as failed. The longest
-gap between two commits is reported for three phases:
-
-* Before: the seven seconds before the absence, about as long as the other two phases together.
-* Leaving: from the announcement, or an unannounced freeze, until the node resumes.
-* Returning: from then until all nodes are normal and the original master is master again.
-
-The catch-up rate is the number of commits from the freeze until the frozen node's events report it as normal, divided
-by the time since it resumed. The load continues, and the result is compared with the commit rate during the freeze.
-Nodes are polled only ten times per second, because polling takes CPU time from commits.
-"""
+"""``vbcast bench absence``: measure how a node's absence affects clients, and how fast the node catches up."""
 
 from __future__ import annotations
 

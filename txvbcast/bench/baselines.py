@@ -1,9 +1,7 @@
 """Run local etcd and NATS clusters, where installed, as baselines to compare txvbcast with.
 
-The load on the baselines consists of pipelined gRPC ``Put`` calls for etcd, and acknowledged publications for NATS,
-over four connections per server. The load generators implement the protocols directly and use 10–20% of a core, so they
-are not the bottleneck. A test checks their counts against etcd's revision and the stream's message count. ``--via
-master`` selects etcd's leader or the stream's leader.
+The load consists of pipelined gRPC ``Put`` calls for etcd, and acknowledged publications for NATS. Its generators
+implement the protocols directly, so that they are not the bottleneck.
 """
 
 from __future__ import annotations

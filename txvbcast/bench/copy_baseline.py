@@ -1,7 +1,4 @@
-"""``vbcast bench copy``: compare the throughput of large values with writing the same bytes directly to files.
-
-``copy`` compares payload bytes per second. Its plain copy writes 16 to 512 MiB from memory.
-"""
+"""``vbcast bench copy``: compare the throughput of large values with writing the same bytes directly to files."""
 
 from __future__ import annotations
 

@@ -4,9 +4,7 @@ A virtual disk stalls for a few milliseconds every few seconds, and occasionally
 commit during a stall. A node that writes heavily also delays the others; the number of bytes that the disk writes
 during the delay distinguishes the two cases.
 
-The detector keeps writing and syncing a small block on the nodes' disk. A sync counts as a stall if it takes over ten
-times the median while the disk writes at less than half its average rate. Delays caused by a busy disk therefore remain
-in the gaps. Nothing is excluded if Linux has no statistics for the disk, as with tmpfs.
+No stall is detected if Linux has no statistics for the disk, as with tmpfs.
 """
 
 from __future__ import annotations

@@ -1,18 +1,4 @@
-"""``vbcast bench distance``: measure single requests, throughput and catch-up beside etcd, usually with ``--rtt``.
-
-The workloads and their targets are:
-
-* ``writes``: one put or linearizable get of 2 KiB at a time, through the leader and through a follower, in at most 1.2
-  times etcd's median time. Then 256 outstanding puts, at 1.4 times its throughput or more.
-* ``freeze``: a follower is frozen under steady puts, with an announcement on txvbcast. It must be current within 3
-  times etcd's time.
-* ``missed``: a follower is killed, misses new values, and is started again. It must be current within twice etcd's
-  time, including its start.
-
-A member is *current* once a serializable read finds a new write there within 0.3 s. No put may fail, and no election
-may occur. During a catch-up, no server's peak memory may exceed by more than 128 MiB both its own memory before, and
-the final memory of the smaller server that kept running, which stands for the data itself.
-"""
+"""``vbcast bench distance``: measure single requests, throughput and catch-up beside etcd, usually with ``--rtt``."""
 
 from __future__ import annotations
 

@@ -1,19 +1,9 @@
 """``vbcast bench etcd-api``: compare txvbcast with etcd under the same etcd API load.
 
-``etcd-api`` measures the two clusters in turn. Clients use all nodes, except that sequential puts go to the master.
+The two clusters are measured in turn, and the targets apply to the median round. Each watcher has its own stream, and
+each put waits until all watchers have received the previous one.
 
-* ``rates``: 64 outstanding calls on existing keys, over four connections per node. The target is etcd's put rate, and
-  half its read rate.
-* ``watchers``: Each watcher has its own stream, on one of 50 connections. Each put waits until all watchers have
-  received the previous put. The target is twice etcd's time.
-* ``held``: The master of a fresh cluster holds 10,000 single-key watches or leases, and its memory and CPU use are
-  compared with those of an idle master. Leases either last an hour, or last 60 s and are renewed every 20 s on one
-  stream per connection.
-* ``ranges``: One round of reads on the master of a fresh cluster. The watches resume one after another. The targets are
-  half of etcd's time for the count, etcd's time for pages, and twice its time for the watches. Ten times the keys take
-  at most 15 times as long to list.
-
-``node CPU us/call`` is the three nodes' total CPU time per call. On a busy machine, this figure is more reliable than
+The column ``node CPU us/call`` is the three nodes' total CPU time per call. On a busy machine, it is more reliable than
 throughput. ``client cores`` shows whether the load generator got the 0.1 to 0.3 cores that it needs.
 """
 

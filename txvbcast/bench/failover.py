@@ -1,9 +1,4 @@
-"""Measure failover time: how long a client connected to a follower waits for a commit after the master is killed.
-
-Failover time runs from just before the signal to the first commit of a transaction submitted after the signal. The
-transaction that was already outstanding is ignored, because the killed master may have committed it. Between kills, the
-killed node restarts, catches up and becomes master again.
-"""
+"""Measure failover time: how long a client connected to a follower waits for a commit after the master is killed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """``vbcast bench floods``: measure latency and memory use under overload.
 
-``floods`` finds the sustainable rate with 1024 outstanding transactions. Latency covers committed transactions, and
-rejected ones count as overloaded. Memory is the highest resident memory of any node.
+The latencies cover only committed transactions. Rejected ones count as overloaded.
 """
 
 from __future__ import annotations

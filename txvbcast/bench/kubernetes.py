@@ -1,8 +1,4 @@
-"""``vbcast bench kubernetes``: compare Kubernetes' API server on txvbcast and on etcd.
-
-``kubernetes`` starts one kube-apiserver for each cluster. One client, and then 16, must create objects at least at
-etcd's rate. Repeated reads of one object may take 1.5 times etcd's median time.
-"""
+"""``vbcast bench kubernetes``: compare Kubernetes' API server on txvbcast and on etcd."""
 
 from __future__ import annotations
 

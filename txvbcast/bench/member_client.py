@@ -1,8 +1,4 @@
-"""A stock gRPC client that uses only one member, as kube-apiserver does in kubeadm's layout.
-
-Each client sends a third of ``--rate``, and does not retry. It renews its leases after a third of their TTL, or 0.5 s
-after a failed renewal.
-"""
+"""A stock gRPC client that uses only one member, as kube-apiserver does in kubeadm's layout."""
 
 from __future__ import annotations
 

@@ -2,19 +2,11 @@
 
 The situations with pauses are:
 
-* ``long``, ``cluster``: One pause of 10 s (``--freeze``), of one server or of all.
-* ``firewall``: One pause of 0.2 s, after which the server's established peer connections stay dropped.
-* ``repeated``: Eight pauses of 2.5 s, of the same server.
-* ``overlap``, ``bystander``: As ``long``, while all three VMs are being migrated, or only those of the first leader and
-  of ``follower 2``.
-
-Announcements use ``keep_vote``, and wait up to 2 s for confirmation, except for migrations.
-
-In ``overlap`` and ``bystander``, the migrations are announced one second apart, beginning with the leader's, whichever
-server is then paused. Mastership moves to the member that announces last or stays silent, which changes whose pause
-costs an election. The target therefore applies to the rows ``each`` (``over_victims`` in JSON), which have the total
-failures and the longest times of all three victims. Without announcements, both situations equal ``long``, and share
-its runs.
+* ``long``, ``cluster``: one pause of one server, or of all.
+* ``firewall``: one short pause, after which the server's established peer connections stay dropped.
+* ``repeated``: several pauses of the same server.
+* ``overlap``, ``bystander``: as ``long``, while all three VMs are being migrated, or only those of the first leader and
+  of ``follower 2``. Their target applies to the rows ``each``; see :func:`over_victims`.
 """
 
 from __future__ import annotations

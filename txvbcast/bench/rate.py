@@ -1,13 +1,11 @@
 """``vbcast bench rate``: measure throughput and latency.
 
-These columns need an explanation:
+Each result includes ordering, logging and applying. On the native port, a client sends a new transaction for each one
+that completes, and batches those of each reactor turn. The table's columns include:
 
-* ``per entry``: transactions per log entry, which share that entry's fsyncs
-* ``fsync/s``: synced 512-byte appends per second on the idle disk, just before the measurement
-* ``cores``: user and system CPU time of nodes and clients, divided by the window's length
-
-``rate`` measures every combination of its options' values. Each result includes ordering, logging and applying. On the
-native port, a client sends a new transaction for each one that completes, and batches those of each reactor turn.
+* ``per entry``: the transactions per log entry, which share that entry's fsyncs.
+* ``fsync/s``: the small synced appends per second on the idle disk, just before the measurement.
+* ``cores``: the user and system CPU time of nodes and clients, divided by the window's length.
 """
 
 from __future__ import annotations

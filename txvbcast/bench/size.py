@@ -1,19 +1,8 @@
 """``vbcast bench size``: check that a cluster with a large store keeps its master and keeps serving writes.
 
-The phases are:
-
-* ``fill`` writes each key once, at full speed, until every node has all keys.
-* ``snapshot`` writes ``snapshot_every`` bytes at full speed, and ends when every node has a snapshot from after the
-  fill.
-* ``restart`` ends when a follower has stopped, started and caught up.
-* ``join`` ends when a fourth member has received a snapshot, caught up and become a voter.
-
-One client sends the writes to the master's native port. Whenever it is not at full speed, it overwrites existing keys
-at ``--rate``, or more slowly if the cluster cannot keep up. A write that fails or takes over five seconds is counted as
-failed, and retried.
-
-For a store below 128 MiB, the benchmark lowers ``snapshot_every``, so that the log is compacted before the new member
-joins.
+One client sends the writes to the master's native port. It fills the store and causes a snapshot at full speed. At
+other times, it overwrites existing keys at ``--rate``, or more slowly if the cluster cannot keep up. A write that fails
+or times out is counted as failed, and retried.
 """
 
 from __future__ import annotations

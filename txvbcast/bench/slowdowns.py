@@ -2,9 +2,8 @@
 
 txvbcast and etcd are slowed down alike. A node that runs with a guest's CPU clocks is also charged for its stops.
 
-``disk`` attaches strace to the servers, which also adds some time to their other system calls. It is skipped if strace
-is missing, and with ``--sync``. In ``cpu``, a server's threads can use several cores while it runs. A stop that
-interrupts a node's reactor is added to the CPU clocks that the node reads, as in a guest. etcd does not act on them.
+Both methods are inexact. Slow disks use strace, which also delays the servers' other system calls a little. A throttled
+server's threads can use several cores while it runs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""``vbcast bench snapshots``: measure how writing snapshots affects clients at full load.
-
-``snapshots`` keeps 1024 transactions outstanding on 100,000 keys. The target is 0.85 times the throughput of a cluster
-that never reaches its ``snapshot_every``. That corresponds to 1.18 times the mean latency, which is also the limit for
-p99.
-"""
+"""``vbcast bench snapshots``: measure how writing snapshots affects clients at full load."""
 
 from __future__ import annotations
 

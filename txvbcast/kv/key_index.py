@@ -2,9 +2,6 @@
 
 The names are kept in sorted leaves of a few hundred. Copies and ranges share the leaves, and a shared leaf is copied
 before it is changed. The sorted containers of other libraries would have to copy every name for that.
-
-The store gives each open listing the old value of every key that it writes, so a listing never sees a later write.
-After many deletions, the node drops the index to free their names, and the next range rebuilds it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Cache the keys of earlier revisions, so that each page of a listing does not undo the key history again.
 
-The first range at an earlier revision undoes the later events on a copy of the index, and collects the old values of
-their keys. The node caches the result, so that each further page reads only the events since the previous one. Writes
-do not update the cache. A revision leaves it when it leaves the key history. Reads of a single key are not cached.
+The first range at an earlier revision undoes the later events on a copy of the index. Writes do not update the cache,
+so each further page reads the events since the previous one. Reads of a single key are not cached.
 """
 
 from __future__ import annotations

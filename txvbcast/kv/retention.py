@@ -3,8 +3,7 @@
 The results of a transaction are read from the key history after it was applied, and a native client fetches them with a
 second request. A compaction in between must not fail that transaction.
 
-Compacted values stay in memory for 10 to 20 seconds, and longer while responses or watch deliveries use them. After
-that, a request for the results of an earlier transaction fails, or reports them as ``forgotten``. Until all nodes run
+Once the events are released, a request for such results fails, or reports them as ``forgotten``. Until all nodes run
 version 0.5.0 or later, a compaction only makes the values unreadable.
 """
 

@@ -3,8 +3,8 @@
 A request runs hundreds of functions once each, and their objects are spread over as many small pages. Translating those
 addresses is a noticeable part of its cost, above all in a VM.
 
-A node does this shortly after it starts. It is skipped if the node is embedded, if ``enabled`` or ``defrag`` in
-``/sys/kernel/mm/transparent_hugepage`` is ``never``, or if the process runs under ``PR_SET_THP_DISABLE``.
+The daemon does this shortly after it starts, and an embedded node never does. An operator can prevent it with
+``PR_SET_THP_DISABLE``, or by setting ``enabled`` or ``defrag`` in ``/sys/kernel/mm/transparent_hugepage`` to ``never``.
 """
 
 from __future__ import annotations

@@ -1,13 +1,4 @@
-"""Recognize the forms of client certificates that OpenSSL rejects, although etcd accepts them.
-
-The etcd port refuses a client certificate in each of these cases, and the node logs the refusal:
-
-* It uses an RSA key below 2,048 bits, or SHA-1.
-* It has an ``nsCertType`` without ``client``, or an extended key usage without ``clientAuth``.
-* It names its CA by a serial number, and that CA has since been renewed.
-* Two CAs have the name of its issuer, and it has no authority key identifier.
-* It is a CA's own certificate, and has a key usage without ``digitalSignature``.
-"""
+"""Recognize the forms of client certificates that OpenSSL rejects, although etcd accepts them."""
 
 from __future__ import annotations
 

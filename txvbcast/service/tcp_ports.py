@@ -1,8 +1,6 @@
 """Bind the client-facing TCP ports to every address of their host names.
 
-If a host name in ``listen`` resolves to several addresses, a client-facing port binds all of them. If it cannot bind
-one of the further addresses, the node only warns. A port that needs no credentials binds a further address only if that
-is a loopback address.
+A port that needs no credentials binds an address beyond its preferred one only if that is a loopback address.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Run a campaign: many random simulations, one per seed, in worker processes.
 
 A worker receives one seed at a time, so the parent can report the seed if the worker dies or hangs.
-
-A seed fails if its worker dies or returns no result for half an hour, or for four hours with ``--soak``.
 """
 
 from __future__ import annotations

@@ -1,17 +1,7 @@
 """Keep a connection to the libvirt daemon, poll its guests, and pass events and results to the change tracker.
 
-Each poll examines up to 16 guests in rotation, plus all guests with a change in progress. The adapter finds a new CPU
-count or memory size by comparison with the previous poll. A change before a guest's first poll is therefore reported
-only if libvirt sends an event for it.
-
-libvirt is called from separate threads, so a hung daemon never blocks the node. After ``timeout``, the adapter
-reconnects. Once four calls are hung, it waits for one of them to return.
-
-A query about a busy guest, such as one that is being snapshotted, can block for 30 seconds, so the adapter makes that
-query separately from the others. The adapter becomes ``lost`` if more than three guests are busy and the rest cannot be
-polled within ``timeout``.
-
-The adapter works without event types that an older daemon lacks, and ``vbcast status`` lists them.
+The adapter calls libvirt from separate threads, so a hung daemon never blocks the node. libvirt can block a query about
+a busy guest for 30 seconds, as during a VM snapshot, so each guest has its own query.
 """
 
 from __future__ import annotations

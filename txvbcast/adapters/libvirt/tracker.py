@@ -1,17 +1,10 @@
 """Track VM changes from libvirt events and polled guest states, and report them to the node.
 
-A migration is announced as soon as an event or a poll reveals it, which can be while the destination is still
-preparing. Every poll updates the duration estimate from the remaining bytes, bandwidth and dirty rate. The end of the
-absence depends on where the node runs:
+On the source host, libvirt sends no event for a cancelled or failed job, and does not retain its result. The next poll
+finds that the job is gone, and ends the change as ``cancelled``.
 
-* source host: libvirt reports completion, which is more than a second after the guest resumes at the destination
-* destination host: the guest is running and all its memory has arrived
-* migrated guest: the guest resumes at the destination
-
-On the source host, libvirt sends no event for a cancelled or failed job and does not retain its result. The next poll
-finds that the job is gone, and the absence ends as ``cancelled``. On the destination host, the absence ends as
-``failed``. An interrupted post-copy migration ends as ``failed`` on both hosts, and ``virsh migrate --postcopy-resume``
-begins a new absence.
+A poll finds a new CPU count or memory size by comparison with the previous poll. A change before a guest's first poll
+is therefore reported only if libvirt sends an event for it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Keep a QMP connection to QEMU, and report migrations, pauses, suspends, VM snapshots and hot-plugging to the node.
 
-When QEMU exits, the adapter reconnects. A migration that no longer exists then ends as ``failed``.
-
 QEMU does not respond while it saves or loads a VM snapshot. If that takes longer than ``timeout``, the adapter becomes
 ``lost``, and the absence continues until the adapter reconnects or the absence expires.
 """

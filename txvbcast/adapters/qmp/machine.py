@@ -5,29 +5,6 @@ delay. This module does no I/O and reads no clock.
 
 QEMU's behaviour was observed with version 7.2. The names come from its ``qapi/migration.json`` and
 ``qapi/run-state.json``.
-
-The changes begin and end as follows:
-
-* ``migrate_out``. Start: ``MIGRATION`` with status ``setup``. End: the migration completes, is cancelled or fails.
-* ``migrate_in``. Start: ``MIGRATION`` with status ``active``, in a QEMU started with ``-incoming``. End: ``RESUME``,
-  completion if the guest was already stopped, or failure.
-* ``freeze``. Start: ``STOP``, caused by the ``stop`` command, a disk error or a watchdog. End: ``RESUME``; the outcome
-  is ``failed`` if the guest panics or shuts down.
-* ``suspend``. Start: ``SUSPEND``, ``SUSPEND_DISK``. End: ``WAKEUP``.
-* ``snapshot``. Start: ``STOP`` during a ``snapshot-save`` or ``snapshot-load`` job. End: ``RESUME``; the outcome is
-  ``failed`` if the job is aborted.
-* ``memory``. Start: ``BALLOON_CHANGE``, ``MEMORY_DEVICE_SIZE_CHANGE``, or ``ACPI_DEVICE_OST`` for a DIMM. End:
-  ``settle`` after the last event, or when the guest releases the device or fails to release it.
-* ``vcpu``. Start: ``ACPI_DEVICE_OST`` for a CPU. End: as for ``memory``.
-* ``device``. Start: ``DEVICE_DELETED``. End: after ``settle``.
-
-If a post-copy migration is interrupted, the outgoing migration ends as ``failed``. The recovery is reported as a new
-change on both the source and the destination.
-
-For the duration estimate, the adapter supplies the fact ``memory_bytes``. For an outgoing migration, it adds
-``remaining_bytes`` and, after 0.1 seconds, ``bandwidth_bytes_per_s``. Both values include empty pages. The adapter adds
-``dirty_bytes_per_s`` and ``downtime_s`` only after the first pass over the guest's memory, because QEMU has not
-measured them before then.
 """
 
 from __future__ import annotations

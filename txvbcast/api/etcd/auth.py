@@ -1,8 +1,4 @@
-"""etcd's Auth service, backed by the cluster's users and roles. etcd's ``root`` role is called ``admin`` here.
-
-UserAdd and UserChangePassword accept a base64-encoded bcrypt hash in ``hashedPassword``, if ``password`` is empty. If
-both are empty, the user has no password.
-"""
+"""etcd's Auth service, backed by the cluster's users and roles. etcd's ``root`` role is called ``admin`` here."""
 
 from __future__ import annotations
 

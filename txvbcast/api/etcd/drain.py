@@ -1,20 +1,10 @@
 """Track the etcd API port's connections, so that :mod:`txvbcast.node.absence.drain` can drain and hold them off.
 
-To hold off a connection, the port completes the TLS handshake but withholds its HTTP/2 SETTINGS. Before its stream
-ends, a quiet watch gets a progress notification if it has asked for those, or if it would otherwise resume at a
-compacted revision.
+To hold off a connection, the port completes the TLS handshake but withholds its HTTP/2 SETTINGS.
 
-The confirmation of the absence waits until the drained clients have left. It waits at most for the shortest of three
-times: ``etcd.drain_timeout`` (2 s), a quarter of the absence's expected duration, and half of the time until the
-announcer's deadline.
-
-etcd's Go client opens an extra channel for a call to one particular endpoint, such as Status. With ``auto``, a drained
-node serves such a call after about a second. The client's other calls may then briefly use the node too, so a pause at
-that moment delays them, as with etcd. The call waits until the absence ends if the client keeps such a channel to
-another member too, or if a member runs 0.3.0 or earlier.
-
-The confirmation also waits for ``etcd.drain_delay``, which overlaps with the handover. A delay of more than a quarter
-of the absence's expected duration is added to that duration.
+While the port serves a Go client's extra channel (:meth:`Connections.serve_surplus`), that client's other calls may
+briefly use this node too, so a pause at that moment delays them. The extra channel stays held if a member runs 0.3.0 or
+earlier.
 """
 
 from __future__ import annotations

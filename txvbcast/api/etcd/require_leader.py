@@ -1,11 +1,6 @@
 """Support for etcd's "require leader" option: fail calls with ``hasleader: true`` metadata if there is no master.
 
 etcd's own clients set this option on their streams, and switch to another node when such a stream fails.
-
-A new call fails if the node has had no master for three heartbeat timeouts, or none since it started. An open stream
-fails after about 4 s without a master. A watch that resumes from a revision on a node that has just started counts as
-an open stream, so the node has 4 s to find a master. etcd's Go client would not resume the watch again if it failed at
-once.
 """
 
 from __future__ import annotations

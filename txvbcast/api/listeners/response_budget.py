@@ -6,9 +6,9 @@ up, only the oldest response continues, so that partial responses cannot block e
 unread responses fill the budget. The responses therefore take at most twice the budget, plus the largest one, plus one
 chunk for each waiting call. Equal bytes that several watchers have yet to read are kept and charged once.
 
-Small responses and the results of native submissions do not wait. Neither do ``GET /v1/kv`` and ``GET /v1/kv/KEY``,
-which the node sends directly from the store as fast as the client reads, nor an etcd Range, Put or DeleteRange response
-that holds only one large value.
+The results of native submissions do not wait. Neither do ``GET /v1/kv`` and ``GET /v1/kv/KEY``, which the node sends
+directly from the store as fast as the client reads, nor an etcd Range, Put or DeleteRange response that holds only one
+large value.
 """
 
 from __future__ import annotations

@@ -1,15 +1,6 @@
 """``vbcast hook``: hook scripts that a hypervisor runs, and waits for, at points in a guest's life cycle.
 
-libvirt calls the hook at several stages:
-
-* ``prepare begin`` of a migration or restore: It announces ``migrate_in`` with the guest's memory size. If that guest
-  already has an absence, it renews that one.
-* ``started begin`` of a restore: It ends the absence.
-* ``started begin`` of a migration: It ends the absence once the adapter has announced its own.
-* the guest stops: It ends the absence as ``failed``.
-
-The hook never calls libvirt, which would deadlock. It keeps its state in ``/run/vbcast-hook``, or in
-``~/.local/state/vbcast-hook`` for a session daemon.
+The libvirt hook must not call libvirt, which would deadlock.
 """
 
 from __future__ import annotations

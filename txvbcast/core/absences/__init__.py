@@ -5,9 +5,4 @@ statistics of past absences.
 
 It may use ``master``, ``elections``, ``replication``, ``transactions``, ``terms``, ``queue``, ``node_states``,
 ``disks`` and ``base``.
-
-Before it announces a deferrable change, a node finishes its flights. A master then orders the entry that marks it
-inactive, and hands over. Each step may take one heartbeat timeout. Meanwhile the node votes, but proposes nothing new.
-It also holds back the confirmation, for at most one heartbeat timeout, while transactions that it accepted before the
-announcement lack their results.
 """

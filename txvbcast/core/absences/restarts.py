@@ -4,8 +4,6 @@ The process that began such an absence never sees it end. So a record is written
 next process completes it at startup. Monotonic clocks restart with the machine, so the duration is measured by the wall
 clock and is only as accurate as that clock.
 
-
-
 Records are written with the next log entries, or in a handover with the election promise, so a crash can lose the
 latest one. A node that cannot read or write them continues without them.
 """

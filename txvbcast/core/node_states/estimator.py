@@ -2,10 +2,6 @@
 
 An estimate comes from the platform, from a formula over reported details such as memory size and bandwidth, from the
 durations of earlier changes, or from a fixed time per kind of change. See ``docs/adapters/estimates.md``.
-
-The node recalculates the estimate whenever the adapter reports new facts. It ignores past absences that were shorter
-than the time already elapsed. The node announces the new estimate if the expected end moves by at least a fifth of the
-remaining time. A recalculation with the basis ``configured`` or ``fixed`` is ignored.
 """
 
 from __future__ import annotations
@@ -34,14 +30,14 @@ PAST_MAX = 100
 QUANTILE = 0.9
 
 #: Assumed maximum number of passes over memory that the guest keeps dirtying. After that, the hypervisor throttles the
-#: guest, switches to post-copy, or gives up.
+#: guest, switches to post-copy, or gives up. Assuming ``inactivity.max`` instead would hide a crash for that long.
 PASSES_MAX = 10.0
 
 #: Kinds that copy the guest's whole memory.
 _COPYING = frozenset(("migrate_out", "migrate_in", "snapshot", "suspend"))
 
 #: For kinds whose duration grows with the memory or CPUs added or removed: the name of the reported value that gives
-#: the amount, and the seconds per unit to add to the fixed time.
+#: the amount, and the seconds per unit to add to the fixed time. The seconds are conservative assumptions.
 _GROWING: Mapping[str, tuple[str, float]] = {
     "memory": ("memory_delta_bytes", 1.0 / 2**30),
     "vcpu": ("vcpu_delta", 0.2),
@@ -74,7 +70,7 @@ def estimate(
     """Estimate the remaining duration of a change of ``kind``, up to ``max_s``.
 
     The order of preference is: the platform's estimate, a formula over ``facts``, the learned duration, the configured
-    duration, the fixed duration. The first two are skipped if at least half of the earlier changes took longer. If an
+    duration, the fixed duration. The first two are skipped if more than half of the earlier changes took longer. If an
     estimate is too short, the member is marked failed. If it is too long, a crash is merely detected later. The result
     is raised to the known downtime if that is longer.
 

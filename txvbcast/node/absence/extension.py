@@ -2,22 +2,15 @@
 
 A holder is an adapter, a stalled write, or a job: a block in ``Service.inactive`` or ``vbcast inactive run``.
 
-``aws``, ``cgroup``, ``libvirt`` and ``qmp`` extend only their own guesses, and never a duration that the platform has
-given. If they announce for another member, they extend only migrations and VM snapshots, because a member that stays
-frozen or switched off must become overdue.
+A member that is paused for longer than a step misses an extension. What happens when it resumes depends on the holder:
 
-A member can be paused for longer than a step, and so miss an extension. What happens when it resumes depends on the
-holder:
+* If the holder is a job on another node, that proxy announces the absence again, unless the absence was ended or the
+  member has restarted. The member may be listed as catching up or normal for a moment.
+* If it is a job on the paused node, the node takes one more step, in which the job can report again. Until then, the
+  others may list the node as failed, and ``vbcast inactive end`` finds no absence.
+* If it is a built-in adapter on a proxy, the member may return at once.
 
-* A job on another node. That node, the *proxy*, announces the absence again, unless the absence was ended or the member
-  has restarted. The member may be listed as catching up or normal for a moment.
-* A job on the paused node. The node takes one more step, in which the job can report again. Until the node resumes, the
-  others may list it as failed, and ``vbcast inactive end`` then finds no absence.
-* A built-in adapter. If the adapter runs on a proxy, and the member has missed its extensions, the member may return at
-  once.
-
-The member's history lists each of a proxy's steps as a separate absence. The history's summary and ``vbcast doctor``
-count the job only once.
+The member's absence history lists each of a proxy's steps separately, but its summary counts the job only once.
 """
 
 from __future__ import annotations

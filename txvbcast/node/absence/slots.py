@@ -2,12 +2,6 @@
 
 A change with ``during_copies`` takes turns with others of its sort, but does not wait for a responsive member that is
 only being copied. The master cannot confirm it then, so the log order alone releases it.
-
-When a slot becomes free, the waiting members take turns in the order of their IDs, three heartbeat intervals apart. The
-master goes last, so that it hands over only once.
-
-If two members announce simultaneously, the log order decides. A member that finds too many absences ahead of its own
-withdraws its announcement and waits again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Invariant 32: replay a run's faults without its announcements, and compare the service."""
+"""Invariant 32: replay a run's faults without its announcements, and compare the service.
+
+On slow or loaded machines, the allowed margin often exceeds the round, so the comparison of gaps then shows nothing.
+"""
 
 from __future__ import annotations
 

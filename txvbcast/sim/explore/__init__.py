@@ -13,13 +13,8 @@ The parts around the replicas are modelled as follows:
   and CLAIM.
 * clients: Each submission is a separate flight.
 
-Each scope in ``txvbcast/sim/explore/scopes.py`` reduces its state space by marking some message types as *lost* or
-*prompt*:
-
-* *Lost* messages never arrive. These are heartbeats and other advisory messages, whose content is also carried by later
-  messages. They are still delivered in scopes where an absent member needs them in order to rejoin.
-* *Prompt* messages arrive within the step that sends them. They include PROBE, PROPOSE and, in most scopes, log
-  transfers.
+Each scope reduces its state space by dropping some message types, and by delivering others within the step that sends
+them; see :mod:`txvbcast.sim.explore.scopes`.
 
 This omits schedules but adds no impossible ones, so every counterexample is real. Bugs that need other schedules are
 left to random simulation. There is no symmetry reduction, because node IDs determine the preferred master and are part

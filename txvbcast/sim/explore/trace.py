@@ -1,6 +1,6 @@
 """The text format of counterexamples, for display, storage and replay.
 
-Each line describes one event on one node. Lines that begin with ``#`` are comments.
+Each line describes one event on one node. Lines that begin with ``#`` are comments. The events are:
 
 * ``N restart``: Node N starts.
 * ``N crash K``: N crashes. Its pending writes are lost if K is 0, and kept if K is 1.

@@ -3,11 +3,7 @@
 The other faults of the simulator end by themselves, which hides a cluster that only waits for their end.
 
 CPUs, disks and links stay slow, stalled or stopped. UDP is blocked, or two machines are cut apart in one direction or
-both. Magnitudes range from about 3 ms to 10 s, and a write costs as many syncs as in the real store. 70% of these runs
-are given three or five nodes and the default quorum rules.
-
-An excused round shows little. Three in four rounds whose faults exceed the limits therefore keep them for only 2.5 s.
-Such a round then repairs one fault after another, until the cluster must serve.
+both. A write costs as many syncs as in the real store.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Runs with reverts in which members, learners and witnesses join and leave, before and after the VM snapshots.
 
-Removed nodes are restored too. A later member is often cut from one of the reverted machines. These runs add invariants
-47 and 48. In two cases, the nodes may disagree on the members, which also excuses a lack of progress:
+These runs add invariants 47 and 48. In two cases, the nodes may disagree on the members, which also excuses a lack of
+progress:
 
 * Every copy of a write is reverted, and the members have changed since the VM snapshots.
 * The nodes bootstrap before a later member has linked to them, and the injected faults explain that.

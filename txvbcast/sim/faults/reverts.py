@@ -2,12 +2,12 @@
 
 The image of a node's memory is the same node in an identical run, which is replayed up to the moment of the snapshot.
 
-The checks of single steps assume that disks forget nothing, so these runs have the verdict, the checks of agreement,
-outcomes, reads and leases, and invariants 23 and 33 to 35. After a detected revert of all machines, the history since
-the VM snapshots is void, and the rest is checked. Two unsafe cases can excuse a violation, which ends the run: "every
-copy of a write reverted", and "a reverted node acted before evidence reached it". That excuse is limited:
+These runs have only the verdict, the checks of agreement, outcomes, reads and leases, and invariants 23 and 33 to 35.
+After a detected revert of all machines, the history since the VM snapshots is void, and the rest is checked. Two unsafe
+cases can excuse a violation, which ends the run: "every copy of a write reverted", and "a reverted node acted before
+evidence reached it". That excuse is limited:
 
-* It covers the invariants that a lost or forked history violates: 1, 3, 5, 16, 18, 21 and 23.
+* It covers the invariants that a lost or forked history violates.
 * It covers a node that stops, but only if the logs have forked.
 * It does not apply if the logs have forked before the VM snapshots.
 * It ends when a verdict finds that the cluster has recovered with one history.

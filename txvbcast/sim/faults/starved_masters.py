@@ -1,9 +1,4 @@
-"""Runs in which the master is throttled. Invariant 49 is judged by the injected faults and the changes of master.
-
-A ``starved`` run throttles the master, alone or beside another fault, and requires exactly the moves that this calls
-for. Other such runs slow the usual successor before an absence, a shutdown or a handback. In half of these runs, the
-stops count as the node's CPU time, as in a guest.
-"""
+"""Runs in which the master is throttled. Invariant 49 is judged by the injected faults and the changes of master."""
 
 from __future__ import annotations
 

@@ -2,9 +2,7 @@
 
 The resources are small rather than the load large, so that a run takes little real time.
 
-One machine or all get a CPU quota, an inbound bandwidth or both, of which a steady load needs 30% to 90%. Each step and
-sent message costs 0.1 ms. A ``lasting`` run on thin links begins with a long pause, and interrupts the catch-up. Memory
-and send buffers are unlimited.
+Memory and send buffers are unlimited.
 """
 
 from __future__ import annotations

@@ -3,11 +3,7 @@
 Busy periods are stretched and idle periods compressed, so that a 2 ms commit is readable next to a 2 s absence. The
 left margin shows the time.
 
-A dashed arrow is still in transit. Injected faults are written in red, and the nodes' events in black. Only the first
-report of a standing change is shown.
-
-Open the file in a browser to see tooltips with full details. Without a violation, the diagram by default shows the
-first three seconds with faults. Only the last 500 messages and 300 text rows are drawn.
+A dashed arrow is still in transit. Injected faults are written in red, and the nodes' events in black.
 """
 
 from __future__ import annotations

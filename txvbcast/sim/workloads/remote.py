@@ -4,9 +4,7 @@ They submit transactions, fail over when their node leaves, crashes or stops res
 transactions whose outcome is unknown. Their responses are checked like those of all other clients.
 
 A connection closes when its node crashes, unless the host dies too. A frozen node accepts connections but does not
-respond. The clients themselves are also paused occasionally. Beyond the invariants, each transaction must get exactly
-one response, with its true seq and result. If a client retries a request ID with a different payload, only one attempt
-may take effect, and every successful response must report that attempt's seq.
+respond.
 """
 
 from __future__ import annotations
