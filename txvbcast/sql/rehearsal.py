@@ -50,12 +50,16 @@ class Rehearsal:
         try:
             yield
         finally:
-            with self._lock:
-                self._running, is_cancelled = None, self.is_cancelled
-            if is_cancelled:
+            if self._detach():
                 with suppress(Fault), session.translating():
                     session.rollback()  # otherwise the next session could meet this one's locks
                 raise Cancelled
+
+    def _detach(self) -> bool:
+        """Put the session out of reach of later interrupts, and return whether there may have been one."""
+        with self._lock:
+            self._running = None
+            return self.is_cancelled
 
     def cancel(self) -> None:
         """Make all further statements fail. This does not block, and leaves the current one to :meth:`interrupt`."""

@@ -58,7 +58,7 @@ class SupervisorCore(Protocol):
 
 
 def _supervisor_machine() -> TypeMachine[SupervisorInputs, SupervisorCore]:
-    builder = TypeMachineBuilder(SupervisorInputs, SupervisorCore)
+    builder = TypeMachineBuilder(SupervisorInputs, SupervisorCore)  # type: ignore[type-abstract]
     starting, idle, active, committing, restoring, stopped = (builder.state(state.value) for state in SupervisorState)
 
     for state in (starting, committing, restoring):  # a check that passes would end the outage of their own retries
