@@ -24,9 +24,7 @@ PRICE = "ALTER TABLE seats ADD COLUMN price INT"
 TIMEOUT_S = 30
 
 
-@for_dialects(globals(), "sqlite", "postgresql")
-@extended
-class Cluster(SqlCase):
+class ClusterCase(SqlCase):
     timeout = 120
 
     async def form(self, databases, kind=Seats):
@@ -57,6 +55,10 @@ class Cluster(SqlCase):
             ([rows_of(each) for each in self.databases], self.halts), ([rows_of(self.databases[0])] * 3, [])
         )
 
+
+@for_dialects(globals(), "sqlite", "postgresql")
+@extended
+class Cluster(ClusterCase):
     async def test_one_of_several_rivals_gets_the_seat(self):
         await self.form([self.seats(SOLD) for _ in range(3)])
         rivals = [self.send(1 + number % 3, b"a2 rival%d" % number) for number in range(9)]
