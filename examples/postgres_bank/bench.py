@@ -28,6 +28,10 @@ Submitter = Callable[[int, int], bool]
 
 #: The numbers of submitters and of accounts.
 LOADS = (1, 10_000), (16, 10_000), (16, 10)
+#: The same for hot rows, on which ``txvbcast.sql`` is measured with and without keys.
+HOT_LOAD = 64, 10
+#: The reference of a transfer that declares no keys.
+KEYLESS = b"keyless"
 
 #: The commits per second of one round, and the outcomes of all its transfers.
 Round = tuple[float, list[bool]]
@@ -40,7 +44,7 @@ class SqlBank(SqlManager):
     tables = ("accounts", "transfers")
 
     def keys(self, payload: bytes) -> list[int]:
-        return [int(account) for account in payload.split()[1:3]]
+        return [] if payload.startswith(KEYLESS) else [int(account) for account in payload.split()[1:3]]
 
     def apply(self, cursor: Cursor, payload: bytes) -> None:
         reference, *numbers = payload.decode().split()
@@ -74,9 +78,9 @@ def submit_voted(client: blocking.Client, mode: str, source: int, target: int) -
     return True
 
 
-def submit_sql(client: blocking.Client, source: int, target: int) -> bool:
+def submit_sql(client: blocking.Client, reference: bytes, source: int, target: int) -> bool:
     try:
-        read_result(client.submit("bank", b"bench %d %d 1" % (source, target), "2pc").result)
+        read_result(client.submit("bank", b"%s %d %d 1" % (reference, source, target), "2pc").result)
     except (SubmissionError, Veto):
         return False
     return True
@@ -138,12 +142,26 @@ def compare_sql(
     """Return the results of :class:`SqlBank` and of the bank, and the median of their ratio in each round."""
     with ExitStack() as stack:
         systems: list[list[Submitter]] = [
-            [partial(submit_sql, client) for client in connect(stack, sql_nodes, count)],
+            [partial(submit_sql, client, b"bench") for client in connect(stack, sql_nodes, count)],
             [partial(submit_voted, client, "2pc") for client in connect(stack, nodes, count)],
         ]
         sql, bank = take_turns([nodes, sql_nodes], systems, accounts, rounds, seconds)
     ratios = [rate / other if other else math.inf for (rate, _), (other, _) in zip(sql, bank, strict=True)]
     return [summarize(sql), summarize(bank), f"{statistics.median(ratios):.2f}"]
+
+
+def compare_keys(sql_nodes: list[Node], count: int, accounts: int, rounds: int, seconds: float) -> list[str]:
+    """Return the results of :class:`SqlBank` with keys and without."""
+    with ExitStack() as stack:
+        clients = connect(stack, sql_nodes, count)
+        systems: list[list[Submitter]] = [
+            [partial(submit_sql, client, reference) for client in clients] for reference in (b"bench", KEYLESS)
+        ]
+        return [summarize(each) for each in take_turns([sql_nodes], systems, accounts, rounds, seconds)]
+
+
+def print_row(count: int, accounts: int, cells: list[str]) -> None:
+    print(f"| {count} outstanding, {accounts:,} accounts | {' | '.join(cells)} |", flush=True)
 
 
 def fund(*databases: Postgres) -> None:
@@ -177,8 +195,10 @@ def main() -> None:
         start_all(nodes)
         print(f"| transfers per second | {headings} |\n| --- | --- | --- | --- |")
         for count, accounts in LOADS:
-            cells = measure(count, accounts, options.rounds, options.seconds)
-            print(f"| {count} outstanding, {accounts:,} accounts | {' | '.join(cells)} |", flush=True)
+            print_row(count, accounts, measure(count, accounts, options.rounds, options.seconds))
+        if options.sql:
+            print("\n| transfers per second | with keys | without keys |\n| --- | --- | --- |")
+            print_row(*HOT_LOAD, compare_keys(sql_nodes, *HOT_LOAD, options.rounds, options.seconds))
 
 
 if __name__ == "__main__":
