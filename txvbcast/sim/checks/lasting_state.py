@@ -28,6 +28,9 @@ _REASONS: Final = {
         ForwardDedupTable._has_finality KeyHistory.is_brief KeyValueManager._listeners KvStore.has_kv_limits
         KvStore.has_safeguards LimitsPublisher._subscriptions ReplicaContext.started ReplicaContext.was
     """,
+    "It says that the node has databases, or how their latest dump ended, also for each member's disk.": """
+        DatabaseDumps.failures DatabaseDumps.kept DumpAttempts.problem DumpWaits._joining Journal.has_databases
+    """,
     "A witness keeps asking for a snapshot until a member has compacted its log.": "WitnessSnapshots.is_wanted",
     "It is a setting, or belongs to the simulator.": """
         FetchServer.served_s KeyValueManager._buyers KeyValueManager.on_compacted Policy Witness._managers
