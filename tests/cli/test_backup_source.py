@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import msgspec
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, fail, succeed
@@ -10,9 +12,12 @@ from tests.api.fake_node import FakeNode
 from tests.api.http.test_backup import FakeBackup, FakeWait
 from tests.cli.test_backup import BackupCase
 from tests.node.test_backup_format import pieces, title
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.api.http import backup
 from txvbcast.api.http.app import HttpApi
+from txvbcast.cli.backups.backup_progress import LINE_BYTES_MAX, ProgressReader
 from txvbcast.deploy.init_files import write_cluster
-from txvbcast.errors import NoQuorum
+from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.node.formats.backup_format import pack
 from txvbcast.store.space import Space
 
@@ -61,6 +66,24 @@ class BackupSourceTests(BackupCase):
         document = await self.to_json("backup", self.path, node=nodes)
         self.assertEqual((document["seq"], "without_quorum" in document), (104, False))
         self.assertNotIn(WARNING, await self.text("verify", self.path))
+
+    async def test_progress_and_the_nodes_warning_go_to_stderr_and_the_warning_into_the_result(self) -> None:
+        self.patch(backup, "REPORT_INTERVAL_S", 0.0)
+        node = BackupNode(3, True)
+        node.wait.readiness, node.wait.risk = iter([False] * 3), "the dump is old"
+        stderr = (await self.run_here("backup", "-", node=self.serve(node)))[2]
+        self.assertRegex(stderr, "(?s)The node is dumping its databases: 1.*Warning: the dump is old.")
+        code, stdout, _ = await self.run_here("--json", "backup", self.path, node=self.serve(node))
+        self.assertEqual((code, json.loads(stdout)["warning"]), (0, "the dump is old"))
+
+    def test_progress_reports_may_be_split_anywhere_but_must_be_valid_and_short(self) -> None:
+        def read(*chunks: bytes) -> bytes:
+            return b"".join(ProgressReader().backup_in(iter(chunks)))
+
+        self.assertEqual(read(b'{"dumped_bytes":0,', b'"ready":true}\na\n', b"b"), b"a\nb")
+        self.assertRaises(CommandError, read, b'{"dumped_bytes":0,"error":"no dump"}\n')
+        self.assertRaises(StoreError, read, b"txvbcast backup 2\n")
+        self.assertRaises(StoreError, read, bytes(LINE_BYTES_MAX + 1))
 
     async def test_without_any_quorum_the_node_that_has_applied_most_is_used(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(9, False), BackupNode(5, False))

@@ -21,12 +21,12 @@ class CaptureTests(unittest.SynchronousTestCase):
             def call(name, method, calls=calls, dumped=dumped):
                 dumped.append(name)
                 yield from ()
-                return calls[name].changes
+                return b"%d" % calls[name].changes
 
             dumps = DatabaseDumps(SimpleNamespace(calls=calls, call=call))
-            finish(dumps.capture_in_advance())
+            finish(dumps.capture_in_advance(NAMES))
             for name, count in zip(NAMES, changes, strict=True):
                 calls[name].changes += count
-            finish(dumps.capture(is_full=False))
-            self.assertEqual(dumps.captured, dict(zip(NAMES, changes, strict=True)))
+            finish(dumps.capture(dumps.changed))
+            self.assertEqual(dumps.captured, {name: b"%d" % calls[name].changes for name in NAMES})
             self.assertEqual(len(dumped), len(NAMES) + sum(changes))

@@ -77,7 +77,7 @@ class DatabaseDumps:
         self.awaited: set[str] = set()
         self.failures: dict[str, str] = {}
         self._in_advance: dict[str, tuple[int, object]] = {}  # each dump, after the number of changes that it reflects
-        self._last_streams: list[DumpStream] = []
+        self._streamed_bytes = 0  # of the latest capture that has ended
         self.captured: dict[str, object] = {}
         self._captured_changes: dict[str, int] = {}
         self._saved_changes: dict[str, int] = {}  # as of this process's latest dump that is on disk
@@ -119,7 +119,7 @@ class DatabaseDumps:
     @property
     def streamed_bytes(self) -> int:
         """The number of bytes that the streams of the latest capture have read."""
-        return sum(each.size for each in self._last_streams)
+        return sum(each.size for each in self._streams.values()) if self._streams else self._streamed_bytes
 
     @property
     def unsaved(self) -> list[str]:
@@ -168,7 +168,6 @@ class DatabaseDumps:
             self.captured[name] = dump
             if problem := problem_of(dump):
                 return problem
-        self._last_streams = list(self._streams.values())
         return ""
 
     def _dump(self, name: str) -> Steps[object]:
@@ -196,6 +195,7 @@ class DatabaseDumps:
 
     def discard(self) -> None:
         """Forget the captured dumps, and close their views."""
+        self._streamed_bytes = self.streamed_bytes
         streams, self.captured, self._captured_changes = self._streams, {}, {}
         for stream in streams.values():
             stream.view.close()

@@ -1,0 +1,136 @@
+"""Backups and new members wait for a new dump, or fall back to the last snapshot, with real processes."""
+
+from __future__ import annotations
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+
+from tests.cluster import gated_dumps_node
+from tests.cluster.running import ROOT, ProgramNode, tolerate_stalls
+from tests.cluster.test_backup_versions import LEVEL_15, run_earlier
+from tests.cluster.test_backups import BackupsCase
+from tests.cluster.test_upgrade import unpack_earlier
+from tests.tiers import extended, thorough
+from txvbcast.deploy.local_cluster import LocalCluster
+
+#: The last release whose backups use the last snapshot.
+WITHOUT_REQUESTED_DUMPS = "92cae276"
+EARLIER_DUMP = "the last snapshot has an earlier dump of resource manager notes"
+
+
+def query(node, statement):
+    with closing(apsw.Connection(str(node.config.with_suffix(".db")))) as connection:
+        connection.set_busy_timeout(20_000)
+        return [value for (value,) in connection.execute(statement)]
+
+
+def notes(node):
+    return query(node, "SELECT text FROM notes ORDER BY text")
+
+
+@extended
+class RequestedDumpTests(BackupsCase):
+    def configure(self, size, code=ROOT):
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), size)
+        self.addCleanup(cluster.stop)
+        tolerate_stalls(cluster)
+        (cluster.directory / "gate").touch()
+        for k, node in cluster.nodes.items():
+            details = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}
+            cluster.nodes[k] = ProgramNode(**details, words=(gated_dumps_node.__file__, node.config.name), code=code)
+            query(node, "CREATE TABLE notes (text TEXT PRIMARY KEY)")
+        return cluster
+
+    def start(self, size):
+        """Start a cluster whose databases have a row that only a new dump can have."""
+        self.old = self.configure(size)
+        self.gate = self.old.directory / "gate"
+        self.old.start()
+        self.old.wait("all have dumped", lambda: all(map(self.snapshots, self.old.nodes.values())))
+        for node in self.old.nodes.values():
+            query(node, "INSERT INTO notes VALUES ('by hand')")
+
+    def snapshots(self, node):
+        return (status := node.status()) and status["state_on_disk"]["made"]
+
+    def back_up(self, code=ROOT):
+        """Run a version's command. Return whether its backup has a new dump, and its stderr."""
+        path = self.path = Path(self.mktemp()).absolute()
+        result = run_earlier(code, "--node", self.old[1].api.url, "backup", path)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return b"by hand" in path.read_bytes(), result.stderr
+
+    def assert_restores(self, size, code=ROOT):
+        self.old.stop_nodes()
+        new = self.configure(size, code)
+        self.vbcast("restore", self.path, new.directory)
+        new.start()
+        new.wait("the rows are restored", lambda: "by hand" in notes(new[size]))
+
+    def rebuild(self, node):
+        node.kill()
+        shutil.rmtree(node.data_dir)
+        for file in node.config.parent.glob(f"{node.config.stem}.db*"):
+            file.unlink()
+        query(node, "CREATE TABLE notes (text TEXT PRIMARY KEY)")
+        node.start()
+
+    def test_backup_has_a_new_dump_unless_that_fails(self):
+        self.start(1)
+        self.gate.write_text("fail")
+        is_new, stderr = self.back_up()
+        self.assertFalse(is_new)
+        self.assertRegex(stderr, f"Warning: {EARLIER_DUMP}.*the gate is closed")
+        self.gate.write_text("")
+        is_new, stderr = self.back_up()
+        self.assertEqual((is_new, "Warning" in stderr), (True, False))
+        self.assert_restores(2)
+
+    @thorough
+    def test_new_disk_falls_back_or_waits_and_a_survivor_dumps_without_a_quorum(self):
+        self.start(3)
+        self.gate.write_text("fail")
+        self.rebuild(self.old[3])
+        self.old.wait("it falls back", lambda: any(EARLIER_DUMP in self.old[k].log.read_text() for k in (1, 2)))
+        self.old.wait_settled()
+        self.gate.write_text("hang")
+        master = self.old[self.old.master()]
+        before = master.log.read_text().count("needs a dump")
+        self.rebuild(self.old[3])
+        self.old.wait("it waits", lambda: master.log.read_text().count("needs a dump") > before)
+        master.api.send("POST", "/v1/tx", body={"rm": "notes", "payload": "meanwhile"}, wait_s=20.0)
+        self.assertEqual(notes(self.old[3]), [])
+        self.gate.write_text("")
+        self.old.wait("it has the rows", lambda: notes(self.old[3]) == ["by hand", "meanwhile"])
+        for k in (2, 3):
+            self.old[k].kill()
+        made = self.snapshots(self.old[1])
+        self.assertNotIn(EARLIER_DUMP, self.back_up()[1])
+        self.assertEqual(self.snapshots(self.old[1]), made + 1)
+
+    @thorough
+    def test_released_commands_fall_back_from_a_slow_dump_for_which_this_one_waits(self):
+        released = [Path(self.mktemp()).absolute() for _ in range(2)]
+        for code, commit in zip(released, (LEVEL_15, WITHOUT_REQUESTED_DUMPS), strict=True):
+            unpack_earlier(code, commit)
+        self.start(1)
+        self.gate.write_text("crawl")
+        with ThreadPoolExecutor(3) as pool:
+            patient = pool.submit(self.back_up)
+            self.assertEqual([is_new for is_new, _ in pool.map(self.back_up, released)], [False, False])
+            self.assertEqual((self.old[1].log.read_text().count(EARLIER_DUMP), patient.done()), (2, False))
+            self.gate.write_text("")
+            is_new, stderr = patient.result()
+        self.assertEqual((is_new, "The node is dumping its databases" in stderr), (True, True))
+        self.assertEqual([self.back_up(code)[0] for code in released], [True, True])
+        self.assert_restores(1, released[-1])
+
+    @thorough
+    def test_command_falls_back_from_a_dump_that_hangs(self):
+        self.start(1)
+        self.gate.write_text("hang")
+        self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*has not ended in time")
