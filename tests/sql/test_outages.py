@@ -196,6 +196,7 @@ class File(OutageCase):
         path = self.server.path_of("late")
         manager, starting = self.launch(self.server.url_of("late"))
         await until(lambda: "No such file" in manager.context.outage)
+        self.assertIn("URL is absolute", manager.context.outage)
         self.assertFalse(path.exists())
         self.server.path_of(self.seats().name).rename(path)
         await starting

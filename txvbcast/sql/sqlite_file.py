@@ -43,7 +43,9 @@ class Handle:
         try:
             status = os.stat(path)
         except OSError as error:
-            raise Fault(Kind.SERVER, f"cannot open {path}: {error.strerror}") from error
+            # In SQLAlchemy, the same URL names a relative path.
+            hint = " (the path in a sqlite:/// URL is absolute)" if isinstance(error, FileNotFoundError) else ""
+            raise Fault(Kind.SERVER, f"cannot open {path}: {error.strerror}{hint}") from error
         self._path, self._file_id = path, (status.st_dev, status.st_ino)
         self._connection = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE)
         self._in_use, self._closing = threading.Lock(), threading.Lock()

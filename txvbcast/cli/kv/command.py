@@ -11,6 +11,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import GRACE_S, ApiResponse
+from txvbcast.cli.kv.group import KvGroup
 from txvbcast.cli.kv.lease import lease
 from txvbcast.cli.kv.lock import lock
 from txvbcast.cli.kv.txn import transact, txn
@@ -57,7 +58,7 @@ as_prefix_option = click.option("--prefix", "is_prefix", is_flag=True, help="Sel
 keys_only_option = click.option("--keys-only", is_flag=True, help="Print only the keys, one per line.")
 
 
-@click.group()
+@click.group(cls=KvGroup)
 def kv() -> None:
     """Use the built-in key-value store."""
 

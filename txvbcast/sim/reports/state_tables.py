@@ -357,8 +357,10 @@ _HEAD = """\
 
 <!-- Generated from sim/reports/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.sim.test_state_tables -->
 
-Seven small state machines determine a node's behaviour. Each has a table below with a row for every input and a column
-for every state. A cell contains one of the following:
+Seven small [Automat](https://github.com/glyph/automat) state machines determine a node's behaviour. Each diagram shows
+the inputs that change the state, to the right of their arrows. The initial state has a thick border.
+
+Each table has a row for every input and a column for every state. A cell contains one of the following:
 
 - **→ state**: the machine handles the input and moves to that state.
 - handled: the machine handles the input and stays in its state.
@@ -387,6 +389,7 @@ def _section(table: StateTable) -> str:
     parts = [
         f"## {table.title}",
         _wrapped(f"`{table.name}` starts in `{table.first_state}`. {table.introduction}"),
+        f"![The states and transitions of {table.name}](../images/state-machines/{table.name}.svg)",
         _table(heads, rows),
         "\n".join(reasons),
     ]
