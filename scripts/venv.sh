@@ -1,10 +1,12 @@
 # Sourced by the other scripts. Sets $root (the checkout) and $python (the interpreter in its .venv), and creates or
 # updates that environment as needed. On failure, prints the reason and returns non-zero.
 # PYTHON=/path/to/python selects the interpreter for a new environment.
+# A script that sets txvbcast_packages=runtime needs no development tools. Another script adds them later.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd) || return 1
 python="$root/.venv/bin/python"
 stamp="$root/.venv/installed"
+packages=${txvbcast_packages:-all}
 unset PYTHONDONTWRITEBYTECODE  # otherwise every node start recompiles the package, unlike an installed copy
 
 # Prefer the distribution's interpreter: production hosts run it, and it can be much faster than one compiled with
@@ -30,10 +32,11 @@ libvirt_version() {
     pkg-config --modversion libvirt 2>/dev/null || true
 }
 
-# Print a fingerprint of the required environment. It includes the location, because installed scripts embed that path.
+# Print a fingerprint of an environment with the packages $1. It includes the location, which installed scripts embed.
 wanted() {
     printf '%s\n' "$root"
     { cat "$root/requirements.txt" "$root/setup.py" "$root/pyproject.toml"; libvirt_version; } | cksum
+    [ "$1" = all ] || echo "$1"
 }
 
 make_venv() {
@@ -43,14 +46,25 @@ make_venv() {
     "$base" -m venv --clear "$root/.venv"
 }
 
+# Print the entries of requirements.txt, with hashes, for the packages in runtime-packages.txt.
+runtime_pins() {
+    awk 'NR == FNR { wanted[$1]; next }
+        /^[^ #]/ { split($1, pin, "=="); is_wanted = pin[1] in wanted }
+        is_wanted' "$root/scripts/runtime-packages.txt" "$root/requirements.txt"
+}
+
 install() {
-    echo "Installing the packages pinned in requirements.txt ..." >&2
+    echo "Installing $packages packages, as pinned in requirements.txt ..." >&2
+    local pins="$root/requirements.txt"
+    if [ "$packages" = runtime ]; then
+        pins="$root/.venv/runtime-requirements.txt"
+        runtime_pins >"$pins" || return 1
+    fi
     local pip=("$python" -m pip --disable-pip-version-check -qq install --no-compile)
-    "${pip[@]}" -r "$root/requirements.txt" &&
+    "${pip[@]}" -r "$pins" &&
         "${pip[@]}" --no-deps --no-build-isolation --editable "$root" &&
-        install_libvirt "${pip[@]}" &&
-        compile_modules &&
-        wanted >"$stamp"
+        if [ "$packages" = all ]; then install_libvirt "${pip[@]}" && compile_modules; fi &&
+        wanted "$packages" >"$stamp"
 }
 
 # pip would compile every module, on one core. Most of that code is never imported. The rest is compiled in advance,
@@ -71,7 +85,10 @@ install_libvirt() {
 }
 
 up_to_date() {
-    [ -f "$stamp" ] && [ "$(cat "$stamp")" = "$(wanted)" ] && "$python" -c '' 2>/dev/null
+    case $(cat "$stamp" 2>/dev/null) in
+        "$(wanted all)" | "$(wanted "$packages")") "$python" -c '' 2>/dev/null ;;
+        *) return 1 ;;
+    esac
 }
 
 moved() {

@@ -11,6 +11,7 @@ import sys
 import tarfile
 import tomllib
 import zipfile
+from importlib.metadata import requires
 from pathlib import Path
 
 from packaging.metadata import Metadata
@@ -108,6 +109,16 @@ class ArchiveTests(unittest.TestCase):
         self.assertEqual([link for link in links if not link.startswith(("https://", "http://"))], [])
 
 
+def with_dependencies(wanted: Requirement) -> set[str]:
+    """Return the names of an installed package and of all that it requires on the oldest supported Python."""
+    names: set[str] = {canonicalize_name(wanted.name)}
+    oldest = {"python_version": "3.11", "python_full_version": "3.11.0"}
+    for each in map(Requirement, requires(wanted.name) or ()):
+        if not each.marker or any(each.marker.evaluate({**oldest, "extra": extra}) for extra in {"", *wanted.extras}):
+            names |= with_dependencies(each)
+    return names
+
+
 class PinsTests(unittest.TestCase):
     """requirements.txt must be consistent with pyproject.toml."""
 
@@ -125,6 +136,11 @@ class PinsTests(unittest.TestCase):
             wanted = Requirement(text)
             self.assertIn(canonicalize_name(wanted.name), pins)
             self.assertTrue(wanted.specifier.contains(pins[canonicalize_name(wanted.name)]), text)
+
+    def test_demo_installs_exactly_the_runtime_dependencies_and_the_build_backend(self) -> None:
+        lines = (ROOT / "scripts/runtime-packages.txt").read_text().splitlines()
+        needed = {name for text in self.project["dependencies"] for name in with_dependencies(Requirement(text))}
+        self.assertEqual([line for line in lines if not line.startswith("#")], sorted({*needed, "setuptools"}))
 
     def test_every_requirement_is_an_exact_pin(self) -> None:
         for name, version in self.pins.items():
@@ -213,6 +229,20 @@ class ScriptTests(unittest.TestCase):
         self.assertEqual([installs(), installs()], [2, 0])
         self.with_program("pkg-config", "echo 9.8.7")
         self.assertEqual([installs(), installs()], [3, 0])
+
+    def test_demo_installs_no_development_tools_and_the_tests_add_them(self) -> None:
+        def installed_by(script: str) -> set[str]:
+            pins.write_text("")
+            self.run_script(script=script)
+            return {"twisted", "mypy"} & set(re.findall(r"(?m)^(\S+)==.*\n +--hash", pins.read_text()))
+
+        pins = self.root / "pins"
+        record = f"""\ncase "$*" in *" -r "*) cat "${{!#}}" >'{pins}' ;; esac\ncase"""
+        (self.root / ".venv/bin/python").write_text(STUB.replace("\ncase", record, 1))
+        self.assertEqual(
+            [installed_by(f"scripts/{name}") for name in ("demo", "demo", "test", "demo", "test")],
+            [{"twisted"}, set(), {"twisted", "mypy"}, set(), set()],
+        )
 
     def test_python_variable_selects_the_interpreter_without_a_fallback(self) -> None:
         shutil.rmtree(self.root / ".venv")
