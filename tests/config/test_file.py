@@ -208,6 +208,11 @@ class AcceptedTests(unittest.TestCase):
         path.write_bytes(b"\xef\xbb\xbf" + LEAST.replace("\n", "\r\n").encode())
         self.assertEqual(load(path), parse(LEAST, str(path)))
 
+    def test_path_may_be_a_string(self) -> None:
+        path = Path(self.mktemp())
+        path.write_text(LEAST)
+        self.assertEqual(load(str(path)).file, path.absolute())
+
     def test_directory_name_may_contain_a_space(self) -> None:
         folder = Path(self.mktemp()) / "my cluster"
         folder.mkdir(parents=True)

@@ -43,13 +43,14 @@ T = TypeVar("T")
 FILE_BYTES_MAX: Final = 1 << 20
 
 
-def load(path: Path) -> Config:
+def load(path: str | os.PathLike[str]) -> Config:
     """Load and validate the configuration file ``path``.
 
     Relative paths in it, such as ``data_dir``, are resolved against the file's directory.
 
     :raises ConfigError: the file is unreadable or invalid. The message has one line per problem.
     """
+    path = Path(path)
     return attrs.evolve(parse(read_text(path), str(path)), file=path.absolute())
 
 
