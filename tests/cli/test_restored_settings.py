@@ -98,7 +98,7 @@ class RestoredSettingsTests(SynchronousTestCase):
         managers = "[{name: kv, plugin: kv, required_mode: 2pc}, {name: bank, plugin: program, options: {away: wait}}]"
         header = components(f"resource_managers: {managers}").with_settings(HEADER)
         self.assertNotIn("wait", repr(header))
-        self.assertRegex(self.restore(header), r": bank \(application .*, kv \(key-value store with required_mode 2pc")
+        self.assertIn(": bank, kv (key-value store with required_mode 2pc)", self.restore(header))
 
     def test_older_backup_uses_defaults_and_names_the_managers_in_its_data(self) -> None:
         warnings = self.restore(HEADER, names=("kv", "(internal)kv", "(users)", "bank", "bank (state)"))

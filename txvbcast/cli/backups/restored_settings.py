@@ -41,8 +41,14 @@ def settings_warnings(header: BackupHeader, origin: BackupOrigin, config: Config
 
 def _missing_managers(header: BackupHeader, origin: BackupOrigin, config: Config) -> list[str]:
     own = described_managers(config, (each.name for each in config.resource_managers))
-    described = [f"{name} ({kind})" for name, kind in header.managers.items() if own.get(name) != kind]
+    described = [_described(name, kind) for name, kind in header.managers.items() if own.get(name) != kind]
     return sorted([*described, *(origin.managers - own.keys() - header.managers.keys())])
+
+
+def _described(name: str, kind: str) -> str:
+    """Name a manager with what its configuration must state. The backup knows neither its plugin nor its own mode."""
+    stated = kind.removesuffix(" with required_mode broadcast").removeprefix("application").strip()
+    return f"{name} ({stated})" if stated else name
 
 
 def _shown(value: object) -> str:
