@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import os
@@ -39,7 +40,9 @@ from txvbcast.cli.demo import steps as demo_steps
 from txvbcast.cli.demo import view as demo_view
 from txvbcast.cli.demo.check import changed_logs, compare
 from txvbcast.cli.demo.load import Commit, DemoClient, DemoLoad, DemoWrite, WriteOutcome, WriteResponse
-from txvbcast.cli.demo.steps import AbsenceKind, DemoStep, violated_guarantees
+from txvbcast.cli.demo.lock import EXPIRED, TTL_S
+from txvbcast.cli.demo.steps import AbsenceKind, DemoStep, StepCost, violated_guarantees
+from txvbcast.cli.demo.summary import conclusion
 from txvbcast.cli.demo.view import StatusPoller, StatusSample, View
 from txvbcast.cli.output.tables import console
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
@@ -59,6 +62,15 @@ def serves(config: Path) -> bool:
     return True
 
 
+def commands_with(text: str) -> list[str]:
+    """Return the command lines of the running processes that contain ``text``."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            found.append(path.read_text(errors="replace"))
+    return [command for command in found if text in command]
+
+
 class DemoProcess(Child):
     """A demo child process that keeps its process transport."""
 
@@ -70,7 +82,7 @@ class DemoProcess(Child):
 class RunTests(unittest.TestCase):
     """Tests that run the demo as a process, with real nodes."""
 
-    timeout = 150
+    timeout = 300
 
     def start(self, *words: str, **environment: str) -> DemoProcess:
         child = DemoProcess()
@@ -94,10 +106,10 @@ class RunTests(unittest.TestCase):
         self.assertEqual((status, report["ok"], report["broken"]), (0, True, []), child.err.decode())
         for step, role, how, possible in zip(
             report["steps"],
-            ["master", "follower", "follower", "master"],
-            ["announced", "announced", "unannounced", "killed"],
-            # After a crash, node 3 may win the election, and then first hand back to node 2.
-            [[[2, 1]], [[]], [[]], [[2, 1], [3, 1], [3, 2, 1]]],
+            ["master", "master", "follower", "master"],
+            ["announced", "unannounced", "announced", "killed"],
+            # After a failure, node 3 may win the election, and then first hand back to node 2.
+            [[[2, 1]], [[2, 1], [3, 1], [3, 2, 1]], [[]], [[2, 1], [3, 1], [3, 2, 1]]],
             strict=True,
         ):
             self.assertEqual((step["role"], step["how"]), (role, how))
@@ -107,8 +119,11 @@ class RunTests(unittest.TestCase):
             self.assertGreater(step["commits"], 0)
             self.assertGreater(step["longest_gap_ms"], 0)
             self.assertIsNotNone(step["catch_up_ms"])
-        self.assertEqual([step["handback_ms"] is not None for step in report["steps"]], [True, False, False, True])
-        for step in report["steps"][:2]:
+        self.assertEqual([step["handback_ms"] is not None for step in report["steps"]], [True, True, False, True])
+        self.assertEqual([step["lock_kept"] for step in report["steps"]], [True, False, None, None], child.err.decode())
+        self.assertEqual([step["lock_lost_reason"] for step in report["steps"]], [None, EXPIRED, None, None])
+        self.assertRegex(child.err.decode(), r"master, announced +\d+ms +kept .*\n.*master, unannounced +\d+ms +lost ")
+        for step in report["steps"][::2]:
             self.assertEqual([step["failed"], step["unknown"], step["repeated"]], [0, 0, 0])
         titles = [text.split()[0] for text in child.err.decode().splitlines() if text.startswith("(")]
         self.assertEqual(titles[:6], ["(a)", "(b)", "(c)", "(d)", "(e)", "(f)"])
@@ -136,8 +151,10 @@ class RunTests(unittest.TestCase):
         configs = sorted(made.glob("*.yaml"))
         texts = [path.read_text() for path in configs]
         self.assertEqual(len(configs), 3)
+        self.assertTrue(commands_with(f"{made}/lock-a"))
         child.process.signalProcess("INT")
         status = await child.done
+        await until(lambda: not commands_with(str(made)))
         self.assertEqual((status, child.err.strip()), (130, b""))
         self.assertIn(b"Interrupted; all nodes have been stopped.", child.out)
         self.assertEqual(list(directory.iterdir()), [])
@@ -219,10 +236,10 @@ class InProcessTests(unittest.TestCase):
         with (
             mock.patch.object(demo, "LocalCluster", without_handback),
             mock.patch.object(demo, "_ONE_MACHINE", "master: {handback_delay: 10m}"),
-            mock.patch.object(demo_show, "plans", lambda nodes, plans=demo_show.plans: plans(nodes)[:2]),
+            mock.patch.object(demo_show, "plans", lambda nodes, plans=demo_show.plans: plans(nodes)[::2]),
             mock.patch.object(demo_show, "DemoLoad", lambda apis: DemoLoad(apis, WAIT_S)),
             mock.patch.object(demo_show.ActionDemo, "run", lambda step: []),
-            mock.patch.object(demo_steps, "FREEZE_S", 1.0),
+            mock.patch.multiple(demo_steps, FREEZE_S=1.0, MASTER_FREEZE_S=1.0),
             mock.patch.object(demo_handback, "HANDBACK_S", 0.5),
             mock.patch.object(demo_load, "WRITES_PER_S", 20.0),
         ):
@@ -443,12 +460,44 @@ class GuaranteeTests(unittest.TestCase):
 
     def test_steps_keep_their_roles_under_any_master(self) -> None:
         for nodes, master, expected in [
-            (3, 1, [1, 2, 3, 1]),
-            (3, 2, [2, 3, 3, 2]),
-            (3, 3, [3, 2, 2, 3]),
-            (2, 2, [2, 1, 1, 2]),
+            (3, 1, [1, 1, 3, 1]),
+            (3, 2, [2, 2, 3, 2]),
+            (3, 3, [3, 3, 2, 3]),
+            (2, 2, [2, 2, 1, 2]),
         ]:
             self.assertEqual([plan.under(master, nodes).node_id for plan in demo_show.plans(nodes)], expected)
+
+
+class ConclusionTests(unittest.TestCase):
+    """Tests of the comparison of the master's two freezes."""
+
+    def text(self, *outcomes: tuple[int, bool]) -> str:
+        """Return the conclusion for the gap and the lock of the announced freeze, and of the unannounced one."""
+        results = [
+            StepCost("a", 1, "master", how, 1, 1, gap_ms, 0, 0, 0, 1, 2, 1, (), 1, (), lock_kept=kept)
+            for how, (gap_ms, kept) in zip(AbsenceKind, outcomes, strict=False)
+        ]
+        return " ".join(conclusion(results))
+
+    def test_both_freezes_are_equally_long_and_outlast_the_lock(self) -> None:
+        announced, silent = (plan for plan in demo_show.plans(3) if plan.has_lock)
+        self.assertEqual(announced.absent_s, silent.absent_s)
+        self.assertGreater(silent.absent_s, TTL_S)
+
+    def test_gain_is_stated_with_the_measured_values(self) -> None:
+        self.assertEqual(
+            self.text((40, True), (500, False)),
+            "With an announcement, the longest gap was 40 ms, and the lock was kept. "
+            "Without one, the longest gap was 500 ms, and the lock was lost.",
+        )
+
+    def test_run_without_a_gain_says_so(self) -> None:
+        self.assertRegex(self.text((600, True), (500, False)), "did not shorten the gap.*load average")
+        self.assertRegex(self.text((40, False), (500, False)), "40 ms, and the lock was lost.*did not save the lock")
+        self.assertRegex(self.text((40, True), (9000, True)), "9000 ms, and the lock was kept. A lock can survive")
+
+    def test_unfinished_demo_has_no_conclusion(self) -> None:
+        self.assertEqual(self.text((40, True)), "")
 
 
 class Canned(BaseHTTPRequestHandler):
@@ -589,7 +638,7 @@ class ViewTests(unittest.TestCase):
     def view(self, out: Console) -> View:
         self.enterContext(mock.patch.multiple(demo_view, time=mock.Mock(monotonic=lambda: 100.5)))
         apis = {k: Api("http://127.0.0.1:1") for k in (2, 1)}
-        watch = StatusPoller(apis)
+        watch = self.poller = StatusPoller(apis)
         members = [
             {"node_id": 1, "standing": "inactive", "kind": "freeze", "expected_ms": 4000, "remaining_ms": 2000},
             {"node_id": 2, "standing": "normal", "kind": None},
@@ -618,14 +667,33 @@ class ViewTests(unittest.TestCase):
         row = next(line for line in text.splitlines() if "starting" in line)
         self.assertEqual(" ".join(row.split()), "2 starting normal master 2 72 5 0")
 
-    async def test_other_output_gets_status_lines(self) -> None:
+    async def test_other_output_gets_a_line_only_when_a_state_changes(self) -> None:
+        async def polled() -> None:
+            count = polls.call_count
+            await until(lambda: polls.call_count > count + 2)
+
         out = io.StringIO()
         view = self.view(Console(file=out, width=200))
+        polls = self.enterContext(mock.patch.object(self.poller, "fresh", wraps=self.poller.fresh))
+        member = self.poller.samples[2].document["members"][0]
         with mock.patch.object(demo_view, "LINE_EVERY_S", 0.01), view.shown():
-            await until(out.getvalue)
-        line = out.getvalue().splitlines()[0]
-        self.assertIn("5 commits/s, 5 so far; node 1 frozen, inactive (2.0s left);", line)
-        self.assertTrue(line.endswith("node 2 starting, normal (master)"), line)
+            await polled()
+            member["remaining_ms"] = 1000
+            await polled()
+            view.processes[2] = "running"
+            await polled()
+            member["standing"] = "failed"
+            await polled()
+            self.poller.samples = {}  # as after a stall of the demo itself
+            await polled()
+        self.assertEqual(
+            [line.strip() for line in out.getvalue().splitlines()],
+            [
+                "[0.0 s] nodes: 1 inactive (frozen), 2 normal (starting, master)",
+                "[0.0 s] nodes: 1 inactive (frozen), 2 normal (master)",
+                "[0.0 s] nodes: 1 failed (frozen), 2 normal (master)",
+            ],
+        )
 
     async def test_closed_pipe_ends_the_line_thread_quietly_and_fails_the_next_print(self) -> None:
         reading, writing = os.pipe()

@@ -58,16 +58,19 @@ def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None,
 
     \b
     Starts real nodes on 127.0.0.1, with clients writing to each, and then
-      (a) freezes the master for 4 s, announced;
-      (b) freezes a follower for 4 s, announced;
-      (c) freezes a follower for 4 s, unannounced;
+      (a) freezes the master for 10 s, announced;
+      (b) freezes the master for 10 s, unannounced;
+      (c) freezes a follower for 4 s, announced;
       (d) kills the master and restarts it;
       (e) runs an action on all hosts, once vetoed and once during a freeze;
       (f) compares all logs, all keys and the clients' results.
 
-    Takes less than a minute on an idle machine. Exits with 0 if no write failed during the announced absences and no
-    data was lost. Otherwise it prints the failed check and exits with 1. A postponed handback is reported, but is no
-    failure. Ctrl-C stops the demo and all its nodes.
+    In (a) and (b), a client holds a lock with a TTL of 6 s, and is frozen with the master. A table shows the longest
+    gap between commits in each absence, and whether the lock was kept.
+
+    Takes about a minute on an idle machine. Exits with 0 if no write failed during the announced absences and no
+    data was lost. Otherwise it prints the failed check and exits with 1. A postponed handback or a lost lock is
+    reported, but is no failure. Ctrl-C stops the demo and all its nodes.
     """
     _, root_json = context.find_object(tuple) or (None, False)
     as_json = as_json or root_json

@@ -33,9 +33,9 @@ CLIENTS_PER_NODE = 16
 #: Maximum number of writes queued for one node's clients. Further writes for that node are skipped.
 WAITING_MAX = 4000
 #: Timeout that is sent with each write. It is long because a frozen node responds only after it resumes.
-NODE_TIMEOUT_S = 12.0
+NODE_TIMEOUT_S = 40.0
 #: How long a client waits for a response, and how long it retries a write whose outcome is unknown.
-CLIENT_TIMEOUT_S = 15.0
+CLIENT_TIMEOUT_S = 45.0
 #: Pause between two rounds of retries.
 RETRY_PAUSE_S = 0.1
 

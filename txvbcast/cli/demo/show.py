@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
 from typing import Any
 
 import attrs
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
 from txvbcast.admin_client.exit_codes import CommandError
@@ -18,8 +16,8 @@ from txvbcast.cli.demo.check import Comparison, State, changed_logs, compare, sh
 from txvbcast.cli.demo.handback import load_text, normal_master, postponed_text, wait_for_handback
 from txvbcast.cli.demo.load import PREFIX, WRITES_PER_S, DemoLoad, DemoWrite, WriteOutcome
 from txvbcast.cli.demo.steps import CALM_S, TIMEOUT_S, AbsenceKind, DemoStep, StepCost, StepRunner
+from txvbcast.cli.demo.summary import GAP_NOTE, conclusion, summary_table
 from txvbcast.cli.demo.view import POLL_INTERVAL_S, StatusPoller, View
-from txvbcast.cli.output.tables import table
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 from txvbcast.errors import VbcastError
 from txvbcast.wire.messages import Entry
@@ -27,27 +25,16 @@ from txvbcast.wire.messages import Entry
 #: Number of log lines shown for a node that fails to start.
 _LAST_LINES = 5
 
-_HEADINGS = (
-    "absence",
-    ">commits\nduring",
-    ">longest\ngap",
-    ">failed",
-    ">unknown",
-    "master\nbefore,\nduring,\nafter",
-    ">caught\nup in",
-)
-
 
 def plans(nodes: int) -> list[DemoStep]:
-    """Return the demo's steps in order: three freezes, and then a kill of the master.
+    """Return the demo's steps in order: two freezes of the master, one of a follower, and a kill of the master.
 
-    Node 2 is the follower that announces its freeze, and the last node is the follower that is frozen unannounced.
     The steps assume that node 1 is master; :meth:`.DemoStep.under` adapts them to another.
     """
     return [
         DemoStep("a", 1, AbsenceKind.ANNOUNCED, is_master=True),
-        DemoStep("b", 2, AbsenceKind.ANNOUNCED, is_master=False),
-        DemoStep("c", nodes, AbsenceKind.FROZEN, is_master=False),
+        DemoStep("b", 1, AbsenceKind.FROZEN, is_master=True),
+        DemoStep("c", nodes, AbsenceKind.ANNOUNCED, is_master=False),
         DemoStep("d", 1, AbsenceKind.KILLED, is_master=True),
     ]
 
@@ -108,7 +95,11 @@ class Demo:
         console = self._view.console
         if self.results:
             console.print()
-            console.print(_table(self.results))
+            console.print(summary_table(self.results))
+            console.print(Text(GAP_NOTE, style="dim"))
+        if lines := conclusion(self.results):
+            console.print()
+            console.print(Text("\n".join(lines), style="bold"))
         if self.comparison is not None:
             console.print()
             console.print(self._compared(self.comparison))
@@ -233,23 +224,3 @@ class Demo:
 def _state(node: LocalNode) -> State:
     response = node.api.get("/v1/kv", {"prefix": PREFIX, "consistency": "local"}, wait_s=TIMEOUT_S)
     return {item["key"]: (item["value"], item["version"]) for item in response.field("items", list)}
-
-
-def _table(results: Sequence[StepCost]) -> Table:
-    return table(_HEADINGS, [_row(result) for result in results])
-
-
-def _row(result: StepCost) -> list[object]:
-    return [
-        f"({result.step}) {result.role}, {result.how.value}",
-        result.commits,
-        f"{result.longest_gap_ms}ms",
-        result.failed,
-        result.unknown,
-        ", ".join("none" if node is None else str(node) for node in _masters(result)),
-        "never" if result.catch_up_ms is None else f"{result.catch_up_ms}ms",
-    ]
-
-
-def _masters(result: StepCost) -> tuple[int | None, ...]:
-    return result.master_before, result.master_during, result.master_after

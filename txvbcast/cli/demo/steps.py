@@ -14,11 +14,14 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.demo.check import shortened
 from txvbcast.cli.demo.handback import normal_master, postponed_text, wait_for_handback
 from txvbcast.cli.demo.load import DemoLoad, DemoWrite, WriteOutcome
+from txvbcast.cli.demo.lock import TTL_S, LockHolder
 from txvbcast.cli.demo.view import StatusPoller, View
 from txvbcast.deploy.local_cluster import POLL_INTERVAL_S, LocalCluster
 from txvbcast.events import Event, as_event
 
-#: How long a node stays frozen, and how long a killed node stays down.
+#: How long the master stays frozen. That must cover an election, after which the lock's TTL starts again.
+MASTER_FREEZE_S = 10.0
+#: How long a follower stays frozen, and how long a killed node stays down.
 FREEZE_S = 4.0
 DEAD_S = 2.0
 #: Quiet period before the first step and between steps.
@@ -51,6 +54,18 @@ class DemoStep:
         """The node's role before the absence: ``master`` or ``follower``."""
         return "master" if self.is_master else "follower"
 
+    @property
+    def has_lock(self) -> bool:
+        """Whether a client holds a lock through the node, and is frozen with it."""
+        return self.is_master and self.how is not AbsenceKind.KILLED
+
+    @property
+    def absent_s(self) -> float:
+        """How long the node stays frozen or down."""
+        if self.how is AbsenceKind.KILLED:
+            return DEAD_S
+        return MASTER_FREEZE_S if self.is_master else FREEZE_S
+
     def under(self, master: int, nodes: int) -> DemoStep:
         """Return this step for a node that has its role while ``master`` leads a cluster of ``nodes`` nodes."""
         if self.is_master:
@@ -62,10 +77,10 @@ class DemoStep:
         """The heading that is printed before the step runs."""
         who = f"({self.letter}) Node {self.node_id}, {'the master' if self.is_master else 'a follower'},"
         if self.how is AbsenceKind.KILLED:
-            return f"{who} is killed with SIGKILL, and restarted {DEAD_S:.0f} s later."
+            return f"{who} is killed with SIGKILL, and restarted {self.absent_s:.0f} s later."
         if self.how is AbsenceKind.FROZEN:
-            return f"{who} is frozen for {FREEZE_S:.0f} s without announcing it, as in a failure."
-        return f"{who} announces a {FREEZE_S:.0f} s freeze and is then frozen."
+            return f"{who} is frozen for {self.absent_s:.0f} s without announcing it."
+        return f"{who} announces a {self.absent_s:.0f} s freeze and is then frozen."
 
 
 @attrs.frozen
@@ -84,6 +99,8 @@ class StepCost:
     :ivar broken: a description of each failed check.
     :ivar handback_ms: time from that recovery until the lowest id was master again, or None without such a handback.
     :ivar handback_postponed: the master's reason for not having handed back in time, or None.
+    :ivar lock_kept: whether the client that was frozen with the node kept its lock, or None without such a client.
+    :ivar lock_lost_reason: why that client lost its lock, or None.
     """
 
     step: str
@@ -104,6 +121,8 @@ class StepCost:
     broken: tuple[str, ...]
     handback_ms: int | None = None
     handback_postponed: str | None = None
+    lock_kept: bool | None = None
+    lock_lost_reason: str | None = None
 
 
 class StepRunner:
@@ -125,20 +144,29 @@ class StepRunner:
         self._recovered = False
         self._others = [k for k in cluster.nodes if k != plan.node_id]
         self._marks: dict[int, int] = {}
+        self._holder = LockHolder(cluster, plan.node_id, f"lock-{plan.letter}") if plan.has_lock else None
 
     def run(self) -> StepCost:
         """Run the step, wait until the cluster recovers or the timeout expires, and return the cost.
 
         :raises CommandError: if a request to a node fails.
-        :raises RuntimeError: if the node's process has exited.
+        :raises RuntimeError: if the node's process has exited, or the lock's client has failed.
         """
+        self._view.title(self._plan.title)
+        if self._holder is None:
+            return self._measure()
+        with self._holder:
+            self._holder.wait_acquired()
+            self._view.narrate(f"A client that will be frozen with it holds a lock with a TTL of {TTL_S} s.")
+            return self._measure()
+
+    def _measure(self) -> StepCost:
         earlier = {k: self._events_of(k, 0) for k in self._cluster.nodes}
         self._marks = {k: _newest(events) for k, events in earlier.items()}
-        self._view.title(self._plan.title)
         began_s, before = time.monotonic(), self._poller.master()
         self._take_away()
         gone_s = time.monotonic()
-        time.sleep(DEAD_S if self._plan.how is AbsenceKind.KILLED else FREEZE_S)
+        time.sleep(self._plan.absent_s)
         with suppress(TimeoutError):  # if this process has just stalled, all samples are stale
             self._cluster.wait("the others respond", lambda: self._poller.fresh().keys() >= {*self._others}, TIMEOUT_S)
         during = self._poller.master()
@@ -156,6 +184,8 @@ class StepRunner:
                 self._fail(failure)
         changes = _masters(events[self._others[0]])
         has_handed_back = self._recovered and not postponed and changes[-1:] == (min(self._cluster.nodes),)
+        after = self._poller.master()
+        lost = self._holder.release() if self._holder else None
         result = StepCost(
             step=self._plan.letter,
             node_id=self._plan.node_id,
@@ -169,12 +199,14 @@ class StepRunner:
             repeated=sum(write.retries > 0 for write in self.writes),
             master_before=before,
             master_during=during,
-            master_after=self._poller.master(),
+            master_after=after,
             changes=changes,
             catch_up_ms=self._catch_up_ms(events, normal_s - back_s, back_unix_s),
             broken=tuple(self._broken),
             handback_ms=_ms(ended_s - normal_s) if has_handed_back else None,
             handback_postponed=postponed,
+            lock_kept=lost is None if self._holder else None,
+            lock_lost_reason=lost,
         )
         self._narrate_result(result)
         return result
@@ -189,12 +221,14 @@ class StepRunner:
             return
         if plan.how is AbsenceKind.ANNOUNCED:
             self._announce()
+        if self._holder:
+            self._holder.freeze()
         node.freeze()
         self._is_now("frozen")
 
     def _announce(self) -> None:
         asked_s = time.monotonic()
-        body = {"kind": "freeze", "expected_ms": _ms(FREEZE_S), "wait_ms": _ms(CONFIRM_S)}
+        body = {"kind": "freeze", "expected_ms": _ms(self._plan.absent_s), "wait_ms": _ms(CONFIRM_S)}
         response = self._node.api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S)
         self._change_id = response.field("change_id", int)
         took_ms = _ms(time.monotonic() - asked_s)
@@ -211,6 +245,8 @@ class StepRunner:
             self._is_now("running")
             return
         self._node.thaw()
+        if self._holder:
+            self._holder.thaw()
         self._is_now("running")
         if self._change_id is not None:
             self._end(self._change_id)
@@ -275,6 +311,10 @@ class StepRunner:
         self._view.narrate(
             f"Longest gap between commits: {result.longest_gap_ms} ms; {failed} failed, {unknown} unknown{again}."
         )
+        if result.lock_kept:
+            self._view.narrate("The client kept its lock.", "green")
+        if result.lock_lost_reason:
+            self._view.narrate(f"The lock was lost: {result.lock_lost_reason}.", "yellow")
         if result.changes:
             self._view.narrate(f"Node {result.master_before} was master, {_joined(result.changes)}.")
         if result.handback_ms is not None:

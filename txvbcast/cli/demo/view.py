@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 import attrs
@@ -23,9 +23,9 @@ from txvbcast.wire.status import MemberStatus, NodeStatus
 
 #: Interval between two status requests to a node.
 POLL_INTERVAL_S = 0.15
-#: Refresh rate of the table on a terminal, and the interval between status lines on other outputs.
+#: Refresh rate of the table on a terminal, and the interval between checks for a change on other outputs.
 DRAWS_PER_S = 5.0
-LINE_EVERY_S = 1.0
+LINE_EVERY_S = 0.2
 #: A status older than this is stale and is not displayed.
 FRESH_S = 1.0
 #: Window over which the commit rate is measured.
@@ -114,7 +114,7 @@ class View:
 
     @contextmanager
     def shown(self) -> Iterator[None]:
-        """Display the cluster's status during the block: a live table on a terminal, otherwise one line per second."""
+        """Display the cluster's status during the block: a live table on a terminal, otherwise one line per change."""
         if self.console.is_terminal and not self.console.is_dumb_terminal:
             live = Live(
                 get_renderable=self._table,
@@ -139,10 +139,15 @@ class View:
     # --- internals ---------------------------------------------------------------------
 
     def _write_lines(self, ended: threading.Event) -> None:
+        printed = ""
         while not ended.wait(LINE_EVERY_S):
-            nodes = "; ".join(_in_words(row) for row in self._rows())
+            fresh = self._poller.fresh()
+            nodes = ", ".join(_in_words(node_id, process, fresh) for node_id, process in self.processes.items())
+            if not fresh or nodes == printed:
+                continue
+            printed = nodes
             try:
-                self.console.print(Text(f"{self._total()}; {nodes}"))
+                self.narrate(f"[{time.monotonic() - self._began_s:.1f} s] nodes: {nodes}")
             except BrokenPipeError:
                 return  # the main thread gets the same error on its next write, and stops the demo
 
@@ -183,10 +188,10 @@ def _time_left(member: MemberStatus | None) -> str:
     return "" if remaining_ms is None else f"{remaining_ms / 1000:.1f}s left"
 
 
-def _in_words(row: Sequence[object]) -> str:
-    node_id, process, standing, more = row[:4]
-    text = f"{standing} ({more})" if more else f"{standing}"
-    return f"node {node_id} {process}{', ' if standing else ''}{text}"
+def _in_words(node_id: int, process: str, fresh: Mapping[int, NodeStatus]) -> str:
+    member, is_master = _member_entry(node_id, fresh)
+    notes = ", ".join(filter(None, (process if process != "running" else "", "master" if is_master else "")))
+    return f"{node_id} {standing_text(member['standing']) if member else 'unknown'}{f' ({notes})' if notes else ''}"
 
 
 def _member_entry(node_id: int, fresh: Mapping[int, NodeStatus]) -> tuple[MemberStatus | None, bool]:
