@@ -87,6 +87,10 @@ class TlsTests(CliCase):
             message = await self.fails(code, "status", *words, says=says, node=node)
             self.assertEqual(len(message.splitlines()), 1, message)
 
+    async def test_user_nobody_is_told_that_it_has_no_local_access(self) -> None:
+        with mock.patch("txvbcast.admin_client.http_client.UNKNOWN_UID", os.geteuid()):
+            await self.fails(2, "status", says="the user nobody has no local access", node=f"http://{self.tls_only}")
+
     async def test_rejected_client_certificate_is_not_an_unknown_outcome(self) -> None:
         """TLS 1.3 reports the rejection only after the request has been sent."""
         other = directory(Path(self.mktemp()).absolute(), CLUSTER)

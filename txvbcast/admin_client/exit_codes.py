@@ -8,7 +8,7 @@ from typing import IO, Any, Literal
 
 import click
 
-from txvbcast.runtime.text import printable_lines
+from txvbcast.runtime.text import printable, printable_lines
 from txvbcast.wire.problems import TYPE_PREFIX, ProblemKind
 
 #: The kinds of error that a node reports, and those that a command detects itself.
@@ -85,7 +85,8 @@ class CommandError(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Write the message to stderr."""
-        click.echo(f"vbcast: {printable_lines(self.message)}", file=file, err=file is None)
+        escape = printable if self.kind == "aborted" else printable_lines  # a veto's reason may quote a payload
+        click.echo(f"vbcast: {escape(self.message)}", file=file, err=file is None)
 
 
 class Interrupted(CommandError):
