@@ -19,11 +19,13 @@ groups:
           action: "check the target errors in Prometheus, then check the nodes"
 
       - alert: TxvbcastStateDiffers
-        expr: max by (job) (increase(txvbcast_events_total{kind="state_differs"}[1h])) > 0
+        expr: >-
+          max by (job) (increase(txvbcast_events_total{kind="state_differs"}[1h])) > 0
+          or max by (job) (txvbcast_corruption_detected) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: nodes applied the same log but have different data"
-          action: "run vbcast events to identify the nodes; see docs/operations/recovery.md"
+          action: "run vbcast status or vbcast events to identify the nodes; see docs/operations/repair.md"
 
       - alert: TxvbcastLogDiverged
         expr: max by (job) (increase(txvbcast_events_total{kind="log_diverged"}[1h])) > 0

@@ -31,6 +31,7 @@ tests:
   - interval: 15s
     input_series:
       - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="state_differs"}', values: '0 0 1x30'}
+      - {series: 'txvbcast_corruption_detected{job="txvbcast2",instance="192.0.2.1:8412"}', values: '0 0 1x30'}
     alert_rule_test:
       - alertname: TxvbcastStateDiffers
         eval_time: 5m
@@ -38,7 +39,11 @@ tests:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
               summary: 'txvbcast: nodes applied the same log but have different data'
-              action: 'run vbcast events to identify the nodes; see docs/operations/recovery.md'
+              action: 'run vbcast status or vbcast events to identify the nodes; see docs/operations/repair.md'
+          - exp_labels: {severity: 'critical', job: 'txvbcast2'}
+            exp_annotations:
+              summary: 'txvbcast2: nodes applied the same log but have different data'
+              action: 'run vbcast status or vbcast events to identify the nodes; see docs/operations/repair.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="log_diverged"}', values: '0 0 1x30'}

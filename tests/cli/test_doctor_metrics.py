@@ -44,7 +44,7 @@ CONDITIONS: dict[str, list[str]] = {
     "doctor._etcd_connections": ["clients etcd_connections_max"],
     "doctor._snapshots": ["snapshot_failing"],
     "doctor._disk": ["disk_standing_seconds", "disk_free_bytes disk_full_in_seconds"],
-    "doctor._corruption_check": [
+    "data_checks.of_corruption_check": [
         "corruption_detected", Exempt("This describes one past check, and is no condition of the node."),
     ],
     "doctor._database": ["database_available", "database_pending_seconds"],

@@ -121,6 +121,7 @@ class View:
     def __init__(self, table: StreamingTable, rows: list[bytes]) -> None:
         self._table, self._database, self.columns = table, table.database, table.database.columns
         self._chunks = [b"rows", *(b" " + row for row in rows), b""]
+        self.table_sums = {"rows": (len(rows), f"{crc32(b''.join(rows)):x}")}
         table.views.append(self)
 
     async def _work(self, method: str) -> None:
@@ -158,7 +159,7 @@ class StreamingTable(Table):
         await self._work("snapshot")
         return View(self, self.database.rows)
 
-    async def open_checksum(self) -> View:
+    async def open_checksum(self, is_periodic: bool = False) -> View:
         await self._work("checksum")
         return View(self, self.database.rows)
 

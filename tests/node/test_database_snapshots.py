@@ -417,11 +417,6 @@ class ComparisonTests(DumpCase):
         self.stop_databases(3)
         self.assertEqual(self.check(), ("ok", ["table"]))
 
-    def test_periodic_check_leaves_the_databases_alone(self):
-        self.driver(1).reconfigure(attrs.evolve(self.driver(1).config, check_interval_s=1.0))
-        self.until(lambda: self.driver(1).status()["corruption_check"])
-        self.assertNotIn("checksum", self.databases[1].calls)
-
     def test_later_check_cancels_an_unfinished_one(self):
         self.databases[3].held.add("compute")
         self.assertEqual(self.outcome(self.driver(1).check_corruption(1.0))["result"], "incomplete")

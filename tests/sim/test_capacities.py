@@ -64,6 +64,7 @@ EXEMPT = {
         core.base.journal ENTRY_MEMORY_BYTES TRANSACTION_MEMORY_BYTES
         core.queue.streams ENTRY_OVERHEAD_BYTES RESPONSES_PER_WINDOW
         core.replication.compaction ENTRY_BYTES OVERDUE_TIMES ROW_BYTES SERVED_TIMES
+        core.replication.database_results SPARE_BYTES
         core.transactions.queued_submission ITEM_OVERHEAD_BYTES LABEL_OVERHEAD_BYTES
         kv.executor LEASE_KEYS RANGE_KEYS
         kv.history CHANGE_BYTES
@@ -103,6 +104,7 @@ EXEMPT = {
     """,
     "It limits a report or a string, on which no check depends.": """
         core.absences.absence_stats PAIRS_MAX
+        core.replication.database_results DATABASES_MAX
         kv.lessor KEYS_NAMED
         node.absence.absence_records ABSENCES_KEPT PAUSES_KEPT
         node.absence.pause_history STORED_PER_DAY_MAX

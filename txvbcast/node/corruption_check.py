@@ -5,7 +5,7 @@ The checksums are exchanged and compared in :mod:`txvbcast.core.replication.chec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 from twisted.internet.defer import Deferred, fail
@@ -13,14 +13,17 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.core.base.inputs import Checksummed, Input
+from txvbcast.core.replication.check_report import CheckReport
 from txvbcast.data_node import DataNode
 from txvbcast.errors import Aborted, Committed, SubmissionError
-from txvbcast.node.managers.database_checksums import DatabaseChecksums
+from txvbcast.events import Event
+from txvbcast.node.database_scans import DatabaseScans
+from txvbcast.node.managers.database_calls import DatabaseCalls
 from txvbcast.node.managers.row_checksums import with_databases
 from txvbcast.runtime.clock import Clock, Timer
-from txvbcast.wire.labels import CHECK_DATABASES, CHECK_MARKER
+from txvbcast.wire.labels import CHECK_DATABASES, CHECK_MARKER, SCAN_DATABASES
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, SnapshotChecksum
-from txvbcast.wire.status import RequestedCheckStatus
+from txvbcast.wire.status import CorruptionCheckStatus
 
 log = Logger()
 
@@ -56,7 +59,7 @@ class CorruptionCheck:
     ) -> None:
         self._host = host
         self._unhashed = unhashed
-        self._databases = DatabaseChecksums({})
+        self._scans = DatabaseScans(clock, step)
         self._hashed: tuple[int, Collection[str]] = (0, ())  # the seq of this node's checksum, and its databases
         self._clock = clock
         self._step = step
@@ -64,16 +67,18 @@ class CorruptionCheck:
         self._schedule: Timer | None = None
         self._hashing: Timer | None = None
         self._polling: Timer | None = None
-        self._waiters: dict[Deferred[RequestedCheckStatus], tuple[int, float]] = {}  # the marker's seq, and a deadline
+        self._waiters: dict[Deferred[CorruptionCheckStatus], tuple[int, float]] = {}  # the marker's seq, and a deadline
         self._last_s = clock.seconds()
         self._took_s = 0.0
         self._stopped = False
+        host.events.subscribe(self._on_event)
 
     def stop(self) -> None:
         """Cancel all timers, and return the partial results to any waiting callers."""
         self._stopped = True
         for timer in (self._schedule, self._hashing, self._polling):
             _cancel(timer)
+        self._scans.stop()
         self._poll()
 
     # --- starting a check ---
@@ -97,7 +102,8 @@ class CorruptionCheck:
         config = self._host.config
         self._schedule_in(max(min(config.check_interval_s, RETRY_S), config.heartbeat.timeout_s))
         if self._host.view.master == config.node_id and self._hashing is None and not self._obstacle():
-            self._submit(b"", SUBMIT_S).addErrback(self._on_not_started)
+            payload = SCAN_DATABASES if self._host.view.database_results.is_scan_due else b""
+            self._submit(payload, SUBMIT_S).addErrback(self._on_not_started)
 
     def _on_not_started(self, failure: Failure) -> None:
         failure.trap(SubmissionError)
@@ -111,8 +117,8 @@ class CorruptionCheck:
     def _submit(self, payload: bytes, timeout_s: float) -> Deferred[Committed]:
         return self._host.submit(CHECK_MARKER, payload, Mode.BROADCAST, timeout_s)
 
-    def run(self, timeout_s: float) -> Deferred[RequestedCheckStatus]:
-        """Run a check now. Unlike a periodic one, it also compares the databases that support that.
+    def run(self, timeout_s: float) -> Deferred[CorruptionCheckStatus]:
+        """Run a check now. Unlike a periodic one, it always scans the databases, and waits for them.
 
         :return: fires with the results once every normal member has reported, or with those so far after
             ``timeout_s``. Fails with a :class:`~txvbcast.errors.SubmissionError` if the check cannot be started.
@@ -121,20 +127,20 @@ class CorruptionCheck:
             return self._host.read_barrier(min(timeout_s, SUBMIT_S)).addCallback(lambda _: self._run(timeout_s))
         return self._run(timeout_s)
 
-    def _run(self, timeout_s: float) -> Deferred[RequestedCheckStatus]:
+    def _run(self, timeout_s: float) -> Deferred[CorruptionCheckStatus]:
         if obstacle := self._obstacle():
             return fail(Aborted(f"cannot run a corruption check: {obstacle}"))
         deadline_s = self._clock.seconds() + timeout_s
         submitted = self._submit(CHECK_DATABASES, min(timeout_s, SUBMIT_S))
         return submitted.addCallback(lambda marker: self._wait(marker.seq, deadline_s))
 
-    def _wait(self, seq: int, deadline_s: float) -> Deferred[RequestedCheckStatus]:
-        waiter: Deferred[RequestedCheckStatus] = Deferred(self._forget)
+    def _wait(self, seq: int, deadline_s: float) -> Deferred[CorruptionCheckStatus]:
+        waiter: Deferred[CorruptionCheckStatus] = Deferred(self._forget)
         self._waiters[waiter] = seq, deadline_s
         self._poll()
         return waiter
 
-    def _forget(self, waiter: Deferred[RequestedCheckStatus]) -> None:
+    def _forget(self, waiter: Deferred[CorruptionCheckStatus]) -> None:
         del self._waiters[waiter]
 
     def _poll(self) -> None:
@@ -143,28 +149,65 @@ class CorruptionCheck:
             is_over = not report.pending or self._stopped or self._clock.seconds() >= deadline_s
             if is_over and waiter in self._waiters:  # an earlier callback may have cancelled it
                 self._forget(waiter)
-                hashed_seq, databases = self._hashed
-                compared = databases if hashed_seq == report.seq and report.has_one_layout else ()
-                waiter.callback({**report.to_json(), "not_compared": sorted(set(self._unhashed()) - set(compared))})
+                waiter.callback(self._to_json(report, seq))
         _cancel(self._polling)
         if self._waiters:
             self._polling = self._clock.callLater(self._host.config.heartbeat.interval_s / 2, self._poll)
 
+    # --- results ---
+
+    def status(self) -> CorruptionCheckStatus | None:
+        """Return the result of the latest check, together with all differences of databases that are not repaired."""
+        view = self._host.view
+        report = view.last_check
+        if self._host.config.witness:  # it does not know the resource managers
+            return None if report is None else report.to_json()
+        if report is None and (found := view.database_results.differences(self._unhashed())):
+            report = view.check_report(max(each.seq for each in found.values()))
+        return None if report is None else self._to_json(report, 0)
+
+    def _to_json(self, report: CheckReport, since: int) -> CorruptionCheckStatus:
+        results, unhashed = self._host.view.database_results, self._unhashed()
+        hashed_seq, databases = self._hashed
+        compared = databases if hashed_seq == report.seq and report.has_one_layout else ()
+        left_out = [name for name in unhashed if name not in compared and not results.is_compared(name, report.seq)]
+        return {**report.with_databases(results.differences(unhashed, since)), "not_compared": sorted(left_out)}
+
+    def _on_event(self, event: Event) -> None:
+        if event["kind"] == "state_differs" and event["seq"] == self._scans.seq:
+            results, names, seq = self._host.view.database_results, self._scans.latest.results, self._scans.seq
+            differing = results.differences(names, seq)
+            self._scans.log_tables([name for name in names if name in differing or not results.is_compared(name, seq)])
+
     # --- hashing ---
 
-    def begin(self, steps: Iterator[SnapshotChecksum | None], databases: DatabaseChecksums) -> None:
-        """Start computing this node's checksum in the background, abandoning any unfinished computation."""
-        self.abandon()
-        self._last_s, self._databases = self._clock.seconds(), databases
-        self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps)
+    def begin(
+        self,
+        seq: int,
+        markers: Collection[bytes],
+        steps: Iterator[SnapshotChecksum | None],
+        databases: Mapping[str, DatabaseCalls],
+    ) -> None:
+        """Start computing this node's checksums in the background, abandoning any unfinished hashing.
+
+        A check on demand also includes the databases in its one checksum, which is all that version 0.8.0 compares.
+
+        :param markers: the payloads of the markers in entry ``seq``.
+        """
+        is_on_demand = CHECK_DATABASES in markers
+        if is_on_demand or SCAN_DATABASES in markers:
+            self._scans.begin(seq, databases, is_periodic=not is_on_demand)
+        _cancel(self._hashing)
+        self._last_s = self._clock.seconds()
+        self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps, is_on_demand)
 
     def abandon(self) -> None:
-        """Stop hashing. This node then has no result for the current check."""
+        """Stop hashing and scanning. This node then has no result for the current check."""
         _cancel(self._hashing)
         self._hashing = None
-        self._databases.cancel()
+        self._scans.latest.cancel()
 
-    def _hash(self, steps: Iterator[SnapshotChecksum | None]) -> None:
+    def _hash(self, steps: Iterator[SnapshotChecksum | None], with_scan: bool) -> None:
         try:
             checksum = next(steps)
         except Exception as error:  # noqa: BLE001 - as for a snapshot: the manager's rows may be lost
@@ -172,18 +215,19 @@ class CorruptionCheck:
             self._failed(error)
             return
         if checksum is None:
-            self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps)
+            self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps, with_scan)
         else:
-            self._finish(checksum)
+            self._finish(checksum, with_scan)
 
-    def _finish(self, checksum: SnapshotChecksum) -> None:
-        if self._databases.is_pending:
-            self._hashing = self._clock.callLater(DATABASE_POLL_INTERVAL_S, self._finish, checksum)
+    def _finish(self, checksum: SnapshotChecksum, with_scan: bool) -> None:
+        if with_scan and self._scans.latest.is_pending:
+            self._hashing = self._clock.callLater(DATABASE_POLL_INTERVAL_S, self._finish, checksum, with_scan)
             return
-        now_s, self._hashed = self._clock.seconds(), (checksum.seq, tuple(self._databases.results))
+        databases = self._scans.latest.results if with_scan else {}
+        now_s, self._hashed = self._clock.seconds(), (checksum.seq, tuple(databases))
         self._hashing, self._took_s, self._last_s = None, now_s - self._last_s, now_s
         self.reschedule()
-        self._step(Checksummed(with_databases(checksum, self._databases.results)))
+        self._step(Checksummed(with_databases(checksum, databases)))
 
 
 def _cancel(timer: Timer | None) -> None:

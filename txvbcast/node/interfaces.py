@@ -13,7 +13,7 @@ from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import Policy
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.messages import ChangeMember
-from txvbcast.wire.status import NodeStatus, RequestedCheckStatus
+from txvbcast.wire.status import CorruptionCheckStatus, NodeStatus
 
 
 class AbsenceControl(Protocol):
@@ -85,7 +85,7 @@ class AdminNode(DataNode, Protocol):
     def move_master(self, to: int) -> Deferred[None]:
         """Hand mastership over to node ``to``."""
 
-    def check_corruption(self, timeout_s: float, /) -> Deferred[RequestedCheckStatus]:
+    def check_corruption(self, timeout_s: float, /) -> Deferred[CorruptionCheckStatus]:
         """Run a corruption check now, which compares the checksums of all members' data."""
 
     def rewrite_snapshot(self) -> Deferred[None]:

@@ -201,9 +201,9 @@ class SqlManager:
         """Fix a view for a dump."""
         return await self.__parts.views.open(self.__parts.database.settle)
 
-    async def open_checksum(self) -> View:
+    async def open_checksum(self, is_periodic: bool = False) -> View:
         """Fix a view for a checksum. The result has the members ``columns``, ``compute()`` and ``close()``."""
-        return await self.__parts.views.open(self.__parts.database.check)
+        return await self.__parts.views.open(self.__parts.database.check, is_periodic)
 
     async def restore_stream(self, reader: ISnapshotReader, seq: int) -> None:
         """Replace the rows with a dump, unless they are current."""

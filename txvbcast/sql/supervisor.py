@@ -51,12 +51,14 @@ class Supervisor:
     :ivar state: the state of its machine, which alone sets it.
     :ivar outage: why the database is unavailable, or an empty string.
     :ivar on_sever: called when the server's connections are given up.
+    :ivar on_lock: called when a vote or commit has met a lock.
     """
 
     def __init__(self, reactor: Any, database: Database, status: IDatabaseStatus) -> None:
         self.state = SupervisorState.STARTING
         self.outage = ""
         self.on_sever: set[Callable[[], None]] = set()
+        self.on_lock: set[Callable[[], None]] = set()
         self._reactor, self._database, self._status = reactor, database, status
         self._worker = Worker(reactor, f"sql-{database.name}", self._on_done)
         self._pinger = Worker(reactor, f"sql-{database.name}-ping")
@@ -113,6 +115,8 @@ class Supervisor:
             try:
                 result = await operation()
             except Fault as fault:
+                if fault.kind is Kind.LOCK:
+                    self.report_lock()
                 locks += 1
                 is_brief = fault.kind is Kind.LOCK and locks <= LOCK_RETRIES
                 if not is_brief:
@@ -140,6 +144,11 @@ class Supervisor:
             return await pending
         finally:
             del self._attempts[pending]
+
+    def report_lock(self) -> None:
+        """Notify :attr:`on_lock`."""
+        for listener in self.on_lock:
+            listener()
 
     def suspect(self, reason: str) -> None:
         """Report a short outage. If its cause persists, the next commit fails too, and prolongs it."""

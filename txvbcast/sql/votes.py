@@ -100,6 +100,7 @@ class Voter:
 
     def _refuse_for_now(self, tx: Tx, fault: Fault) -> Refused:
         if fault.kind is Kind.LOCK:
+            self._supervisor.report_lock()
             # A locked row holds up one transaction. A locked table holds up all, so that each is retried rarely.
             streaks = self._count((Kind.LOCK, _identity(tx))), self._count(Kind.LOCK)
             if any(map(self._is_lasting, streaks)):

@@ -22,8 +22,10 @@ NOBODY = ""
 #: The pseudo resource manager that starts a corruption check. A transaction addressed to it changes nothing, but makes
 #: every node checksum its data after that log entry.
 CHECK_MARKER = "(corruption check)"
-#: The payload of such a transaction if the check is also to compare databases. Versions up to 0.7.0 ignore it.
+#: The payload of such a transaction for a check on demand, which compares databases. Versions up to 0.7.0 ignore it.
 CHECK_DATABASES = b"databases"
+#: The payload if a periodic check is to compare them. Versions up to 0.8.0 ignore it.
+SCAN_DATABASES = b"scan"
 #: A resource manager's **internal name** is this prefix followed by its name. The ports reject internal names, so a
 #: manager that receives a transaction under its internal name knows that a node created it.
 INTERNAL_PREFIX = "(internal)"

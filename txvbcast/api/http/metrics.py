@@ -321,7 +321,8 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
             lambda status: bool(status["state_on_disk"]["merge_postponed"])),
     _one("txvbcast_corruption_check_seq", "Log entry of the latest corruption check; 0 if there was none",
          lambda sample: check["seq"] if (check := sample.status["corruption_check"]) else 0),
-    _one("txvbcast_corruption_detected", "1 if the latest corruption check found diverged data, otherwise 0",
+    _one("txvbcast_corruption_detected",
+         "1 if the latest corruption check, or the latest comparison of a database, found diverged data, otherwise 0",
          lambda sample: int(bool((check := sample.status["corruption_check"]) and check["reason"]))),
     # members
     MetricSpec(

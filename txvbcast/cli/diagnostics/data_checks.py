@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from txvbcast.cli.diagnostics.finding import WARNING, Finding
-from txvbcast.wire.status import DatabaseStatus, Incident
+from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
+from txvbcast.wire.status import CorruptionCheckStatus, DatabaseStatus, Incident
 
 #: The description of each incident, and the advice.
 _INCIDENTS: Final[dict[Incident, tuple[str, str]]] = {
@@ -19,6 +19,25 @@ _INCIDENTS: Final[dict[Incident, tuple[str, str]]] = {
         "in the node's process, open this file only with apsw, and not with a second SQLite library such as sqlite3",
     ),
 }
+
+
+def of_corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:
+    """Report the result of the latest corruption check, if the node's status includes one."""
+    if check is None:
+        return []
+    if check["reason"]:
+        advice = "see docs/operations/repair.md; after the repair, run vbcast check-corruption"
+        return [Finding(PROBLEM, "data", check["reason"], advice)]
+    subject, left_out = f"the corruption check at seq {check['seq']}", check["not_compared"]
+    if left_out is None:
+        scope = "; this node does not know whether databases were compared"
+    else:
+        scope = f"; not compared on all nodes: {', '.join(left_out)}" if left_out else ""
+    if check["result"] != "ok":
+        advice = "run vbcast check-corruption when all nodes are up and have the same resource managers"
+        return [Finding(WARNING, "data", f"{subject} could not compare every node{scope}", advice)]
+    found = f"the compared data equal{scope}" if scope else "no difference"
+    return [Finding(OK, "data", f"{subject} found {found}")]
 
 
 def of_incidents(databases: list[DatabaseStatus]) -> Iterator[Finding]:

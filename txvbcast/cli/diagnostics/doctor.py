@@ -13,7 +13,7 @@ from txvbcast.adapters.pause import Clocks
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.diagnostics.cluster_checks import of_cluster, of_settings
-from txvbcast.cli.diagnostics.data_checks import of_incidents
+from txvbcast.cli.diagnostics.data_checks import of_corruption_check, of_incidents
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.cli.diagnostics.security_checks import (
@@ -43,7 +43,6 @@ from txvbcast.config.units import format_approximate_size
 from txvbcast.wire.status import (
     ActionStatus,
     AdapterStatus,
-    CorruptionCheckStatus,
     DatabaseStatus,
     DiskStatus,
     HookStatus,
@@ -129,7 +128,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
-    findings += _corruption_check(status["corruption_check"])
+    findings += of_corruption_check(status["corruption_check"])
     findings += _adapters(status["adapters"])
     findings += _hooks(status["hooks"])
     settings = list(of_settings(status))
@@ -179,20 +178,6 @@ def _disk(disk: DiskStatus | None) -> list[Finding]:
         return [Finding(WARNING, "disk", f"low on space: {disk['shortage']}", advice)]
     detail = f"{format_approximate_size(disk['free_bytes'])} free; SQLite {disk['sqlite']}"
     return [Finding(OK, "disk", detail)]
-
-
-def _corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:
-    """Report the result of the latest corruption check, if the node's status includes one."""
-    if check is None:
-        return []
-    if check["reason"]:
-        advice = "see docs/operations/recovery.md; after the repair, run vbcast check-corruption"
-        return [Finding(PROBLEM, "data", check["reason"], advice)]
-    detail = f"the corruption check at seq {check['seq']} found no difference"
-    if check["result"] == "ok":
-        return [Finding(OK, "data", detail)]
-    advice = "run vbcast check-corruption when all nodes are up and have the same resource managers"
-    return [Finding(WARNING, "data", f"{detail}, but could not compare every node", advice)]
 
 
 # --- managers with a database ------------------------------------------------------------------

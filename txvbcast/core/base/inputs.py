@@ -206,6 +206,17 @@ class Checksummed(msgspec.Struct, frozen=True):
     state_sum: SnapshotChecksum
 
 
+class ScanChanged(msgspec.Struct, frozen=True):
+    """This node is scanning its databases for a corruption check, or has finished that.
+
+    :ivar rest_s: the time until it accepts another periodic scan, or None if it has not finished.
+    :ivar sums: the name and checksum of each resource manager whose scan has succeeded.
+    """
+
+    rest_s: float | None = None
+    sums: tuple[tuple[str, SnapshotChecksum], ...] = ()
+
+
 class SnapshotRead(msgspec.Struct, frozen=True):
     """The response to a ``ReadSnapshot`` effect: one chunk of a snapshot.
 
@@ -509,7 +520,7 @@ Input = Union[
     SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt, InitialRowsChanged, NewDiskReady,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
-    Arriving, Delivered, ApplyProgressed,
+    Arriving, Delivered, ApplyProgressed, ScanChanged,
     WasBusy, Listening, MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 

@@ -9,7 +9,8 @@ from collections.abc import Collection, Mapping
 import attrs
 from msgspec import UNSET, UnsetType
 
-from txvbcast.wire.messages import SnapshotChecksum
+from txvbcast.core.base.journal import Journal
+from txvbcast.wire.messages import DatabaseDifference, Role, SnapshotChecksum
 from txvbcast.wire.status import CheckedNode, CorruptionCheckStatus
 
 
@@ -117,7 +118,52 @@ class CheckReport:
             }
             for member in self.members
         ]
-        return {"seq": self.seq, "result": self.verdict.value, "reason": self.reason, "nodes": nodes}
+        return {
+            "seq": self.seq,
+            "result": self.verdict.value,
+            "reason": self.reason,
+            "nodes": nodes,
+            "not_compared": None,
+        }
+
+    def is_explained_by(self, databases: Mapping[str, DatabaseDifference]) -> bool:
+        """Return whether this check has found a difference that those of ``databases`` account for."""
+        nodes = {node for each in databases.values() if each.seq == self.seq for node in each.differing}
+        return bool(self.differing) and self.enforced.isdisjoint(_DIFFERENT) and nodes.issuperset(self.differing)
+
+    def with_databases(self, databases: Mapping[str, DatabaseDifference]) -> CorruptionCheckStatus:
+        """Like :meth:`to_json`, but include the differences of databases, given by the name of their manager."""
+        document = self.to_json()
+        if not databases:
+            return document
+        reasons = [database_reason(name, each) for name, each in databases.items()]
+        if self.reason and not self.is_explained_by(databases):
+            reasons.insert(0, self.reason)
+        document["reason"] = "; ".join(reasons)
+        if self.verdict is not Verdict.OUTVOTED:
+            document["result"] = "undecided"
+        for node in document["nodes"]:
+            if node["result"] == "ok" and any(node["node_id"] in each.differing for each in databases.values()):
+                node["result"] = "undecided"
+        return document
+
+
+def database_reason(name: str, found: DatabaseDifference) -> str:
+    """Describe a difference in the database of resource manager ``name``."""
+    nodes = ", ".join(f"node {node}" for node in found.differing)
+    how = f"between {nodes}" if found.differing == found.compared else f"from the others on {nodes}"
+    return (
+        f"the corruption check at seq {found.seq} found that the database of resource manager {name} differs {how}; "
+        "that stops no node, and the nodes' logs have a checksum of each table"
+    )
+
+
+def data_members(journal: Journal) -> list[int]:
+    """Return the IDs of the members that hold data.
+
+    Absent members are included, because the majority is counted over the whole cluster.
+    """
+    return [row.node_id for row in journal.committed_table.members if row.role is not Role.WITNESS and row.has_joined]
 
 
 def majority(sums: Collection[SnapshotChecksum], members: int) -> SnapshotChecksum | UnsetType:

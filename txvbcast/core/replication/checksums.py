@@ -15,7 +15,8 @@ from msgspec import UNSET, UnsetType
 
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.journal import Journal
-from txvbcast.core.replication.check_report import CheckReport, Verdict, majority
+from txvbcast.core.replication.check_report import CheckReport, Verdict, data_members, majority
+from txvbcast.core.replication.database_results import DatabaseResults
 from txvbcast.core.terms.term_state import MemberReports
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import MEMBERS_LEVEL, ChecksumGroup, Role, SnapshotChecksum, Standing
@@ -45,6 +46,7 @@ class CheckResults:
     :ivar published: the checksums of the latest check, by member.
     :ivar last: the latest check that finished or found a difference.
     :ivar announced: the seq and verdict of the last ``state_differs`` event.
+    :ivar databases: the results for databases.
     """
 
     context: ReplicaContext
@@ -54,6 +56,11 @@ class CheckResults:
     published: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     last: CheckReport | None = None
     announced: tuple[int, Verdict] | None = None
+    databases: DatabaseResults = attrs.field(init=False)
+
+    @databases.default
+    def _make_databases(self) -> DatabaseResults:
+        return DatabaseResults(self.context, self.journal)
 
     def on_own(self, state_sum: SnapshotChecksum) -> None:
         """Record this node's checksum."""
@@ -100,22 +107,14 @@ class CheckResults:
 
     def report(self, seq: int) -> CheckReport:
         """Return the results so far of the corruption check at entry ``seq``, or of a later one that replaced it."""
-        members, normal = self._members(), self.journal.committed_table.normal
+        members, normal = data_members(self.journal), self.journal.committed_table.normal
         sums = {node: each for node, each in self.published.items() if each.seq >= seq and node in members}
         pending = any(node in normal and node not in sums for node in members)
         seq = max((each.seq for each in sums.values()), default=seq)
         return CheckReport.of(seq, members, sums, pending)
 
-    def _members(self) -> list[int]:
-        """Return the IDs of the members that hold data.
-
-        Absent members are included, because the majority is counted over the whole cluster.
-        """
-        rows = self.journal.committed_table.members
-        return [row.node_id for row in rows if row.role is not Role.WITNESS and row.has_joined]
-
     def _agreed(self) -> SnapshotChecksum | UnsetType:
-        members = self._members()
+        members = data_members(self.journal)
         return majority([each.enforced for node, each in self.published.items() if node in members], len(members))
 
     def _merge(self, sums: Mapping[int, SnapshotChecksum]) -> None:
@@ -135,6 +134,8 @@ class CheckResults:
         is_decided = report.verdict is Verdict.OUTVOTED or not report.pending
         if report.differing and is_decided and self.announced != (seq, report.verdict):
             self.announced = seq, report.verdict
+            if report.is_explained_by(self.databases.differences(self.databases.announced)):
+                return
             self.context.notify(
                 {
                     "kind": "state_differs",

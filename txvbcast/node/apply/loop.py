@@ -16,7 +16,6 @@ from txvbcast.core.view import ReplicaView
 from txvbcast.node.apply.backlog import ApplyBacklog, Restoration
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.formats.snapshot_format import Loaded
-from txvbcast.node.managers.database_checksums import DatabaseChecksums
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.snapshots.snapshotter import Snapshotter
@@ -126,10 +125,9 @@ class ApplyLoop:
         if flight is None or effect.skipped:
             return
         host.node_metrics.performed += len(flight.items)
-        if result.starts_check:
-            seq = effect.entry.seq
-            databases = self._managers.checksum_databases(seq) if result.checks_databases else DatabaseChecksums({})
-            self._check.begin(self._managers.checksum(seq), databases)
+        if result.check_markers:
+            seq, managers = effect.entry.seq, self._managers
+            self._check.begin(seq, result.check_markers, managers.checksum(seq), managers.compared_databases(seq))
         if host.view.is_own(flight.id):
             host.submissions.keep_results(flight.id, result)
 

@@ -18,6 +18,7 @@ class ChecksumView(Protocol):
     """A fixed view of a database for a corruption check.
 
     :ivar columns: equal on two nodes exactly if their checksums can be compared.
+    :ivar table_sums: the row count and checksum of each table after :meth:`compute`, for the log. It is optional.
     """
 
     columns: str
@@ -31,10 +32,10 @@ class ChecksumView(Protocol):
 
 @runtime_checkable
 class ComparedDatabase(Protocol):
-    """A built-in streaming manager whose database is compared in explicit corruption checks."""
+    """A built-in streaming manager whose database is compared in corruption checks."""
 
-    def open_checksum(self) -> Awaitable[ChecksumView]:
-        """Fix a view of the state as of the last ``commit``."""
+    def open_checksum(self, is_periodic: bool = False, /) -> Awaitable[ChecksumView]:
+        """Fix a view of the state as of the last ``commit``. A periodic check's view must yield to transactions."""
 
 
 class ViewFailed(Exception):

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from itertools import count
 from random import Random
 from typing import Any, Final
+from zlib import crc32
 
 import attrs
 import msgspec
@@ -162,11 +163,18 @@ class Ledger:
 @implementer(ISnapshotView)
 @attrs.define(eq=False)
 class LedgerView:
-    """A dump whose chunks are slow, and sometimes fail."""
+    """A view for a dump or a checksum, whose calls are slow, and sometimes fail."""
 
     ledger: StreamingLedger
     rest: bytes
     number: int
+    is_dump: bool = True
+    columns: str = "ledger"
+
+    async def compute(self) -> int:
+        """Return the checksum of the rows."""
+        await self.ledger.read_chunk()
+        return crc32(self.rest)
 
     async def read(self) -> bytes:
         """Return the next chunk."""
@@ -197,10 +205,15 @@ class StreamingLedger(Ledger):
 
     async def open_snapshot(self) -> LedgerView:
         """Fix a view of the rows."""
-        if self.views:
+        if any(view.is_dump for view in self.views):
             self._node.recorder.wrong("open_snapshot while a view is open")
         self.opened += 1
         self.views.append(LedgerView(self, await self.snapshot(), self.opened))
+        return self.views[-1]
+
+    async def open_checksum(self, is_periodic: bool = False) -> LedgerView:
+        """Fix a view for a corruption check."""
+        self.views.append(LedgerView(self, await self.snapshot(), 0, is_dump=False))
         return self.views[-1]
 
     async def read_chunk(self) -> None:

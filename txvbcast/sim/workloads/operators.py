@@ -22,7 +22,9 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.codec import encode_entry
+from txvbcast.wire.labels import CHECK_MARKER, SCAN_DATABASES
 from txvbcast.wire.messages import Entry
+from txvbcast.wire.status import CorruptionCheckStatus
 
 #: The mean time between two commands, and the longest that a command or a step of it takes.
 COMMAND_EVERY_S: Final = 0.7
@@ -86,8 +88,15 @@ class Operators(Watcher):
         )
 
     async def _check_corruption(self, node: SimNode) -> None:
-        report = await node.driver.check_corruption(COMMAND_S_MAX)
-        if report["reason"] and not self.world.given_up:
+        self._require_intact(node, await node.driver.check_corruption(COMMAND_S_MAX))
+        if node.driver.resource_managers.dumps.streaming:  # no run lasts until a periodic check is due
+            await self._wait(node)
+            await node.driver.submit(CHECK_MARKER, SCAN_DATABASES)
+            await self._wait(node)
+            self._require_intact(node, node.driver.check_status())
+
+    def _require_intact(self, node: SimNode, report: CorruptionCheckStatus | None) -> None:
+        if report and report["reason"] and not self.world.given_up:
             raise Violation(f"invariant 61: node {node.node_id} reports corruption in an intact cluster: {report}")
 
     async def _back_up(self, node: SimNode) -> None:
