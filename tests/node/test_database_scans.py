@@ -1,0 +1,189 @@
+"""Tests of comparing databases in periodic corruption checks, in simulated clusters."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+from msgspec import UNSET
+from twisted.logger import capturedLogs, formatEvent
+
+from tests.node.database import StreamingTable
+from tests.node.test_database_cluster import DatabaseCase
+from txvbcast.cli.diagnostics.data_checks import of_corruption_check
+from txvbcast.config import ProtocolConfig
+from txvbcast.core.base.inputs import ScanChanged
+from txvbcast.core.replication.database_results import DATABASES_MAX, _compared
+from txvbcast.node import database_scans
+from txvbcast.wire.datagram import encode_datagram
+from txvbcast.wire.messages import DatabaseDifference, DatabaseResult, HeartbeatReply, SnapshotChecksum, Standing
+
+NODES = 1, 2, 3
+ON_NODE_3 = "the database of resource manager table differs from the others on node 3"
+
+
+class ScanCase(DatabaseCase):
+    config = ProtocolConfig(1, (), check_interval_s=1.0)
+    table = StreamingTable
+
+    def status(self, node=1):
+        return self.driver(node).check_status() or {"seq": 0, "reason": ""}
+
+    def next_check(self):
+        """Wait for a check that begins after this call, and return its result."""
+        seq = self.driver(1).applied
+        self.until(lambda: self.status()["seq"] > seq)
+        self.world.run(0.3)
+        return self.status()
+
+    def scans(self, node=1):
+        return self.databases[node].calls.count("checksum")
+
+
+class DifferenceTests(ScanCase):
+    def diverge(self):
+        self.databases[3].rows.append(b"stray")
+        self.assert_reported()
+
+    def assert_reported(self, nodes=NODES):
+        self.assertEqual(self.next_check()["result"], "undecided")
+        for node in nodes:
+            (finding,) = of_corruption_check(self.status(node))
+            self.assertEqual(finding.state, "problem")
+            self.assertIn(ON_NODE_3, finding.detail)
+
+    def test_difference_stops_nobody_and_ends_with_the_repair(self):
+        self.diverge()
+        self.write(3)
+        self.databases[3].rows.remove(b"stray")
+        self.next_check()
+        for node in NODES:
+            self.assertIn("found no difference", of_corruption_check(self.status(node))[0].detail)
+
+    def test_each_node_logs_its_tables_only_if_they_differ(self):
+        with capturedLogs() as events:
+            self.next_check()
+            self.diverge()
+        lines = [line for line in map(formatEvent, events) if "table 'rows' has checksum" in line]
+        self.assertEqual(sorted(line[-9:] for line in lines), ["(rows: 0)", "(rows: 0)", "(rows: 1)"])
+
+    def test_difference_outlasts_checks_that_leave_its_database_out(self):
+        self.diverge()
+        self.databases[3].failing = {"compute"}
+        self.assert_reported()
+        self.assertEqual(self.outcome(self.driver(1).check_corruption(5.0))["not_compared"], ["table"])
+        self.databases[3].failing, self.databases[3].columns = set(), "other"
+        self.assert_reported()
+        self.world.crash(3)
+        self.assert_reported((1, 2))
+
+    def test_difference_outlasts_a_restart_of_each_node(self):
+        self.diverge()
+        for database in self.databases.values():
+            database.failing = {"checksum"}
+        for node in NODES:
+            self.world.crash(node)
+            self.world.restart(node)
+            self.until(self.world.settled)
+            self.assert_reported()
+
+    def test_check_on_demand_names_the_database_and_emits_one_event_on_each_node(self):
+        self.next_check()
+        self.databases[3].rows.append(b"stray")
+        events = []
+        self.driver(2).events.subscribe(events.append)
+        reason = self.outcome(self.driver(2).check_corruption(5.0))["reason"]
+        self.assertIn(ON_NODE_3, reason)
+        self.assertNotIn("IScannableRows", reason)
+        self.assertEqual([each["reason"] for each in events if each["kind"] == "state_differs"], [reason])
+
+    def test_three_different_databases_are_all_named(self):
+        for node in NODES:
+            self.databases[node].rows.append(b"%d" % node)
+        self.assertIn("differs between node 1, node 2, node 3", self.next_check()["reason"])
+
+    def test_difference_ends_without_a_member_only_if_that_was_removed(self):
+        known = DatabaseResult(7, 5, DatabaseDifference(5, 3, NODES, (3,)))
+        sums = dict.fromkeys((1, 2), SnapshotChecksum(0, 9, 1, 1))
+        self.assertIs(_compared(known, sums, [1, 2, 3]).difference, UNSET)
+        self.assertEqual(_compared(known, sums, [1, 2]).difference.differing, ())
+
+    def test_writes_pauses_restarts_and_changed_columns_cause_no_difference(self):
+        with capturedLogs() as events:
+            for node in NODES:
+                other = node % 3 + 1
+                for step in range(100):
+                    self.world.clock.post(step / 20, lambda k=other: self.send(k))
+                self.world.freeze(node)
+                self.world.run(2.5)
+                self.world.thaw(node)
+                self.world.run(1.5)
+                self.world.crash(node)
+                self.databases[node].columns = "more"
+                self.world.restart(node)
+                self.world.run(3.0)
+        self.assertEqual([line for line in map(formatEvent, events) if "differ" in line], [])
+        self.assertEqual((self.next_check()["result"], self.status()["not_compared"]), ("ok", []))
+
+    def send(self, node):
+        self.driver(node).submit("table", b"%d" % next(self.numbers)).addErrback(lambda _: None)
+
+
+class ScanTests(ScanCase):
+    def hold_scan(self):
+        self.databases[3].held.add("compute")
+        self.until(lambda: self.databases[3].waiting)
+
+    def test_other_data_is_compared_while_a_scan_fails_or_hangs(self):
+        for fault in (self.databases[3].failing, self.databases[3].held):
+            fault.add("compute")
+            for _ in range(2):
+                status = self.next_check()
+                self.assertEqual((status["result"], status["not_compared"]), ("ok", ["table"]))
+                (finding,) = of_corruption_check(status)
+                self.assertNotIn("no difference", finding.detail)
+                self.assertIn("not compared on all nodes: table", finding.detail)
+
+    def test_slowest_node_scans_for_a_hundredth_of_the_time_and_the_others_with_it(self):
+        began = []
+        for _ in range(3):
+            self.hold_scan()
+            began.append(self.world.clock.seconds())
+            self.world.run(0.1)
+            self.databases[3].release()
+        for earlier, later in pairwise(began):
+            self.assertTrue(10 <= later - earlier < 13, began)
+        self.assertEqual(self.scans(1), self.scans(3))
+
+    def test_pause_does_not_count_as_scanning(self):
+        self.patch(database_scans, "TICK_S", 0.05)
+        self.hold_scan()
+        self.world.freeze(3)
+        self.world.run(5.0)
+        self.world.thaw(3)
+        self.databases[3].release()
+        scans = self.scans(3)
+        self.until(lambda: self.scans(3) > scans, 15.0)
+
+    def test_endless_scan_is_given_up(self):
+        self.patch(database_scans, "SCAN_S_MAX", 2.0)
+        self.hold_scan()
+        self.until(lambda: not self.world.nodes[3].table.views, 3.0)
+
+    def test_returning_node_does_not_scan_for_each_check_that_it_missed(self):
+        self.world.crash(3)
+        self.world.run(15.0)
+        scans = self.scans(3)
+        self.world.restart(3)
+        self.until(self.world.settled)
+        self.assertLessEqual(self.scans(3) - scans, 3)
+
+    def test_results_are_limited_and_take_turns_in_datagrams(self):
+        results = self.driver(2).view.database_results
+        sums = tuple((f"rm{number}", SnapshotChecksum(0, 1, 2**31, 2**62)) for number in range(DATABASES_MAX + 9))
+        results.on_scan(ScanChanged(0.0, sums))
+        sent = set()
+        for beat in range(DATABASES_MAX):
+            reply = results.add_to(HeartbeatReply(1, beat, 1, 1, 1, Standing.NORMAL, 1, "disk"))
+            encode_datagram(2, "cluster", reply)
+            sent |= {each.database for each in reply.databases}
+        self.assertEqual(len(sent), DATABASES_MAX)

@@ -1,0 +1,199 @@
+"""Compare the checksums of the members' databases, and remember a difference until it is repaired.
+
+These checksums travel apart from those of the data in memory, so a scan that is slow or fails affects nothing else. The
+master compares them. Every node repeats the results in its heartbeats or replies, so they outlast any node's restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final, TypeVar
+
+import attrs
+from msgspec import UNSET
+from msgspec.structs import replace
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.inputs import ScanChanged
+from txvbcast.core.base.journal import Journal
+from txvbcast.core.replication.check_report import CheckReport, data_members, database_reason
+from txvbcast.wire import bodies
+from txvbcast.wire.limits import DATAGRAM_BYTES_MAX
+from txvbcast.wire.messages import (
+    SCAN_RESTING,
+    SCAN_RUNNING,
+    DatabaseDifference,
+    DatabaseResult,
+    Heartbeat,
+    HeartbeatReply,
+    SnapshotChecksum,
+)
+
+#: The results of at most this many databases are kept. Further ones are reported as not compared.
+DATABASES_MAX: Final = 256
+#: The part of a datagram that is left free for its header, and for the fields that the driver sets.
+SPARE_BYTES: Final = 64
+
+_M = TypeVar("_M", Heartbeat, HeartbeatReply)
+
+
+def database_id(name: str) -> int:
+    """Return the number by which heartbeats refer to a resource manager's database."""
+    return crc32(name.encode())
+
+
+@attrs.define(eq=False)
+class DatabaseResults:
+    """The results of comparing each database in corruption checks.
+
+    :ivar own: the checksums from this node's latest scan, by the name of the resource manager.
+    :ivar rest_until_s: the time from which this node accepts a periodic scan, or None during a scan.
+    :ivar results: the latest result for each database ID, without a checksum.
+    :ivar sums: the latest checksums that this node has computed or received, by database ID and then by member.
+    :ivar scans: the ``scan`` field of each member's latest heartbeat reply, if it had one.
+    :ivar announced: the differences at this node's latest scan for which it has emitted an event, by name.
+    """
+
+    context: ReplicaContext
+    journal: Journal
+    own: Mapping[str, SnapshotChecksum] = attrs.field(factory=dict)
+    rest_until_s: float | None = 0.0
+    results: dict[int, DatabaseResult] = attrs.field(factory=dict)
+    sums: dict[int, dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
+    scans: dict[int, int] = attrs.field(factory=dict)
+    announced: dict[str, tuple[int, ...]] = attrs.field(factory=dict)
+
+    # --- scans ---
+
+    def on_scan(self, event: ScanChanged) -> None:
+        """Record that this node's scan has begun or ended."""
+        self.rest_until_s = None if event.rest_s is None else self.context.now_s + event.rest_s
+        self.own, self.announced = dict(event.sums), {}
+        for name, state_sum in event.sums:
+            self._learn(self.context.me, DatabaseResult(database_id(name), state_sum=state_sum))
+
+    @property
+    def is_scan_due(self) -> bool:
+        """Whether this master's next periodic check should scan, which is useful only if the members do it together."""
+        return len(data_members(self.journal)) > 1 and not any(self._normal_scans())
+
+    def _own_scan(self) -> int:
+        if self.rest_until_s is None:
+            return SCAN_RUNNING
+        return SCAN_RESTING if self.context.now_s < self.rest_until_s else 0
+
+    def _normal_scans(self) -> list[int]:
+        normal = self.journal.committed_table.normal
+        return [self._own_scan(), *(scan for node, scan in self.scans.items() if node in normal)]
+
+    # --- heartbeats ---
+
+    def add_to(self, message: _M) -> _M:
+        """Add as many results as fit in a datagram. Each beat begins with another, so that all are sent in time."""
+        if isinstance(message, HeartbeatReply) and (scan := self._own_scan()):
+            message = replace(message, scan=scan)
+        if not self.results:
+            return message
+        results, first = list(self.results.values()), message.beat % len(self.results)
+        for result in results[first:] + results[:first]:
+            if isinstance(message, HeartbeatReply):
+                result = replace(result, state_sum=self.sums[result.database].get(self.context.me, UNSET))
+            longer = replace(message, databases=(*(message.databases or ()), result))
+            if len(bodies.encode(longer)) + SPARE_BYTES > DATAGRAM_BYTES_MAX:
+                break
+            message = longer
+        return message
+
+    def on_reply(self, peer: int, message: HeartbeatReply) -> None:
+        """Record a member's checksums, and the results that it knows."""
+        if message.scan:
+            self.scans[peer] = message.scan
+        else:
+            self.scans.pop(peer, None)
+        for result in message.databases or ():
+            self._learn(peer, result)
+
+    def on_heartbeat(self, peer: int, message: Heartbeat) -> None:
+        """Record the master's results."""
+        for result in message.databases or ():
+            self._learn(peer, result)
+        self._announce()
+
+    def _learn(self, node: int, result: DatabaseResult) -> None:
+        """Keep the parts of ``result`` that are newer than the known ones.
+
+        Entries that this node has not reached are ignored, because a recovery that loses writes can reuse their seqs.
+        """
+        key, reached = result.database, self.journal.dispatched
+        if key not in self.results:
+            if len(self.results) >= DATABASES_MAX:
+                return
+            self.results[key], self.sums[key] = DatabaseResult(key), {}
+        if result.state_sum and result.state_sum.seq <= reached:
+            self.sums[key][node] = result.state_sum
+        if self.results[key].complete_seq < result.complete_seq <= reached:
+            self.results[key] = replace(self.results[key], complete_seq=result.complete_seq)
+        old, new = self.results[key].difference, result.difference
+        if new and new.seq <= reached and (not old or (old.seq, old.checksums) < (new.seq, new.checksums)):
+            self.results[key] = replace(self.results[key], difference=new)
+
+    # --- comparing ---
+
+    def compare(self) -> None:
+        """Compare the latest checksums as the master, unless a normal member is still scanning."""
+        if not self.results or SCAN_RUNNING in self._normal_scans():
+            return
+        members = data_members(self.journal)
+        self.scans = {node: scan for node, scan in self.scans.items() if node in members}
+        for key, known in tuple(self.results.items()):
+            self.sums[key] = {node: each for node, each in self.sums[key].items() if node in members}
+            if self.sums[key]:
+                self._learn(self.context.me, _compared(known, self.sums[key], members))
+        self._announce()
+
+    def _announce(self) -> None:
+        for name, found in self.differences(self.own).items():
+            if found.seq == self.own[name].seq and self.announced.get(name) != found.differing:
+                self.announced[name], reason = found.differing, database_reason(name, found)
+                self.context.notify(
+                    {
+                        "kind": "state_differs",
+                        "node_id": 0,
+                        "reason": reason,
+                        "seq": found.seq,
+                        "members": found.differing,
+                    }
+                )
+
+    def differences(self, names: Collection[str], since: int = 0) -> dict[str, DatabaseDifference]:
+        """Return the unrepaired differences in these managers' databases that were found at seq ``since`` or later."""
+        found = {name: result.difference for name in sorted(names) if (result := self.results.get(database_id(name)))}
+        return {name: each for name, each in found.items() if each and each.differing and each.seq >= since}
+
+    def is_compared(self, name: str, seq: int) -> bool:
+        """Return whether the check at ``seq``, or a later one, has compared a manager's database on all members."""
+        result = self.results.get(database_id(name))
+        return result is not None and result.complete_seq >= seq
+
+
+def _compared(known: DatabaseResult, latest: Mapping[int, SnapshotChecksum], members: list[int]) -> DatabaseResult:
+    """Return the result of the newest check in ``latest``. It ends a difference only if it covers the same members."""
+    seq = max(each.seq for each in latest.values())
+    sums = {node: each for node, each in latest.items() if each.seq == seq}
+
+    def covers(nodes: Collection[int]) -> bool:
+        return all(node in sums for node in nodes) and len({sums[node].place for node in nodes}) <= 1
+
+    result = DatabaseResult(known.database, seq if covers(members) else 0)
+    earlier = known.difference or DatabaseDifference(seq, 0, (), ())
+    involved = set(earlier.compared).intersection(members)
+    if differing := set(CheckReport.of(seq, members, sums, pending=False).differing):
+        places = {sums[node].place for node in differing}
+        compared = {node for node, each in sums.items() if each.place in places}
+        differing |= involved.intersection(earlier.differing) - compared
+        found = DatabaseDifference(seq, len(sums), tuple(sorted(compared | involved)), tuple(sorted(differing)))
+        return replace(result, difference=found)
+    if earlier.differing and covers(involved):
+        return replace(result, difference=DatabaseDifference(seq, len(sums), (), ()))
+    return result
