@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zope.interface import providedBy
-from zope.interface.exceptions import BrokenImplementation, Invalid, MultipleInvalid
+from zope.interface.exceptions import BrokenImplementation, Invalid, MultipleInvalid  # type: ignore[attr-defined]
 from zope.interface.interface import Method
 from zope.interface.verify import verifyObject
 
