@@ -15,7 +15,7 @@ from tests.docs.pages import EXAMPLES, PAGES, blocks
 from tests.tiers import cpu_bound, extended
 
 #: The names under which other examples import a page's first example.
-MODULES = {"embedding_1": "seats", "resource_managers_1": "accounts_plugin"}
+MODULES = {"embedding_1": "seats", "resource_managers_1": "accounts_plugin", "sql_1": "sql_seats"}
 
 #: Each ``type: ignore`` marks an error that must be found, because ``--strict`` reports an unused one.
 APPLICATION = """\
