@@ -169,7 +169,7 @@ def replace(session: CommandSession, node_id: int, small_jump: bool | None) -> N
     body = None if small_jump is None else {"revision_jump": "small" if small_jump else "large"}
     response = session.api.send("POST", f"/v1/members/{node_id}/replace", body=body, wait_s=ELECTION_S)
     document = response.to_json()
-    waits = f"the cluster is still waiting: {document.get('hindrance')}"
+    waits = f"the cluster is still waiting: {document.get('hindrance') or 'an election is in progress'}"
     state = f"node {document['master']} is master" if document.get("master") else waits
     session.emit(
         document,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from txvbcast.core.base import epochs
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.core.disks.election_quorum import name_nodes
@@ -18,6 +19,9 @@ def allows_claim(disks: DiskRegistry, supporters: set[int], obstacles: Mapping[i
     :param supporters: the nodes that have lost contact with the master, including this one.
     :param obstacles: each peer's reported reason why no master can be elected.
     """
+    if disks.lost and _has_granted_in_vain(disks):
+        # Survivors whose old tables show them a quorum keep claiming, and meanwhile nobody supports a pre-vote.
+        supporters = supporters | disks.context.links.keys()
     if disks.has_quorum(supporters) or _newer_log_allows_election(disks, supporters, obstacles):
         return True
     newer, me = disks.newer, disks.context.me
@@ -37,6 +41,12 @@ def allows_claim(disks: DiskRegistry, supporters: set[int], obstacles: Mapping[i
         return True
     is_unanimous = all(map(newer.is_given_up, missing.intersection(disks.context.links)))
     return is_unanimous and holder not in obstacles and not _can_lead(disks, holder)
+
+
+def _has_granted_in_vain(disks: DiskRegistry) -> bool:
+    """Return whether this node's latest vote went to a linked candidate that has not become master."""
+    journal = disks.journal
+    return journal.promised > journal.log_epoch and epochs.master_of(journal.promised) in disks.context.links
 
 
 def _newer_log_allows_election(disks: DiskRegistry, supporters: set[int], obstacles: Mapping[int, str]) -> bool:
