@@ -12,10 +12,11 @@ from typing import Final
 import attrs
 
 from txvbcast.core.base import epochs
-from txvbcast.core.base.effects import Apply, Notify, Persist, Release, ReplyCommitted, Send
+from txvbcast.core.base.effects import Apply, Notify, Persist, Prepare, Release, ReplyCommitted, Send
 from txvbcast.core.base.inputs import Prepared, Received
 from txvbcast.core.base.journal import members_of
 from txvbcast.core.base.states import CoordinatorPhase
+from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
@@ -42,6 +43,10 @@ class ObservedBallot:
     voted: set[int] = attrs.field(factory=set)
 
 
+def _offsets(refused: tuple[Refusal, ...]) -> frozenset[int]:
+    return frozenset(refusal.index for refusal in refused)
+
+
 class Votes(Check):
     """A check that independently recounts the members' votes on each 2pc or 3pc transaction."""
 
@@ -56,6 +61,8 @@ class Votes(Check):
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
             Propose: self._on_propose,
+            Prepare: self._on_prepare,
+            Vote: self._on_vote_sent,
             Decide: self._on_decide,
             Release: self._on_release,
             Notify: self._on_notify,
@@ -89,11 +96,29 @@ class Votes(Check):
 
     def _on_vote(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Vote)
-        self._voted(node, event.message.flight, event.peer, event.message.refused)
+        self._voted(node, event.message.flight, event.peer, _offsets(event.message.refused))
+
+    def _on_prepare(self, node: SimNode, effect: Prepare) -> None:
+        node.vetoes.pop(flight_name(effect.flight.id), None)  # the managers are asked afresh
+        node.answers.pop(effect.flight.id, None)
 
     def _on_prepared(self, node: SimNode, event: Prepared) -> None:
+        """Record the managers' answer. The recorder's part of it is taken from the recorder itself."""
+        refused = _offsets(event.refused).union(node.vetoes.pop(flight_name(event.flight), ()))
+        node.answers[event.flight] = refused
         if event.flight.origin == node.node_id:
-            self._voted(node, event.flight, node.node_id, event.refused)
+            self._voted(node, event.flight, node.node_id, refused)
+
+    def _on_vote_sent(self, node: SimNode, effect: Send) -> None:
+        vote = effect.message
+        assert isinstance(vote, Vote)
+        sent, answer = _offsets(vote.refused), node.answers.get(vote.flight)
+        if sent != answer:
+            managers = "have not answered" if answer is None else f"have rejected {sorted(answer)}"
+            raise Violation(
+                f"invariant 8: the vote of node {node.node_id} on batch {vote.flight} rejects the offsets "
+                f"{sorted(sent)}, but its resource managers {managers}"
+            )
 
     def _on_release(self, node: SimNode, release: Release) -> None:
         """Require a new vote of a coordinator that has discarded its own vote, and still holds the flight."""
@@ -101,7 +126,7 @@ class Votes(Check):
         if is_held and release.flight.origin == node.node_id and release.flight in self._ballots:
             self._ballots[release.flight].refused.pop(node.node_id, None)
 
-    def _voted(self, node: SimNode, flight: FlightId, peer: int, refused: tuple[Refusal, ...]) -> None:
+    def _voted(self, node: SimNode, flight: FlightId, peer: int, refused: frozenset[int]) -> None:
         ballot = self._ballots.get(flight)
         if ballot is None:
             return
@@ -110,7 +135,7 @@ class Votes(Check):
         known = node.driver.replica.coordinator.in_progress.get(flight.number)
         voting = known is not None and known.core.flight.id == flight and known.core.phase is CoordinatorPhase.VOTING
         if voting or (peer in ballot.needed and peer not in ballot.refused):
-            ballot.refused[peer] = frozenset(refusal.index for refusal in refused)
+            ballot.refused[peer] = refused
 
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
         """Stop requiring a member's vote if the member is absent, or returned after the transaction was proposed."""
@@ -135,6 +160,7 @@ class Votes(Check):
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
         if apply.entry.flight is not None:
             self._ballots.pop(apply.entry.flight.id, None)
+            node.answers.pop(apply.entry.flight.id, None)
 
     def _check_accepted(self, node: SimNode, entry: Entry, flight: Flight) -> None:
         ballot = self._ballots.get(flight.id)
