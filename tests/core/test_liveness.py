@@ -116,3 +116,11 @@ class LivenessTests(unittest.TestCase):
         for late_s in lateness:
             self.tick(late_s)
             self.assertTrue(HEARTBEAT.timeout_s <= self.liveness.timeout_s <= HEARTBEAT.timeout_s + STOPPED_S)
+
+
+class RemovedMemberTests(unittest.SynchronousTestCase):
+    def test_stalled_link_of_a_removed_member_is_forgotten(self) -> None:
+        liveness = Liveness(HeartbeatConfig())
+        liveness.stalled.update((2, 3))
+        liveness.await_only((2,))
+        self.assertEqual(liveness.stalled, {2})

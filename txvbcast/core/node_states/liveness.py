@@ -76,6 +76,7 @@ class Liveness:
 
     def await_only(self, peers: tuple[int, ...]) -> None:
         """Stop waiting for the links of all other nodes, such as removed members."""
+        self.stalled.intersection_update(peers)
         if self.unlinked_s:
             self.unlinked_s = {peer: at_s for peer, at_s in self.unlinked_s.items() if peer in peers}
 
