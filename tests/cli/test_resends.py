@@ -7,7 +7,7 @@ from twisted.trial import unittest
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.cli.connection.failover import Failover
-from txvbcast.cli.connection.resends import RESTARTS_MAX, Resender
+from txvbcast.cli.connection.resends import RESTARTS_MAX, Resender, write_once
 
 LOST = CommandError("outcome-unknown", "lost")
 REFUSED = CommandError("outcome-unknown", "forgotten", {"code": "session-forgotten", "applied": 90})
@@ -40,3 +40,30 @@ class ResenderTests(unittest.SynchronousTestCase):
 
     def test_restarts_are_limited(self) -> None:
         self.assertRaises(CommandError, self.write, *[REFUSED] * 2 * (1 + RESTARTS_MAX))
+
+
+class WriteOnceTests(unittest.SynchronousTestCase):
+    def write(self, *failures: CommandError, status: bytes = b'{"applied": 7}') -> None:
+        """Write through a mock node, which commits after these failures."""
+        api, remaining, self.sinces = Api("http://127.0.0.1"), list(failures), []
+        self.patch(Api, "get", lambda *_, **__: ApiResponse(api.url, {}, status, False))
+
+        def send(since: int | None) -> ApiResponse:
+            self.sinces.append(since)
+            if remaining:
+                raise remaining.pop(0)
+            return ApiResponse(api.url, {}, b"{}", True)
+
+        write_once(api, send)
+
+    def test_lost_attempt_is_not_repeated_and_its_error_has_the_seq_for_settling(self) -> None:
+        failed = self.assertRaises(CommandError, self.write, LOST)
+        self.assertEqual((self.sinces, failed.document["since"], failed.code), ([7], 7, LOST.code))
+
+    def test_write_without_a_status_starts_at_0_and_takes_the_seq_of_its_refusal(self) -> None:
+        self.write(REFUSED, status=b"{}")
+        self.assertEqual(self.sinces, [0, 90])
+
+    def test_write_commits_without_since_if_the_node_knows_no_later_seq(self) -> None:
+        self.write(REFUSED, REFUSED)
+        self.assertEqual(self.sinces, [7, 90, None])

@@ -68,6 +68,24 @@ class SettleTests(ClusterCase):
         code, output = self.vbcast([3], "--json", "settle", "new order", "--since", 0, "--timeout", "60s")
         self.assertEqual((code, json.loads(output)["seq"]), (0, self.connect(1).get("key", timeout=WAIT_S).version))
 
+    def test_commands_in_the_socket_of_a_frozen_node_are_not_applied_after_their_settlements_are_forgotten(self):
+        cluster, payload = self.start(), Path(self.mktemp()).absolute()
+        payload.write_bytes(put_payload("key", b"value"))
+        client = self.connect(1)
+        cluster[3].freeze()
+        self.addCleanup(cluster[3].thaw)
+        for words in ("submit", "kv", "--file", payload), ("kv", "put", "key", "value"):
+            self.assertEqual(self.vbcast([3], *words, "--request-id", words[0], "--timeout", "2s")[0], 4)
+            self.assertFalse(client.settle(words[0], 0, timeout=WAIT_S).applied)
+        for batch in range(21):
+            names = [f"{batch}-{number}" for number in range(500)]
+            sent = client.submit_many("kv", [put_payload("other", b"")] * 500, request_ids=names, timeout=WAIT_S)
+            self.assertEqual(sent.failures, {})
+        cluster[3].thaw()
+        self.wait_home()
+        self.assertEqual(self.vbcast([3], "kv", "put", "later", "value", "--timeout", "60s")[0], 0)
+        self.assertIsNone(client.get("key", timeout=WAIT_S))
+
     def test_recipe_is_true_when_its_node_is_frozen_before_the_first_attempt(self):
         for node in self.make().nodes.values():
             node.config.write_text(node.config.read_text() + "\nresource_managers: [{name: seats, plugin: kv}]\n")
@@ -76,11 +94,11 @@ class SettleTests(ClusterCase):
         book, client = manual_recipe(), SimpleNamespace(submit=frozen.submit, settle=other.settle)
         self.cluster[3].freeze()
         self.addCleanup(self.cluster[3].thaw)
-        is_booked = book(client, put_payload("seat", b"ann"))
+        result = book(client, put_payload("seat", b"ann"))
         self.cluster[3].thaw()
         self.wait_home()
         frozen.submit("seats", put_payload("later", b""), timeout=WAIT_S)
-        self.assertEqual((is_booked, other.get("seat", rm="seats", timeout=WAIT_S)), (False, None))
+        self.assertEqual((result, other.get("seat", rm="seats", timeout=WAIT_S)), (None, None))
 
     def test_cluster_without_a_store_settles_and_its_witness_is_skipped(self):
         self.make()

@@ -32,6 +32,7 @@ class Example:
     status: str
     headers: Mapping[str, str]
     response: str
+    request_headers: Mapping[str, str]
 
 
 def examples(page: str) -> list[Example]:
@@ -39,13 +40,20 @@ def examples(page: str) -> list[Example]:
     texts = blocks(page, "http")
     found = []
     for request, response in zip(texts[::2], texts[1::2], strict=True):
-        line, _, body = request.partition("\n")
+        request_head, _, body = request.partition("\n\n")
+        line, *sent = request_head.splitlines()
         method, target = line.split()
         head, _, content = response.partition("\n\n")
         status, *headers = head.splitlines()
         found.append(
             Example(
-                method, target, body.strip(), status, dict(each.split(": ") for each in headers), content.rstrip("\n")
+                method,
+                target,
+                body.strip(),
+                status,
+                dict(each.split(": ") for each in headers),
+                content.rstrip("\n"),
+                dict(each.split(": ") for each in sent),
             )
         )
     return found
@@ -101,7 +109,7 @@ class HttpTests(unittest.SynchronousTestCase):
     def check(self, example: Example, where: Any) -> None:
         """Send an example's request, and compare the response with the documented one."""
         connection = http.client.HTTPSConnection(where.hostname, where.port, timeout=WAIT_S, context=self.tls)
-        connection.request(example.method, example.target, example.body or None)
+        connection.request(example.method, example.target, example.body or None, example.request_headers)
         response = connection.getresponse()
         body = response.read().decode()
         connection.close()

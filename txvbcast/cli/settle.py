@@ -49,19 +49,22 @@ def _has_failed(result: bytes) -> bool:
     "--since",
     type=Number("a seq", least=0),
     metavar="SEQ",
-    help="A seq that was committed before the request's first attempt. Without it, the answer holds only while the "
-    "cluster remembers the ID.",
+    help="A seq that was committed before the request's first attempt. Without it, an applied request whose ID the "
+    "cluster has forgotten can be reported as not applied.",
 )
 @timeout_option
 @_failing_as_unknown
 @node_command
 def settle(session: CommandSession, request_id: str, since: int | None, timeout: float) -> ExitCode:
-    """Find out for good whether the request ID took effect.
+    """Find out whether the request ID took effect.
 
-    If the request was not applied, this command makes sure that it never will be, and a new try needs a new ID. It is
-    safe to repeat, on any node.
+    If the request was not applied, the cluster rejects its ID from now on, and a new try needs a new ID. Once the
+    cluster has forgotten the ID, it rejects only a waiting attempt that has its own since. vbcast and the Python
+    clients send that; other HTTP clients need the header Vbcast-Since. Settle a request after its sender has given up.
+    This command is safe to repeat, on any node.
 
-    For the full result of an applied request, repeat its own command with --request-id.
+    For the full result of an applied request, repeat its own command with --request-id. A node that has restarted
+    since may have an empty result.
 
     Exit codes: 0 applied; 1 not applied, or a key-value write that failed; 2 usage error, or the node cannot settle
     requests; 4 no answer.
@@ -77,9 +80,8 @@ def settle(session: CommandSession, request_id: str, since: int | None, timeout:
     document = response.to_json()
     if response.field("outcome", str) == "aborted":
         doubt = "" if since is not None else ", unless the cluster has forgotten the ID, which --since would rule out"
-        session.emit(
-            document, f"not applied{doubt}; no attempt will be applied from now on, so a new try needs a new ID"
-        )
+        limit = "a waiting attempt without its own Vbcast-Since is rejected only while the cluster remembers the ID"
+        session.emit(document, f"not applied{doubt}; a new try needs a new ID; {limit}")
         return ExitCode.REFUSED
     if "seq" in document:
         text = f"applied as entry {response.field('seq', int)}, index {response.field('index', int)}"

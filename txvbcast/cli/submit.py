@@ -10,6 +10,8 @@ from typing import Any
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import Api, ApiResponse
+from txvbcast.cli.connection.resends import write_once
 from txvbcast.cli.session import TIMEOUT, CommandSession, node_command, read_input, text_argument, to_ms
 from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.runtime.text import printable
@@ -60,10 +62,7 @@ def submit(
         "request_id": effective_id,
     }
     body |= {"timeout_ms": to_ms(timeout), **as_json("payload", content)}
-    try:
-        response = session.nodes.send("POST", "/v1/tx", body=body, wait_s=timeout)
-    except CommandError as failed:
-        raise with_request_id(failed, effective_id) from failed
+    response = send_write(session, effective_id, "POST", "/v1/tx", None, body, timeout)
     seq, index = response.field("seq", int), response.field("index", int)
     document = {**response.to_json(), "request_id": effective_id}
     text = f"committed as entry {seq}, index {index}"
@@ -72,6 +71,26 @@ def submit(
         advice = "to write keys, use vbcast kv put or vbcast kv delete"
         raise CommandError("aborted", f"{text}, but nothing was changed: {refusal}; {advice}", document)
     session.emit(document, with_result(text, document))
+
+
+def send_write(
+    session: CommandSession,
+    request_id: str,
+    method: str,
+    path: str,
+    query: Mapping[str, Any] | None,
+    body: Mapping[str, Any] | bytes | None,
+    timeout_s: float,
+) -> ApiResponse:
+    """Send a write that has a request ID, with the ``since`` that makes a later settlement of that ID final."""
+
+    def attempt(api: Api) -> ApiResponse:
+        return write_once(api, lambda since: api.send(method, path, query, body, timeout_s, since=since))
+
+    try:
+        return session.nodes.call(attempt, is_idempotent=False)
+    except CommandError as failed:
+        raise with_request_id(failed, request_id) from failed
 
 
 def with_result(text: str, document: Mapping[str, Any]) -> str:

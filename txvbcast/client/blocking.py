@@ -338,12 +338,15 @@ class Client:
         return results.committed_or_none(self._driver.ask(results.ask_outcome(request_id), timeout))
 
     def settle(self, request_id: str, since: int | None = None, timeout: float = 5.0) -> Settlement:
-        """Find out for good whether a request was applied. If it was not, no attempt with its ID will be.
+        """Find out whether a request was applied. If it was not, the cluster rejects its ID from now on.
+
+        Once the cluster has forgotten the ID, it rejects only a waiting attempt that has its own ``since``, which
+        the Python clients send. A node that has restarted may return an empty result.
 
         It is safe to repeat this call, also through another client. No resource manager sees it.
 
-        :param since: the ``since`` of the request's first OutcomeUnknown. Without it, the answer holds only while the
-            cluster remembers the ID.
+        :param since: the ``since`` of the request's first OutcomeUnknown. Without it, an applied request whose ID
+            the cluster has forgotten can be reported as not applied.
         :raises OutcomeUnknown: there is no answer. Unless the error has a ``code``, a later call may get one.
         :raises BadRequest: the node is a witness, or a member runs version 0.7.0 or earlier.
         """

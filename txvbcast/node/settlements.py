@@ -1,7 +1,8 @@
 """Settle a request ID: learn that its transaction was applied, or make sure that it never will be.
 
 A **settlement** is a transaction without effect that takes the ID in the deduplication table. Whichever entry with the
-ID comes first in the log wins, so it does not matter where an attempt is waiting. See ``docs/protocol/clients.md``.
+ID comes first in the log wins, so it does not matter where an attempt is waiting. Once the table has forgotten
+the ID, only an attempt's own ``since`` stops it. See ``docs/protocol/clients.md``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Resend writes to other nodes, so that none is applied twice even if the cluster has forgotten its request ID."""
+"""Send writes with ``since``, so that no late attempt is applied after the cluster has forgotten its request ID."""
 
 from __future__ import annotations
 
@@ -13,6 +13,39 @@ from txvbcast.wire.problems import FailureCode
 
 #: How often a write starts over with a later seq on one node.
 RESTARTS_MAX = 3
+#: How long a single write waits for its node's applied seq. A silent node delays the write by this much.
+SEQ_WAIT_S = 0.5
+
+
+def write_once(api: Api, send: Callable[[int | None], ApiResponse]) -> ApiResponse:
+    """Call ``send`` with a recent seq of a node as ``since``, and start over if that is refused as too old.
+
+    :raises CommandError: if the write fails. After a lost connection, its document has the seq, unless that is 0.
+    """
+    since = _applied_seq(api)
+    for _ in range(RESTARTS_MAX):
+        try:
+            return send(since)
+        except CommandError as failed:
+            if failed.code is ExitCode.UNKNOWN and since and not failed.document.keys() & {"since", "code"}:
+                raise failed.with_detail(failed.message, since=since) from failed
+            if failed.document.get("code") != FailureCode.SESSION_FORGOTTEN:
+                raise
+            later = failed.document.get("applied")
+        if not isinstance(later, int) or later <= since:
+            break
+        since = later
+    return send(None)  # a node of an earlier version that is far behind knows no seq that the cluster accepts
+
+
+def _applied_seq(api: Api) -> int:
+    """Return a node's applied seq, or 0, which is always safe, if the node does not give it in time."""
+    try:
+        return api.get("/v1/status", wait_s=SEQ_WAIT_S).field("applied", int)
+    except CommandError as failed:
+        if failed.kind == "unauthenticated":  # the write would count as a second failed login
+            raise
+        return 0
 
 
 @attrs.define(eq=False)
