@@ -7,7 +7,6 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import bookings
 from tests.tiers import cpu_bound
-from txvbcast.core.base.effects import Send
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
@@ -18,7 +17,7 @@ from txvbcast.sim.bookings.options import Hosting
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import Entry, Flight, FlightId, Forward, Label, Mode
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode
 
 UNKNOWN, VETOED = OutcomeUnknown("no response"), Aborted(taken_by(9))
 
@@ -95,19 +94,6 @@ class CheckTests(unittest.SynchronousTestCase):
         self.use_sessions(*"abcdef")
         self.commit(booking)
         self.assertEqual(self.violated, [53])
-
-    def test_forward_is_excused_only_before_the_node_has_the_feature_level_and_at_the_limit(self):
-        for is_early, others, expected in (True, "abc", []), (True, "ab", [53]), (False, "abc", [53]):
-            self.setUp()
-            if not is_early:
-                self.world.run_until(self.world.settled, 10.0, "the node has applied the first entries")
-            booking = self.attempt(UNKNOWN, seat=0)
-            forward = Forward(FlightId(1, 1, 1), Mode.BROADCAST, 1000, (booking.encode(),), ())
-            self.check.on_step(self.world.nodes[1], None, [Send(2, forward)])
-            self.commit(booking)
-            self.use_sessions(*others)
-            self.commit(booking)
-            self.assertEqual(self.violated, expected)
 
     def settle(self, answer, has_since=True):
         self.use_sessions("buyer-1")

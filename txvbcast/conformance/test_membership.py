@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from unittest import SkipTest
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
@@ -133,6 +134,43 @@ class ReadmissionTests(ConformanceCase):
 
 
 class LevelTests(ConformanceCase):
+    @checks("MEMB-10")
+    def test_hello_and_heartbeat_give_the_committed_level(self) -> None:
+        cluster = self.start_master(level=m.FINALITY_LEVEL)
+        if cluster.hello.cluster_level is UNSET:
+            return  # the field is optional
+        self.assertEqual(cluster.hello.cluster_level, 0)
+        member = cluster.followers[0]
+
+        member.disconnect()
+        link_with(member)
+
+        self.assertEqual(cluster.hello.cluster_level, m.FINALITY_LEVEL)
+        member.clear()
+        self.assertEqual(member.expect(m.Heartbeat).level, m.FINALITY_LEVEL)
+
+    @checks("MEMB-11")
+    def test_node_without_a_log_keeps_since_if_the_reported_level_has_it(self) -> None:
+        for level, is_in_hello in (m.FINALITY_LEVEL, True), (m.FINALITY_LEVEL, False), (m.FINALITY_LEVEL - 1, True):
+            cluster = self.start_follower(level=level)
+            if cluster.hello.cluster_level is UNSET:
+                return  # the requirement concerns only nodes that send the field
+            master = cluster.master
+            master.auto.starts = master.auto.heartbeats = False
+            for member in cluster.members.values():
+                member.auto.links = False
+            cluster.wipe()
+            cluster.client().submit(since=1)
+
+            link_with(master, level=self.level, cluster_level=level if is_in_hello else 0)
+            master.send(master.heartbeat(urgent=True))
+            if not is_in_hello:
+                master.expect_none(m.Forward)
+                master.send(master.heartbeat(urgent=True, level=level))
+
+            (label,) = master.expect(m.Forward).labels
+            self.assertEqual(label.since, 1 if level >= m.FINALITY_LEVEL else UNSET)
+
     @checks("MEMB-4", "MEMB-8")
     def test_feature_level_rises_only_as_far_as_every_member_supports(self) -> None:
         if self.level < m.MEMBERS_LEVEL:

@@ -88,7 +88,7 @@ class Welcome(msgspec.Struct, frozen=True):
         resort.
     :ivar heartbeat_timeout_ms: the silence after which nodes consider each other failed; 0 if not reported.
     :ivar newest: the highest message type number that the node supports; 0 means 162.
-    :ivar applied: the seq that the node has applied, if the client wants it.
+    :ivar applied: a recent committed seq for use as ``since``, if the client wants it.
     """
 
     version: Positive
@@ -143,7 +143,7 @@ class Pong(msgspec.Struct, frozen=True):
 
     :ivar number: the number from the Ping; 0 for an update of the node list.
     :ivar nodes: all nodes of the cluster if ``number`` is 0; otherwise empty.
-    :ivar applied: the seq that the node has applied, if the client wants it and has sent a Ping.
+    :ivar applied: as in :class:`Welcome`, if the client wants it and has sent a Ping.
     """
 
     number: Count
@@ -223,7 +223,7 @@ class Failed(msgspec.Struct, frozen=True):
         passed its number, ``already-applied`` if it was applied but the result is no longer kept,
         ``session-forgotten`` if this attempt had no effect because an earlier one may have been forgotten, or
         ``no-space``; absent for other causes, and up to version 0.5.0.
-    :ivar applied: the seq that the node has applied, if the client wants it and ``code`` is ``session-forgotten``.
+    :ivar applied: as in :class:`Welcome`, if the client wants it and ``code`` is ``session-forgotten``.
     """
 
     batch: Positive
@@ -638,7 +638,7 @@ class Settled(msgspec.Struct, frozen=True):
     """The response to :class:`Settle`.
 
     :ivar query: the number that the client gives a query, which the responses echo.
-    :ivar applied: whether the request was applied. If not, no attempt of it will be.
+    :ivar applied: whether the request was applied. If not, no attempt that has a ``since`` will be.
     :ivar seq: the seq of the request's log entry; 0 if it was not applied, or if its result cannot be given.
     :ivar index: the request's index in that entry.
     :ivar result: the request's result.

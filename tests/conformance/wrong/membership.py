@@ -24,4 +24,11 @@ WRONG = (
         old="min(identity.level, LEVEL)",
         new="LEVEL",
     ),
+    WrongNode(
+        name="reports_its_own_level_as_that_of_the_cluster",
+        case="test_hello_and_heartbeat_give_the_committed_level",
+        module="txvbcast.core.base.journal",
+        old="self.committed_table.level if self.committed else 0",
+        new="LEVEL if self.committed else 0",
+    ),
 )

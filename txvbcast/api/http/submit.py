@@ -83,7 +83,7 @@ class Submitter:
         if len(payload) > self.payload_bytes_max:
             limit = self.payload_bytes_max
             raise Problem("too-large", f"{field}: the payload is {len(payload)} bytes, but the limit is {limit}")
-        since = self.node.applied
+        since = self.node.view.seq_for_since(self.node.applied)
         try:
             yield
         except SubmissionError as error:
@@ -94,7 +94,7 @@ class Submitter:
                 if is_unknown and not error.code:
                     problem.extensions["since"] = since
             if error.code in (FailureCode.SESSION_FORGOTTEN, FailureCode.ALREADY_APPLIED, FailureCode.SETTLED):
-                problem.extensions.update(code=error.code, applied=self.node.applied)
+                problem.extensions.update(code=error.code, applied=self.node.view.seq_for_since(self.node.applied))
             raise problem from error
         except RequestIdReused as error:
             raise bad_field("request_id", str(error)) from error

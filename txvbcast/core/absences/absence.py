@@ -146,7 +146,7 @@ class AbsenceProtocol:
         :returns: whether the announcement was adopted.
         """
         incarnation, number = key = (message.incarnation, message.change_id)
-        can_overlap = self.journal.table.level >= PROGRESS_LEVEL
+        can_overlap = self.journal.latest_level >= PROGRESS_LEVEL
         is_missed = can_overlap and isinstance(message, Inactive) and self.changes.has_missed(number, message.source)
         if incarnation != self.context.incarnation or (number <= self.changes.last_number and not is_missed):
             self.context.reach(CoverageProbe.PROXY_TOO_LATE)

@@ -69,6 +69,7 @@ class ReplicaContext:
     :ivar links: the identity of the peer on each open link.
     :ivar mute_to: the peers that are sent no votes or acknowledgements, because their older version would mistake this
         node's new disk for the one that it replaced.
+    :ivar master_level: the feature level in the latest heartbeat, or 0 if it had none.
     :ivar saturated: the members that are fetching the log, and would drop new entries.
     :ivar past_s: the durations of this node's past VM changes by kind and source, oldest first.
     :ivar reached: the coverage probes that this replica has hit. Only tests may read it.
@@ -83,6 +84,7 @@ class ReplicaContext:
     _unix_offset_us: int | None = None
     links: dict[int, Identity] = attrs.field(factory=dict)
     mute_to: set[int] = attrs.field(factory=set)
+    master_level: int = 0
     saturated: set[int] = attrs.field(factory=set)
     out: list[Effect] = attrs.field(factory=list)
     signals: deque[Signal] = attrs.field(factory=deque)

@@ -73,6 +73,7 @@ class Identity(msgspec.Struct, frozen=True):
     log: LogSummary | UnsetType = UNSET
     addresses: Addresses = Addresses()
     software: str = ""
+    cluster_level: int | UnsetType = UNSET
 
 
 class DiskProgress(msgspec.Struct, frozen=True):
@@ -320,6 +321,7 @@ class Submitted(msgspec.Struct, frozen=True):
     :ivar labels: the resource managers and request IDs of the transactions, in order.
     :ivar has_chosen_ids: whether a caller may have chosen any of these IDs, and so may have submitted it before.
     :ivar offset: the position of the first item in the submission, if only a part of it is submitted again.
+    :ivar is_from_peer: whether a node has made the labels, which then fit the cluster's feature level.
     """
 
     ticket: int
@@ -329,6 +331,7 @@ class Submitted(msgspec.Struct, frozen=True):
     labels: tuple[Label, ...] = ()
     has_chosen_ids: bool = False
     offset: int = 0
+    is_from_peer: bool = False
 
 
 class Prepared(msgspec.Struct, frozen=True):

@@ -26,7 +26,18 @@ from txvbcast.core.base.inputs import InitialRows
 from txvbcast.core.base.membership_table import Member, MembershipTable, is_same_disk, with_members, with_standing
 from txvbcast.core.base.signals import IncarnationKept, Signal, SnapshotInstalled, TermContinues
 from txvbcast.errors import LocalProtocolError
-from txvbcast.wire.messages import DiskRow, Entry, Fetch, FetchSnapshot, Flight, FlightId, MemberLine, MembersEntry, Run
+from txvbcast.wire.messages import (
+    LEVEL,
+    DiskRow,
+    Entry,
+    Fetch,
+    FetchSnapshot,
+    Flight,
+    FlightId,
+    MemberLine,
+    MembersEntry,
+    Run,
+)
 
 #: Maximum number of epoch runs (ranges of entries from one epoch) that describe a log in a START or GRANT message. It
 #: limits the size of those messages. A node whose commit watermark is older than all runs only fetches its uncommitted
@@ -230,6 +241,29 @@ class Journal:
     def may_snapshot_after(self, seq: int) -> bool:
         """Return whether a snapshot can be taken now that covers an entry after ``seq``, and after the bootstrap."""
         return self.is_bootstrapped and self.dispatched > max(seq, BOOTSTRAP_SEQ)
+
+    @property
+    def committed_level(self) -> int:
+        """The feature level of the committed log, or 0 if this node knows of no committed entry."""
+        return self.committed_table.level if self.committed else 0
+
+    @property
+    def known_level(self) -> int:
+        """The feature level that the cluster has committed according to this log or the peers, or 0 if it is unknown.
+
+        It decides what this node may send. How an entry is applied depends only on the log before it.
+        """
+        own, links = self.committed_level, self._context.links.values()
+        if own >= LEVEL:
+            return own
+        reported = max([self._context.master_level, *(each.cluster_level or 0 for each in links)])
+        # A report that exceeds a linked peer's version is from a history that this cluster does not share.
+        return max(own, min(reported, LEVEL, *(each.level for each in links)))
+
+    @property
+    def latest_level(self) -> int:
+        """The feature level as of the last entry, which may not be committed, or a higher :attr:`known_level`."""
+        return max(self.table.level, self.known_level)
 
     @property
     def bootstrap_epoch(self) -> int:

@@ -143,7 +143,7 @@ class Election:
     @property
     def allows_stand_in(self) -> bool:
         """Whether all members accept an inactive master while no normal voter can lead."""
-        return self.journal.table.level >= SAFEGUARDS_LEVEL
+        return self.journal.latest_level >= SAFEGUARDS_LEVEL
 
     def _must_be_replaced(self, master: int) -> bool:
         """Return whether the master is inactive, and may not stand in."""

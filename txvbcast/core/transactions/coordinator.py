@@ -11,6 +11,7 @@ from itertools import chain
 from operator import attrgetter
 
 import attrs
+from msgspec import UNSET
 
 from txvbcast.config import FLIGHTS_MAX
 from txvbcast.core.base.context import RETRY, ReplicaContext
@@ -142,7 +143,9 @@ class Coordinator:
             self._abort((tx_slice,), self.refusing, no_quorum=True)
             return
         deadline_s = self.context.now_s + submitted.timeout_s
-        waiting = QueuedSubmission.make(tx_slice, submitted.items, submitted.labels, deadline_s)
+        waiting = QueuedSubmission.make(
+            tx_slice, submitted.items, submitted.labels, deadline_s, not submitted.is_from_peer
+        )
         full = self._full(waiting, submitted.mode)
         if full:
             self.context.out.append(ReplyOverloaded((tx_slice,), full))
@@ -194,8 +197,15 @@ class Coordinator:
 
     def dispatch(self) -> None:
         """Propose the queued transactions, up to the limit on outstanding flights."""
+        if not self.journal.committed and self._awaits_first_commit():
+            return
         while self.master and (key := self._next_queue()):
             self._propose(self._next_batch(key))
+
+    def _awaits_first_commit(self) -> bool:
+        """Return whether a queued label depends on the feature level that the log's first commit will establish."""
+        is_undecided = self.journal.tail > 0 and not self.journal.known_level
+        return is_undecided and any(waiting.needs_level for queue in self.queued.values() for waiting in queue)
 
     def forward(self, master: int, committed: int) -> None:
         """Forward the queued transactions to another member while this node is inactive or catching up.
@@ -204,15 +214,16 @@ class Coordinator:
 
         :param committed: the master's commit watermark.
         """
-        to = self.forwarding.choose(self.absent_s, master, self.journal.table.level)
+        to = self.forwarding.choose(self.absent_s, master, self.journal.latest_level)
         if not to or not self._next_queue():
             return
-        is_numbered = self.journal.dispatched_table.level >= PROGRESS_LEVEL
+        level, links = self.journal.known_level, self.context.links
+        if not level and links.get(master, links[to]).cluster_level is not UNSET:
+            return  # the master will report the level as soon as anything can commit
+        is_numbered = level >= PROGRESS_LEVEL
         if is_numbered:
             self.forwarding.session.prepare(max(committed, self.journal.committed), self.pending_tickets())
-        since = (
-            max(committed, self.journal.committed) if self.journal.dispatched_table.level >= FINALITY_LEVEL else None
-        )
+        since = max(committed, self.journal.committed) if level >= FINALITY_LEVEL else None
         while key := self._next_queue():
             self.forwarding.forward(to, self._next_id(), self._next_batch(key, is_numbered), since)
 
@@ -253,7 +264,7 @@ class Coordinator:
     def _next_id(self) -> FlightId:
         number = self.next_number
         self.next_number += 1
-        nonce = self.context.random() % NONCE_MAX if self.journal.dispatched_table.level >= REVERTS_LEVEL else 0
+        nonce = self.context.random() % NONCE_MAX if self.journal.known_level >= REVERTS_LEVEL else 0
         return FlightId(self.context.me, self.context.incarnation, number, nonce)
 
     def _next_batch(self, key: tuple[Mode, float], is_numbered: bool = False) -> PendingFlight:
@@ -273,10 +284,11 @@ class Coordinator:
 
     def _take(self, queue: deque[QueuedSubmission], is_numbered: bool) -> list[QueuedSubmission]:
         batch: list[QueuedSubmission] = []
-        free_bytes = self.context.config.limits.flight_bytes
+        free_bytes, level = self.context.config.limits.flight_bytes, self.journal.known_level
         while queue and free_bytes > 0:
             waiting = queue.popleft()
             self._count(waiting, -1)
+            waiting = waiting.for_level(level)
             if is_numbered:
                 waiting = self._numbered(waiting)
             if waiting.flight_bytes > free_bytes and waiting.tx_slice.count + len(batch) > 1:

@@ -1,17 +1,15 @@
 """Invariants 50 to 53 and 57: a veto, an abort and a settlement are final, and a request is applied once.
 
-These checks know the callers' responses, the managers' calls, the request IDs in the log and each node's feature level.
-They ask no node who its voters are, what is in doubt or what it remembers.
+These checks know the callers' responses, the managers' calls and the request IDs in the log. They ask no node who its
+voters are, what is in doubt or what it remembers.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 
-from txvbcast.core.base.effects import Effect, Send
-from txvbcast.core.base.inputs import Input
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.interfaces import Tx
 from txvbcast.sim.base.violations import Violation
@@ -19,7 +17,7 @@ from txvbcast.sim.bookings.history import Booking, BookingRequest, LogPosition, 
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.labels import Request, labels_of
-from txvbcast.wire.messages import FINALITY_LEVEL, Entry, Forward
+from txvbcast.wire.messages import Entry
 from txvbcast.wire.problems import FailureCode
 
 #: Parts of the reasons for a manager's veto, for a node's veto in place of its instances, and for a deadline.
@@ -66,14 +64,6 @@ class BookingCheck(Watcher):
         self.owners: dict[int, int] = {}
         self.on_vote: Callable[[int], None] = lambda node_id: None
         self._ages = ages
-        self._forwarded_early: set[bytes] = set()
-
-    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Record the payloads that a node forwards before its feature level lets it add ``since``."""
-        if node.driver.replica.journal.dispatched_table.level < FINALITY_LEVEL:
-            for effect in effects:
-                if isinstance(effect, Send) and isinstance(effect.message, Forward):
-                    self._forwarded_early.update(effect.message.items)
 
     def prepared(self, node_id: int, booking: Booking, tx: Tx) -> None:
         """Record that a node's copy of a manager is asked to vote."""
@@ -84,15 +74,14 @@ class BookingCheck(Watcher):
     def committed(self, booking: Booking, tx: Tx) -> None:
         """Check a transaction that any copy of a manager applies."""
         request, position = self.requests[booking.buyer], LogPosition(tx.seq, tx.flight, tx.index)
-        if request.positions.get(position) == booking:
+        if request.applied.get(booking) == position:
             return
-        if booking in request.applied and not booking.seat and booking.encode() not in self._forwarded_early:
+        if booking in request.applied and not booking.seat:
             self._fail(f"invariant 53: an automatic resend was applied again at seq {tx.seq}", request)
         elif request.seqs and not self._ages.may_be_forgotten(tx.request_id, request.seqs[-1], tx.seq):
             others = f"fewer than {self.world.dedup_limits.sessions} other sessions were used"
             self._fail(f"invariant 53: a retry was applied again at seq {tx.seq}, although {others}", request)
-        if request.applied.setdefault(booking, position) != position:
-            request.repeats[position] = booking
+        request.applied[booking] = position
         if booking.seat and booking.seat in self.owners:
             first = self.requests[self.owners[booking.seat]]
             self._fail(f"invariant 50: seat {booking.seat} was sold twice", first, request)

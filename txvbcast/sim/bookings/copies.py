@@ -135,7 +135,7 @@ class ManagerCopies(Watcher):
         copies = [each for node in serving.values() for each in node.managers if isinstance(each, BookingManager)]
         copies += [instance.manager for home, instance in self._instances.items() if home in serving]
         requests = self._check.requests.values()
-        committed = sorted(item for each in requests for item in each.positions.items())
+        committed = sorted((position, booking) for each in requests for booking, position in each.applied.items())
         for copy in copies:
             if copy.reserved:
                 yield f"invariant 18: the manager {copy.name} of node {copy.node_id} still holds {copy.reserved}"

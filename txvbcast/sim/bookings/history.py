@@ -116,7 +116,6 @@ class BookingRequest:
     :ivar settles: whether its caller settles the ID after an unknown outcome, where others only resubmit.
     :ivar since: a seq that was committed before the first attempt, or None until the caller has learned one.
     :ivar applied: the transactions that a manager has committed.
-    :ivar repeats: the further positions at which one of those was committed.
     :ivar is_finished: whether its caller has a definite result, and will not resubmit it.
     """
 
@@ -129,18 +128,12 @@ class BookingRequest:
     settlements: list[SeenSettlement] = attrs.field(factory=list)
     votes: list[SeenVote] = attrs.field(factory=list)
     applied: dict[Booking, LogPosition] = attrs.field(factory=dict)
-    repeats: dict[LogPosition, Booking] = attrs.field(factory=dict)
     is_finished: bool = False
-
-    @property
-    def positions(self) -> dict[LogPosition, Booking]:
-        """The transaction at each position where this request was applied."""
-        return {**{position: booking for booking, position in self.applied.items()}, **self.repeats}
 
     @property
     def seqs(self) -> list[int]:
         """The seqs at which this request was applied, in order."""
-        return sorted(position.seq for position in self.positions)
+        return sorted(position.seq for position in self.applied.values())
 
     def __str__(self) -> str:
         lines = [f"buyer {self.buyer}, seat {self.seat}, request ID {self.request_id}:"]
@@ -149,5 +142,5 @@ class BookingRequest:
         for flight in dict.fromkeys(vote.flight for vote in self.votes):
             votes = (f"node {vote.node_id} at {vote.at_s:.4f} s" for vote in self.votes if vote.flight == flight)
             lines.append(f"flight {flight} reached {', '.join(votes)}")
-        lines += [f"flight {each.flight} was applied at seq {each.seq}" for each in self.positions]
+        lines += [f"flight {each.flight} was applied at seq {each.seq}" for each in self.applied.values()]
         return "\n  ".join(lines)
