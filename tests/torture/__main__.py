@@ -15,14 +15,16 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 
 from examples.postgres_bank.sandbox.cluster import start_all, wait_current
 from tests.sql.servers import temporary_server
 from tests.torture.audit import audit_cluster
-from tests.torture.banks import SUBJECTS
+from tests.torture.banks import SQL_BANK, SUBJECTS
 from tests.torture.cluster import Cluster, log, new_cluster
 from tests.torture.faults import STARTING_EMPTY, Fault, faults_for
+from tests.torture.schema_changes import SCHEMA_CHANGES
 from tests.torture.target import BUSY_ACCOUNTS, Target
 from tests.torture.transfers import Transfer, Transfers
 
@@ -72,6 +74,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--seconds", type=float, default=0)
     parser.add_argument("--only", action="append", metavar="FAULT", help="inject only the faults with these names")
+    parser.add_argument("--schema-changes", action="store_true", help="end with the schema changes of an SqlManager")
     return parser.parse_args()
 
 
@@ -79,6 +82,8 @@ def main() -> None:
     arguments = parse_arguments()
     bank, dialect = SUBJECTS[arguments.subject]
     basic, every = faults_for(bank, dialect)
+    if arguments.schema_changes and bank is not SQL_BANK:
+        sys.exit("--schema-changes needs the SqlManager bank; choose sqlite, postgresql or mariadb")
     if arguments.only:
         if unknown := set(arguments.only) - set(every):
             sys.exit(f"unknown faults {sorted(unknown)}; choose from {sorted(every)}")
@@ -96,7 +101,8 @@ def main() -> None:
         directory = arguments.directory.absolute() / "cluster"
         cluster = stack.enter_context(new_cluster(bank, directory, BASE_PORT, servers, bank.accounts))
         names = schedule(rng, basic, every, arguments.seconds)
-        violations = torture(cluster, ((name, every[name]) for name in names), rng)
+        changes = SCHEMA_CHANGES if arguments.schema_changes else {}
+        violations = torture(cluster, chain(((name, every[name]) for name in names), changes.items()), rng)
     sys.exit("\n".join(violations) or 0)
 
 

@@ -55,6 +55,7 @@ def audit(
         "transfers that had failed or were never sent": list(
             rows.keys() - {each.row for each in transfers if each.outcome in (COMMITTED, UNKNOWN)}
         ),
+        "wrong columns": [(node.id, each) for node in nodes for each in bank.wrong_columns(node.database)],
         "logged bugs": [line for node in nodes for line in logged_bugs(node)],
     }
     return [f"{name}: {found[:5]}" for name, found in violations.items() if found]

@@ -60,6 +60,10 @@ class Bank:
         """Return the results that the database records, by reference."""
         return {}
 
+    def wrong_columns(self, database: Database) -> Sequence[object]:
+        """Return the columns that lack the values that a schema change gave them."""
+        return []
+
     def overdrawn(self, balances: Mapping[int, int]) -> Sequence[object]:
         """Return the balances that break the bank's rule."""
         raise NotImplementedError

@@ -106,14 +106,14 @@ class Cluster:
         self._last_id += 1
         node = TrappedNode(self.directory, self._last_id, self.base_port, database)
         self.nodes.append(node)
-        self._configure(node)
+        self.configure(node)
         return node
 
     def replace_database(self, node: TrappedNode) -> None:
         """Give a stopped node an empty database, and the current members' addresses."""
         self._drop_database(node)
         node.database = self.bank.create_database(node.database.server, 0)
-        self._configure(node)
+        self.configure(node)
         members = [{"id": n.id, "name": f"node{n.id}", "peer": f"{HOST}:{n.peer_port}"} for n in self.nodes]
         node.configure(members=members)
 
@@ -123,7 +123,8 @@ class Cluster:
         self.nodes.remove(node)
         self._drop_database(node)
 
-    def _configure(self, node: TrappedNode) -> None:
+    def configure(self, node: TrappedNode) -> None:
+        """Write the current bank and the node's database to its configuration."""
         bank = {"name": "bank", "plugin": self.bank.plugin, "options": {self.bank.url_option: node.database.url}}
         node.configure(resource_managers=[{"name": "kv", "plugin": "kv"}, bank], **SETTINGS)
 

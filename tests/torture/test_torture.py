@@ -20,11 +20,13 @@ from tests.tiers import FIRST_SEED, THOROUGH, extended, sensitive
 @extended
 @sensitive
 class TortureTests(unittest.SynchronousTestCase):
-    def torture(self, subject: str, thorough_s: int) -> None:
+    def torture(self, subject: str, thorough_s: int, changes_schema: bool = False) -> None:
         if why := "switching users needs root" if os.geteuid() else machine.lack("packet filter"):
             raise unittest.SkipTest(why)
         directory = Path(self.mktemp()).absolute()
         arguments = subject, str(directory), f"--seed={FIRST_SEED}", f"--seconds={thorough_s if THOROUGH else 0}"
+        if changes_schema:
+            arguments += ("--schema-changes",)
         command = machine.isolated(sys.executable, "-m", "tests.torture", *arguments)
         log = directory.with_name("torture.log")
         with log.open("w") as output:
@@ -36,13 +38,13 @@ class TortureTests(unittest.SynchronousTestCase):
         self.torture("example", 600)
 
     def test_sql_manager_on_sqlite_passes_the_audit_after_each_fault(self) -> None:
-        self.torture("sqlite", 300)
+        self.torture("sqlite", 300, changes_schema=True)
 
     def test_sql_manager_on_postgresql_passes_the_audit_after_each_fault(self) -> None:
         client_program("pg_dump")
-        self.torture("postgresql", 300)
+        self.torture("postgresql", 300, changes_schema=THOROUGH)
 
     def test_sql_manager_on_mariadb_passes_the_audit_after_each_fault(self) -> None:
         if not all(map(shutil.which, ("mariadb-install-db", "mariadb-dump", "mariadb"))):
             raise unittest.SkipTest("MariaDB is not installed; run 'apt install mariadb-server'")
-        self.torture("mariadb", 300)
+        self.torture("mariadb", 300, changes_schema=THOROUGH)
