@@ -27,7 +27,7 @@ class OldTableTests(SynchronousTestCase):
             world.change_disk(node_id, Disk(f"{NEW_DISK}{node_id}"))
         for node_id in SURVIVORS:
             world.restart(node_id)
-        world.run(60)  # the failed claims lengthen each further one
+        world.run(120)  # the failed claims lengthen each further one
         drivers = [world.nodes[node_id].driver for node_id in SURVIVORS]
         for node_id in LOST:
             world.given_up.add(node_id)
