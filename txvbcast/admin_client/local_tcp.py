@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Final, NamedTuple
 
 from txvbcast.admin_client.local_trust import UntrustedListener, is_trusted
+from txvbcast.runtime.http_connections import connect_socket
 
 #: The state of a listening socket in ``/proc/net/tcp``.
 _LISTEN: Final = "0A"
@@ -68,10 +69,7 @@ def _connect(family: int, address: Any, timeout_s: float) -> socket.socket:
         if not is_trusted(listener.uid):
             raise UntrustedListener(listener.uid)
     with ExitStack() as on_failure:
-        connection = on_failure.enter_context(socket.socket(family))
-        connection.settimeout(timeout_s)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.connect(address)
+        connection = on_failure.enter_context(connect_socket(family, address, timeout_s))
         # A listener that exists both before and after the handshake has kept the port from other users meanwhile.
         if local and not (before and before == _serving(local, address[1])):
             raise UntrustedListener(None)

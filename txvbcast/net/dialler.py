@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from twisted.internet import tcp
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint, TCP6ClientEndpoint
 from twisted.internet.interfaces import IDelayedCall, IProtocolFactory, IStreamClientEndpoint
 from twisted.python.failure import Failure
+from zope.interface import directlyProvides, providedBy
 
 from txvbcast.config import Address
 from txvbcast.net.resolver import is_ipv4, is_ipv6
+from txvbcast.runtime.segments import limit_segments
 
 #: The connect timeout, unless the heartbeat timeout is longer. It is short because the kernel backs off its own
 #: retries, and a returning member should be linked within about a second.
@@ -136,11 +139,30 @@ class Dialler:
         self._pause = self._reactor.callLater(max(0.0, delay_s - spent_s), self.start)
 
 
+class _SmallSegmentReactor:
+    """A proxy for a reactor, which limits the segments of the connections that it opens."""
+
+    def __init__(self, reactor: Any) -> None:
+        self._reactor = reactor
+        directlyProvides(self, providedBy(reactor))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reactor, name)
+
+    def connectTCP(self, *args: Any, **kwargs: Any) -> Any:
+        connector = self._reactor.connectTCP(*args, **kwargs)
+        # Twisted connects in the next reactor turn. It has no socket if the process is out of file descriptors.
+        if isinstance(connector, tcp.Connector) and (handle := getattr(connector.transport, "socket", None)):
+            limit_segments(handle)
+        return connector
+
+
 def endpoint(reactor: Any, address: Address, round_trip_s: float = 0.0) -> IStreamClientEndpoint:
-    """Return a client endpoint for a member's peer address.
+    """Return a client endpoint for a member's peer address. Its connections use small segments.
 
     :param round_trip_s: the longest round trip that the connect timeout must allow for.
     """
+    reactor = _SmallSegmentReactor(reactor)
     timeout_s = max(CONNECT_TIMEOUT_S, round_trip_s)
     if is_ipv4(address.host):
         return TCP4ClientEndpoint(reactor, address.host, address.port, timeout=timeout_s)

@@ -19,6 +19,7 @@ from cryptography import x509
 from txvbcast.config import Config
 from txvbcast.config.addresses import parse_address
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.http_connections import NodeHttpsConnection
 from txvbcast.security.ca import REPLACE_CA, format_time, hosts_of, is_issued_by, life_of
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.credentials import CredentialFiles, Credentials, is_trusted_by, load
@@ -167,7 +168,7 @@ def _request(client: ClientCredentials, address: str, path: str, body: str | Non
         raise ConfigError("the HTTP address of a member is unknown")
     try:
         to = parse_address(address)
-        with closing(http.client.HTTPSConnection(to.host, to.port, timeout=timeout_s, context=client.context)) as https:
+        with closing(NodeHttpsConnection(to.host, to.port, timeout=timeout_s, context=client.context)) as https:
             https.connect()
             client.check(https.sock)
             https.request("GET" if body is None else "POST", path, body)

@@ -12,6 +12,7 @@ from cryptography import x509
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.config.addresses import parse_address
+from txvbcast.runtime.http_connections import NodeHttpsConnection
 from txvbcast.security.client_credentials import check_server, client_context
 from txvbcast.security.files import decode_certificates
 from txvbcast.security.tls_errors import explain
@@ -114,7 +115,7 @@ def find_signer(addresses: Iterable[str], authorities: Sequence[x509.Certificate
 
 def _connection(address: str, timeout_s: float, context: ssl.SSLContext) -> http.client.HTTPSConnection:
     node = parse_address(address)
-    return http.client.HTTPSConnection(node.host, node.port, timeout=timeout_s, context=context)
+    return NodeHttpsConnection(node.host, node.port, timeout=timeout_s, context=context)
 
 
 def _unreachable(address: str, error: OSError) -> CommandError:

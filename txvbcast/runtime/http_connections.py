@@ -1,0 +1,44 @@
+"""Blocking HTTP connections to a node, with the small segments of :mod:`txvbcast.runtime.segments`."""
+
+from __future__ import annotations
+
+import http.client
+import socket
+from contextlib import ExitStack
+from typing import Any
+
+from txvbcast.runtime.segments import limit_segments
+
+
+def connect_socket(family: int, address: Any, timeout_s: float | None) -> socket.socket:
+    """Open a TCP connection to a resolved address.
+
+    :raises OSError: if that fails.
+    """
+    with ExitStack() as on_failure:
+        connection = on_failure.enter_context(socket.socket(family))
+        connection.settimeout(timeout_s)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        limit_segments(connection)
+        connection.connect(address)
+        on_failure.pop_all()
+    return connection
+
+
+class NodeHttpConnection(http.client.HTTPConnection):
+    """A plaintext connection. It needs an explicit ``timeout``."""
+
+    def connect(self) -> None:
+        """Connect to the first of the host's addresses that accepts, or raise the error of the last one."""
+        failure = OSError(f"{self.host} has no address")
+        for family, *_, address in socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM):
+            try:
+                self.sock = connect_socket(family, address, self.timeout)
+                return
+            except OSError as error:
+                failure = error
+        raise failure
+
+
+class NodeHttpsConnection(http.client.HTTPSConnection, NodeHttpConnection):
+    """A TLS connection, which wraps the socket that :class:`NodeHttpConnection` opens."""
