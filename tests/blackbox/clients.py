@@ -85,7 +85,7 @@ class Clients:
     :param lull: while it is set, the clients refrain from new requests.
     :ivar history: all operations, in the order in which they finished.
     :ivar era: the number that selects the current hot keys.
-    :ivar value_bytes: the size to which the values of unconditional writes are padded.
+    :ivar value_bytes: the size to which the value of one unconditional write in 30 is padded.
     """
 
     def __init__(
@@ -188,7 +188,8 @@ class Client:
         if action < 0.5:
             await self._read(key)
         elif action < 0.8:
-            await self._write(lambda name: Set(key, name.encode().ljust(self._clients.value_bytes)))
+            size_bytes = self._clients.value_bytes if action < 0.51 else 0
+            await self._write(lambda name: Set(key, name.encode().ljust(size_bytes)))
         elif action < 0.85:
             await self._write(lambda name: Set(key, None))
         else:

@@ -21,7 +21,7 @@ class Disturbance:
     :cvar needs: the required :data:`tests.blackbox.machine.CAPABILITIES`.
     :cvar alone: whether this fault must not be combined with another one.
     :cvar needs_health: whether the cluster must have recovered from all earlier faults.
-    :cvar value_bytes: the size to which clients pad their values during this fault.
+    :cvar value_bytes: the size to which clients pad a few of their values during this fault.
     :cvar is_planned: whether clients that know all nodes must see no failure.
     :ivar nodes: the IDs of the affected nodes.
     """

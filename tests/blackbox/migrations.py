@@ -15,7 +15,7 @@ from tests.blackbox.lab import CLIENTS, Lab, address, run
 from tests.blackbox.partitions import Filters
 
 #: The largest packet that passes a path with an MTU black hole.
-PACKET_BYTES_MAX: Final = 1400
+PACKET_BYTES_MAX: Final = 1280
 
 
 @attrs.define(eq=False)
@@ -109,9 +109,26 @@ class RefuseTcp(_HostFault):
 
 
 class DropLarge(_HostFault):
-    """Large packets between a node and its peers are dropped without an ICMP error."""
+    """Large packets between a node and its peers are dropped without an ICMP error.
+
+    Most values stay small, because small packets that arrive after a lost one can hide a stall.
+    """
 
     value_bytes = LARGE_BYTES
 
     def _inject(self, lab: Lab) -> None:
+        self._set_offload(lab, 1)
         self._filter(lab, f"meta length > {PACKET_BYTES_MAX} drop")
+
+    def _set_offload(self, lab: Lab, segments: int) -> None:
+        """Set how many TCP segments a virtual device may pass as one packet, whose whole length the filter sees."""
+        for k in self.nodes:
+            run(*lab[k].inside("ip", "link", "set", "eth0", "gso_max_segs", str(segments)))
+
+    def must_commit(self) -> Sequence[int]:
+        """Return all nodes, because their packets fit the path."""
+        return self.nodes
+
+    def heal(self, lab: Lab) -> None:
+        super().heal(lab)
+        self._set_offload(lab, 65535)

@@ -27,7 +27,7 @@ class RealLinkTests(NetCase):
         while (after := network.sample_link(2)).received == before.received:
             await self.turn()
         self.assertEqual(after.received - before.received, 3 + 1)  # the bytes and their packet
-        self.assertEqual(after.acknowledged - before.acknowledged, len(encode_frame(peer.got[-1])) + 1)
+        self.assertEqual(after.acknowledged - before.acknowledged, len(encode_frame(peer.got[-1])) + 2)  # two segments
         self.assertEqual((after.sent - before.sent, after.awaits_ack), (1, False))
 
     async def test_sample_names_a_message_only_while_it_is_incomplete(self):

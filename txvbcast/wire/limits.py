@@ -14,7 +14,7 @@ NODE_ID_MAX: Final = 65535
 #: frame that declares a larger size is rejected without being read.
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 
-#: The maximum size of a datagram, including its header. It fits a 1500-byte MTU over IPv6, even in a tunnel.
+#: The maximum size of a datagram, including its header. Sealed, it fits a 1500-byte MTU over IPv6.
 DATAGRAM_BYTES_MAX: Final = 1400
 
 #: The maximum number of characters of a decoder error to include in a message, because it may quote the peer's data.
