@@ -88,6 +88,19 @@ def check_host(host: str) -> None:
         raise ValueError(f"{host} is the broadcast address; nodes need unicast addresses")
 
 
+def check_peer_listener(host: str) -> None:
+    """Check that the peer port can be bound to ``host``. Twisted's UDP port drops the interface of an IPv6 address.
+
+    :raises ValueError: the host is an IPv6 link-local address.
+    """
+    ip = _ip_address(host)
+    if isinstance(ip, ipaddress.IPv6Address) and ip.is_link_local:
+        raise ValueError(
+            f"{host} is an IPv6 link-local address, at which a node cannot listen for peers; "
+            "use an IPv4 address, or a global or unique local (fd00::/8) IPv6 address"
+        )
+
+
 def is_wildcard(host: str) -> bool:
     """Return whether ``host`` is a wildcard address: ``0.0.0.0`` or ``::``."""
     ip = _ip_address(host)

@@ -17,7 +17,14 @@ import attrs
 from txvbcast.config import value_types as types
 from txvbcast.config.actions import ACTION_NAME
 from txvbcast.config.actions import HOOK_TIMEOUT_S_MIN as HOOK_TIMEOUT_S_MIN
-from txvbcast.config.addresses import address_key, check_address, check_host, ip_version, is_wildcard
+from txvbcast.config.addresses import (
+    address_key,
+    check_address,
+    check_host,
+    check_peer_listener,
+    ip_version,
+    is_wildcard,
+)
 from txvbcast.config.declaration import Section, Setting, dotted
 from txvbcast.config.etcd import EtcdConfig
 from txvbcast.config.names import check_name, short_repr
@@ -209,6 +216,10 @@ def _members(config: Config) -> Iterator[ConfigProblem]:
 
 
 def _listening(config: Config) -> Iterator[ConfigProblem]:
+    try:
+        check_peer_listener(config.listen.peer.host)
+    except ValueError as error:
+        yield ConfigProblem("listen.peer", str(error))
     seen: dict[str, Address] = {}
     for key, address in config.listen.by_key().items():
         for other, taken in seen.items():

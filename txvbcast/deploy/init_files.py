@@ -15,7 +15,7 @@ import attrs
 import yaml
 
 from txvbcast.config import Address, EtcdConfig, KvConfig, LimitsConfig
-from txvbcast.config.addresses import check_host, is_wildcard
+from txvbcast.config.addresses import check_host, check_peer_listener, is_wildcard
 from txvbcast.config.comments import commented_settings
 from txvbcast.config.names import check_name
 from txvbcast.config.schema import COPIED
@@ -106,6 +106,12 @@ class NodeSpec:
     is_signer: bool = False
     listen: str = ""
     etcd: EtcdPortSpec | None = None
+
+    def __attrs_post_init__(self) -> None:
+        try:
+            check_peer_listener(self.listen or self.host)
+        except ValueError as error:
+            raise ConfigError(str(error)) from error
 
     @property
     def name(self) -> str:
