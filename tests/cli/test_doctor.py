@@ -152,7 +152,8 @@ class NodeTests(DoctorCase):
         self.node.wait_for("nodes 2, 3 have a new disk")
         words = (
             "no master can be elected: nodes 2, 3 have a new disk",
-            "start the missing nodes",
+            "check the network and its firewalls, and otherwise start them",
+            "only if you have checked on a member's host",
             "vbcast members replace ID",
         )
         await self.expect(PROBLEM, "master", *words)

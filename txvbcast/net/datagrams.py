@@ -154,6 +154,10 @@ class Datagrams:
         self._linked_hosts[peer] = host.removeprefix(_MAPPED)
         self._resolve(peer)
 
+    def hosts_of(self, peer: int) -> tuple[str, ...]:
+        """Return the IP addresses to which the listed address of ``peer`` last resolved."""
+        return self._hosts.get(peer, ())
+
     def _resolve_all(self) -> None:
         for peer in self._peers:
             self._resolve(peer)

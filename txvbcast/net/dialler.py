@@ -13,6 +13,7 @@ from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
 from txvbcast.config import Address
+from txvbcast.net.connection_errors import cannot_connect
 from txvbcast.net.resolver import is_ipv4, is_ipv6
 from txvbcast.runtime.segments import limit_segments
 
@@ -124,8 +125,7 @@ class Dialler:
         self._attempt = None
         if self._stopped:
             return
-        why = str(failure.getErrorMessage()).rstrip(".")
-        self._unreachable(f"cannot connect to {self.addresses[self._index]}: {why}")
+        self._unreachable(cannot_connect(self.addresses[self._index], failure.value))
         self._next_address()
         self._dial_later()
 

@@ -24,6 +24,9 @@ WITHOUT_TLS_S: Final = 2.0
 #: The maximum number of distinct link problems that are remembered to avoid repeated warnings.
 PROBLEMS_MAX: Final = 256
 
+#: The state of a member with a higher ID until more is known. Only that member sees why its attempts fail.
+NOT_DIALLED: Final = "it has not opened a link to this node"
+
 _TEST_FAILED: Final = "a reopened link carried no full-size packet; check the MTU and the firewall between the nodes"
 
 
@@ -58,6 +61,8 @@ class LinkDiagnostics:
         self._book = book
         self._unlinked_above = unlinked_above
         self._rejections = PeerRejections(config.node_id, config.protocol.heartbeat, reactor)
+        self._linked: set[int] = set()
+        self._errors: dict[int, str] = {}  # each member's last connection error
         self._stopped: set[int] = set()
         self._problems: dict[tuple[str, str, bool], None] = {}
         self._reset_in_absence: set[Link] = set()
@@ -70,16 +75,30 @@ class LinkDiagnostics:
         """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._rejections.all()
 
+    def connection_errors(self) -> dict[int, str]:
+        """Return the last connection error of each member without a link, by member ID."""
+        return {
+            peer: self._errors.get(peer, NOT_DIALLED if peer > self._node_id else "this node is still connecting")
+            for peer in sorted(self._book.listed.keys() - self._linked)
+        }
+
+    def contacted(self, peer: int, result: str) -> None:
+        """Record the result of contacting a member that should dial this node."""
+        if peer > self._node_id:
+            self._record_error(peer, result)
+
     def stopped(self) -> list[int]:
         """Return the IDs of the members that shut down cleanly and have not returned. This is only known with TLS."""
         return sorted(self._stopped)
 
     def unreachable(self, peer: int, reason: str) -> None:
-        """Log a failed attempt to connect to ``peer``."""
+        """Log and record a failed attempt to connect to ``peer``."""
+        self._record_error(peer, reason)
         self._log_problem(f"node {peer}", reason, self._is_loss_expected(peer) or self.awaits_bootstrap())
 
     def up(self, link: Link, hello: Hello) -> None:
         """Log a new link, and any mismatch of its peer's heartbeat settings."""
+        self._linked.add(link.peer)
         self._stopped.discard(link.peer)
         self._left_without_tls.pop(link.host, None)
         problem = self._rejections.linked(hello)
@@ -92,6 +111,8 @@ class LinkDiagnostics:
 
     def down(self, link: Link, reason: str) -> None:
         """Log the loss of a link that was up."""
+        self._linked.discard(link.peer)
+        self._record_error(link.peer, f"the link went down: {reason}")
         was_reset = link in self._reset_in_absence
         self._reset_in_absence.discard(link)
         self._rejections.unlinked(link.peer)
@@ -113,7 +134,8 @@ class LinkDiagnostics:
         """Log and record that either side has rejected ``link``."""
         self._log_problem(link.peer_name, reason)
         known = link.dialled or link.claimed_id
-        if known in self._book.listed:
+        is_stranger = not link.peer and known in self._linked  # the member itself is on another connection
+        if known in self._book.listed and not is_stranger:
             self._rejections.refused(known, reason)
         if link.peer:
             self._refused.add(link.peer)
@@ -123,6 +145,7 @@ class LinkDiagnostics:
         if link.left_without_tls:
             self._on_left_without_tls(link, reason)
         elif link.up_since_s is None and not self._was_contact(link):
+            self._record_error(link.dialled or link.claimed_id, reason)
             self._log_problem(link.peer_name, reason, self._is_loss_expected(link.dialled or link.claimed_id))
 
     def resetting(self, link: Link) -> None:
@@ -146,6 +169,11 @@ class LinkDiagnostics:
         """Discard the records of a removed member."""
         self._stopped.discard(peer)
         self._stalled.discard(peer)
+        self._errors.pop(peer, None)
+
+    def _record_error(self, peer: int, reason: str) -> None:
+        if peer in self._book.listed:
+            self._errors[peer] = reason
 
     def _settled(self, link: Link) -> None:
         """Log that a link is up, and clear the peer's earlier link problems, now that the link has proved stable.

@@ -10,13 +10,15 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.error import CannotListenError
 
 from txvbcast.config import Config
+from txvbcast.config.addresses import check_peer_listener
 from txvbcast.errors import ConfigError, LocalProtocolError
+from txvbcast.net.connection_errors import source_host
 from txvbcast.net.datagrams import Datagrams
 from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Receiver
 from txvbcast.net.link_admission import configured
 from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.listening import cannot_listen, listen_when_available
-from txvbcast.net.resolver import is_ipv6
+from txvbcast.net.resolver import is_ipv6, is_literal
 from txvbcast.net.self_probe import SelfProbe
 from txvbcast.net.tls import Encryption
 from txvbcast.node.link_monitor import LinkSample
@@ -26,7 +28,7 @@ from txvbcast.security.credentials import Credentials
 from txvbcast.security.files import encode_certificates
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, MemberLine, Message
-from txvbcast.wire.status import OtherGeneration, SettingsStatus
+from txvbcast.wire.status import ConnectionErrorStatus, OtherGeneration, SettingsStatus
 
 #: The errors for an address or address family that this machine lacks. They are tolerated if another address of the
 #: same host name can be bound.
@@ -141,6 +143,10 @@ class Network:
             fatal += sorted(failures, key=lambda failure: failure[1].socketError.errno != errno.EADDRNOTAVAIL)
         if fatal:
             kind, error = fatal[0]
+            try:
+                check_peer_listener(str(error.interface))  # the configuration's check cannot resolve host names
+            except ValueError as cause:
+                raise ConfigError(f"listen.peer: cannot listen at {self._address}: {cause}") from error
             raise cannot_listen("listen.peer", error, kind)
 
     def _bind(self, host: str) -> tuple[str, CannotListenError] | None:
@@ -268,6 +274,21 @@ class Network:
     def link_problems(self) -> dict[int, str]:
         """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._links.diagnostics.problems()
+
+    def connection_errors(self) -> list[ConnectionErrorStatus]:
+        """Return the last connection error of each member without a link."""
+        return [
+            {"node_id": peer, "reason": reason, "source_hosts": self._source_hosts(peer)}
+            for peer, reason in self._links.diagnostics.connection_errors().items()
+        ]
+
+    def _source_hosts(self, peer: int) -> list[str]:
+        found = (
+            source_host(host, address.port)
+            for address in self._links.book.candidates(peer)
+            for host in ((address.host,) if is_literal(address.host) else self._datagrams.hosts_of(peer))
+        )
+        return sorted(set(filter(None, found)))
 
     def other_generations(self) -> list[OtherGeneration]:
         """Return the running nodes that a restore or a forced quorum has separated from this one."""

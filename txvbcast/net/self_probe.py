@@ -25,9 +25,11 @@ from twisted.python.failure import Failure
 
 from txvbcast.config import Address, Config
 from txvbcast.errors import RemoteProtocolError
+from txvbcast.net.connection_errors import cannot_connect
 from txvbcast.net.dialler import endpoint
 from txvbcast.net.duplicate_nodes import ADVICE, ALWAYS_MS
 from txvbcast.net.link import HELLO_ROUND_TRIPS, printable
+from txvbcast.net.link_diagnostics import NOT_DIALLED
 from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.tls import Encryption, Securable
 from txvbcast.wire.codec import encode_frame
@@ -182,8 +184,10 @@ class SelfProbe:
             protocol: Any = await endpoint(self._reactor, address, self._round_trip_s).connect(
                 _ProbeFactory(self._links.encryption)
             )
-        except (ConnectError, OSError, ValueError):
+        except (ConnectError, OSError, ValueError) as error:
+            self._links.diagnostics.contacted(node_id, cannot_connect(address, error))
             return None
+        self._links.diagnostics.contacted(node_id, f"{NOT_DIALLED}, although {address} accepts connections")
         timeout_s = EXCHANGE_TIMEOUT_S + HELLO_ROUND_TRIPS * self._round_trip_s
         deadline = self._reactor.callLater(timeout_s, protocol.transport.abortConnection)
         try:

@@ -53,6 +53,7 @@ def status_details(
         "links": [{"node_id": peer, "up_ms": round(age_s * 1000)} for peer, age_s in network.link_ages_s().items()],
         "stopped": network.stopped(),
         "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.link_problems().items()],
+        "connection_errors": network.connection_errors(),
         "other_generations": network.other_generations(),
         "http": [{"node_id": peer, "address": address} for peer, (address, _) in pages.items() if address],
         "plain_programs": [] if api is None else api.listeners.plain_programs(),

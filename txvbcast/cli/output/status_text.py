@@ -21,6 +21,7 @@ from txvbcast.wire import released_text
 from txvbcast.wire.status import (
     SLOW_CALL_MS,
     AdapterStatus,
+    ConnectionErrorStatus,
     DatabaseStatus,
     DiskStatus,
     HookStatus,
@@ -95,7 +96,8 @@ def notes(document: NodeStatus, only_troubles: bool = False) -> list[Text]:
             lines.append(Text(printable(f"FAULT on node {member['node_id']}: {cause}; {advice}"), style="bold red"))
     lines += [Text(printable(held)) for held in _held_leases(document["leases"])]
     lines += [Text(printable(f"node {k} was stopped")) for k in _stopped(document)]
-    lines += [Text(printable(f"no link with node {k}: {reason}")) for k, reason in refusals(document).items()]
+    unlinked = refusals(document) | {k: each["reason"] for k, each in connection_errors(document).items()}
+    lines += [Text(printable(f"no link with node {k}: {reason}")) for k, reason in unlinked.items()]
     lines += [Text(printable(f"node {k}: {reason}")) for k, reason in differences(document).items()]
     lines += [Text(warning, style="red") for warning in _insecure(document["security"])]
     lines += [Text(printable(plain)) for plain in _plaintext_clients(document["plain_programs"])]
@@ -211,6 +213,12 @@ def refusals(document: NodeStatus) -> dict[int, str]:
     Either one node has rejected the other, or their logs have diverged.
     """
     return _rejections(document, are_linked=False) | diverged(document)
+
+
+def connection_errors(document: NodeStatus) -> dict[int, ConnectionErrorStatus]:
+    """Return, by node id, the last connection error of each member whose missing link no rejection explains."""
+    refused = refusals(document)
+    return {each["node_id"]: each for each in document["connection_errors"] if each["node_id"] not in refused}
 
 
 def diverged(document: NodeStatus) -> dict[int, str]:
