@@ -17,6 +17,9 @@ FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 #: The maximum size of a datagram, including its header. Sealed, it fits a 1500-byte MTU over IPv6.
 DATAGRAM_BYTES_MAX: Final = 1400
 
+#: The size up to which optional content is added to a datagram. Sealed, it fits a tunnel's 1280-byte MTU over IPv6.
+DATAGRAM_FILL_BYTES: Final = 1200
+
 #: The maximum number of characters of a decoder error to include in a message, because it may quote the peer's data.
 DETAIL_CHARS_MAX: Final = 200
 
