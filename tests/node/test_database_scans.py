@@ -15,6 +15,7 @@ from txvbcast.core.base.inputs import ScanChanged
 from txvbcast.core.replication.database_results import DATABASES_MAX, _compared
 from txvbcast.node import database_scans
 from txvbcast.wire.datagram import encode_datagram
+from txvbcast.wire.limits import DATAGRAM_FILL_BYTES
 from txvbcast.wire.messages import DatabaseDifference, DatabaseResult, HeartbeatReply, SnapshotChecksum, Standing
 
 NODES = 1, 2, 3
@@ -184,6 +185,6 @@ class ScanTests(ScanCase):
         sent = set()
         for beat in range(DATABASES_MAX):
             reply = results.add_to(HeartbeatReply(1, beat, 1, 1, 1, Standing.NORMAL, 1, "disk"))
-            encode_datagram(2, "cluster", reply)
+            self.assertLessEqual(len(encode_datagram(2, "cluster", reply)), DATAGRAM_FILL_BYTES)
             sent |= {each.database for each in reply.databases}
         self.assertEqual(len(sent), DATABASES_MAX)

@@ -19,7 +19,7 @@ from txvbcast.core.base.inputs import ScanChanged
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.replication.check_report import CheckReport, data_members, database_reason
 from txvbcast.wire import bodies
-from txvbcast.wire.limits import DATAGRAM_BYTES_MAX
+from txvbcast.wire.limits import DATAGRAM_FILL_BYTES
 from txvbcast.wire.messages import (
     SCAN_RESTING,
     SCAN_RUNNING,
@@ -100,7 +100,7 @@ class DatabaseResults:
             if isinstance(message, HeartbeatReply):
                 result = replace(result, state_sum=self.sums[result.database].get(self.context.me, UNSET))
             longer = replace(message, databases=(*(message.databases or ()), result))
-            if len(bodies.encode(longer)) + SPARE_BYTES > DATAGRAM_BYTES_MAX:
+            if len(bodies.encode(longer)) + SPARE_BYTES > DATAGRAM_FILL_BYTES:
                 break
             message = longer
         return message
