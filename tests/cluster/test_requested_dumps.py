@@ -134,3 +134,12 @@ class RequestedDumpTests(BackupsCase):
         self.start(1)
         self.gate.write_text("hang")
         self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*has not ended in time")
+
+    @thorough
+    def test_backup_fails_if_no_snapshot_has_the_database(self):
+        cluster = self.configure(1)
+        (cluster.directory / "gate").write_text("fail")
+        cluster.start()
+        result = run_earlier(ROOT, "--node", cluster[1].api.url, "backup", cluster.directory / "backup")
+        self.assertNotEqual(result.returncode, 0)
+        self.assertIn("a backup would lack a database", result.stderr)
