@@ -82,6 +82,14 @@ class RemovedLog(SqlCase):
         self.with_sqlite3()
         await self.assert_fails(view.compute(), "was removed")
 
+    async def test_dump_that_meets_the_removal_fails_before_its_end(self):
+        manager = await self.running()
+        view = await manager.open_snapshot()
+        while b"ann" not in (chunk := await view.read()):
+            self.assertTrue(chunk)
+        self.with_sqlite3()
+        await self.assert_fails(view.read(), "was removed")
+
     async def test_two_managers_of_one_file_both_continue(self):
         first = await self.running()
         second = await self.start(self.database, lambda _, url: replicating("t")("other", url))

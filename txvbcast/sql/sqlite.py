@@ -187,25 +187,38 @@ class SqliteSession(Session):
     def begin_view(self, names: Sequence[str]) -> None:
         self.query("BEGIN; SELECT 1 FROM sqlite_schema LIMIT 1")
 
-    def _rows(self, table: Table) -> Iterator[Row]:
+    def _rows(self, connection: apsw.Connection, table: Table) -> Iterator[Row]:
         # Unless it is qualified, the quoted name of a missing column is taken for a string.
         columns = ", ".join(f"t.{self.quote(name)}" for name in table.names)
         try:
-            with self._handle as connection:
-                rows = connection.execute(f"SELECT {columns} FROM {self.quote(table.name)} AS t")
-            yield from self._handle.fetch(rows)
+            yield from connection.execute(f"SELECT {columns} FROM {self.quote(table.name)} AS t")
         except UnicodeDecodeError:
             raise unsupported(table.name, "has text that is not valid UTF-8", "store it as a BLOB") from None
-        self._checked().require_open()  # another library's checkpoint ignores this view, and may have changed its rows
+
+    def _check_view(self) -> None:
+        """Raise if another library has removed the log, because its checkpoint may have changed this view's rows."""
+        self._checked().require_open()
 
     def dump(self, table: Table) -> Iterator[bytes]:
-        return row_blocks.pack(self._rows(table))
+        with self._handle as connection:
+            blocks = row_blocks.pack(self._rows(connection, table))
+        while True:
+            with self._handle:
+                block = next(blocks, None)
+            if block is None:
+                break
+            yield block
+        self._check_view()
 
     def sum_rows(self, table: Table) -> tuple[int, int]:
         count = total = 0
-        for row in map(msgspec.msgpack.Encoder().encode, self._rows(table)):
-            count += 1
-            total += int.from_bytes(hashlib.sha256(row).digest()[:8], "big")
+        with self._handle as connection:
+            for row in map(msgspec.msgpack.Encoder().encode, self._rows(connection, table)):
+                if self._handle.is_closed:  # a commit is waiting to reopen the file
+                    break
+                count += 1
+                total += int.from_bytes(hashlib.sha256(row).digest()[:8], "big")
+        self._check_view()
         return count, total
 
     def begin_restore(self, select: str, names: Sequence[str]) -> Sequence[Row]:

@@ -11,7 +11,7 @@ import fcntl
 import os
 import struct
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Final
 from weakref import WeakValueDictionary
@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from txvbcast.errors import StoreError
 from txvbcast.sql.faults import Fault, Kind
-from txvbcast.sql.session import LOCK_TIMEOUT_MS, Row
+from txvbcast.sql.session import LOCK_TIMEOUT_MS
 from txvbcast.wire.status import Incident
 
 log = Logger("txvbcast.sql")
@@ -70,16 +70,6 @@ class Handle:
         """Raise the error of a brief lock if the connection is closed, so that its transaction is repeated."""
         if self.is_closed:
             raise apsw.BusyError(f"the write-ahead log of {self._path} was removed")
-
-    def fetch(self, cursor: apsw.Cursor) -> Iterator[Row]:
-        """Yield a cursor's rows. The connection may be closed between any two."""
-        while True:
-            with self._in_use:
-                self.require_open()
-                row = next(cursor, None)
-            if row is None:
-                return
-            yield row
 
     @property
     def is_replaced(self) -> bool:
