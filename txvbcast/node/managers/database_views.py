@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, runtime_checkable
+from collections.abc import Callable
+from typing import Any
 
 from twisted.internet.defer import Deferred, fail, maybeDeferred
 from twisted.logger import Logger
@@ -12,30 +12,6 @@ from twisted.python.failure import Failure
 from txvbcast.errors import reason_of
 
 log = Logger("txvbcast.node.databases")
-
-
-class ChecksumView(Protocol):
-    """A fixed view of a database for a corruption check.
-
-    :ivar columns: equal on two nodes exactly if their checksums can be compared.
-    :ivar table_sums: the row count and checksum of each table after :meth:`compute`, for the log. It is optional.
-    """
-
-    columns: str
-
-    def compute(self) -> Awaitable[int]:
-        """Return the checksum of all rows."""
-
-    def close(self) -> None:
-        """Release the view."""
-
-
-@runtime_checkable
-class ComparedDatabase(Protocol):
-    """A built-in streaming manager whose database is compared in corruption checks."""
-
-    def open_checksum(self, is_periodic: bool = False, /) -> Awaitable[ChecksumView]:
-        """Fix a view of the state as of the last ``commit``. A periodic check's view must yield to transactions."""
 
 
 class ViewFailed(Exception):
