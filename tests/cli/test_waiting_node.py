@@ -17,6 +17,7 @@ from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.node.managers.databases import Databases
+from txvbcast.node.managers.manager_kinds import AdaptedManager
 from txvbcast.service.waiting_note import WaitingNote
 from txvbcast.store.restore import reject_used_directory
 from txvbcast.wire.status import WAITING_NAME
@@ -34,7 +35,7 @@ class WaitingNodeTests(DoctorCase):
         self.waiting_url = f"http://{self.config.listen.http}"
         self.config.data_dir.mkdir(parents=True, exist_ok=True)
         self.path = self.config.data_dir / WAITING_NAME
-        databases = Databases({"table": Table(Database())})
+        databases = Databases({"table": AdaptedManager(Table(Database()))})
         self.note = WaitingNote(self.config)
         self.addCleanup(self.note.remove)
         self.note.keep(databases)

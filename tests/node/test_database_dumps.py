@@ -11,12 +11,13 @@ from txvbcast.node.managers.database_dumps import DatabaseDumps
 from txvbcast.runtime.steps import finish
 
 NAMES = ("a", "b", "c")
+MANAGER = SimpleNamespace(has_streams=False)
 
 
 class CaptureTests(unittest.SynchronousTestCase):
     def test_exactly_the_databases_that_changed_since_their_advance_dump_are_dumped_again(self) -> None:
         for changes in product((0, 1), repeat=len(NAMES)):
-            calls, dumped = {name: SimpleNamespace(manager=None, changes=0) for name in NAMES}, []
+            calls, dumped = {name: SimpleNamespace(manager=MANAGER, changes=0) for name in NAMES}, []
 
             def call(name, method, calls=calls, dumped=dumped):
                 dumped.append(name)

@@ -229,7 +229,7 @@ class TwoManagersCase(RulesCase):
 
         class Node(NodeWithStore):
             def make_resource_managers(self, config):
-                managers = list(super().make_resource_managers(config)._managers.values())
+                managers = [each.original for each in super().make_resource_managers(config)._managers.values()]
                 if case.has_second:
                     managers.append(Table(case.second[self.node_id]))
                     managers[-1].name = "second"

@@ -5,10 +5,12 @@ from __future__ import annotations
 from tests.sql.support import SOLD, Seats, SqlCase, for_dialects
 from txvbcast.cli.diagnostics.data_checks import of_incidents
 from txvbcast.node.managers.database_calls import DatabaseCalls
+from txvbcast.node.managers.manager_kinds import AdaptedManager
 
 
 def warnings_of(manager):
-    return [(each.state, each.detail) for each in of_incidents([DatabaseCalls(manager, lambda: None).to_json()])]
+    status = DatabaseCalls(AdaptedManager(manager), lambda: None).to_json()
+    return [(each.state, each.detail) for each in of_incidents([status])]
 
 
 @for_dialects(globals(), "sqlite")

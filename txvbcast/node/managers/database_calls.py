@@ -14,8 +14,9 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.errors import StoreError
-from txvbcast.interfaces import IDatabaseContext, IStreamingResourceManager, Refused, Tx
+from txvbcast.interfaces import IDatabaseContext, Refused, Tx
 from txvbcast.node.managers.database_views import DatabaseView
+from txvbcast.node.managers.manager_kinds import AdaptedManager
 from txvbcast.wire.status import SLOW_CALL_MS, DatabaseStatus
 
 log = Logger("txvbcast.node.database_calls")
@@ -63,7 +64,7 @@ class DatabaseCalls:
         new, because a restore may be about to replace it.
     """
 
-    def __init__(self, manager: Any, on_change: Callable[[], None]) -> None:
+    def __init__(self, manager: AdaptedManager, on_change: Callable[[], None]) -> None:
         self.manager = manager
         self.cluster_id, self.node_id = "", 0
         self.other_voters: Callable[[], Collection[int]] = tuple
@@ -135,7 +136,7 @@ class DatabaseCalls:
             "outage": self.outage or None,
             "pending_call": None if call is None else call.method,
             "pending_ms": 0 if call is None else round(1000 * call.pending_s),
-            "incidents": dict(getattr(self.manager, "database_incidents", ())),
+            "incidents": dict(self.manager.incidents),
         }
 
     # --- voting ---
@@ -211,7 +212,7 @@ class DatabaseCalls:
         if call.method in _RESTORING:
             self._close_views()
         self.changes += call.method == "commit" or call.method in _RESTORING
-        return getattr(self.manager, call.method)(*call.arguments)
+        return getattr(self.manager.original, call.method)(*call.arguments)
 
     def _close_views(self) -> None:
         while self._views:
@@ -231,15 +232,12 @@ class DatabaseCalls:
         self._on_change()
 
     def _on_succeeded(self, method: str, result: object) -> object:
-        if method in ("open_snapshot", "restore_stream") or (method == "start" and self._has_position):
-            self.initial_rows = str(getattr(self.manager, "initial_rows", None) or "")
+        has_resumed = method == "start" and self.manager.has_streams and self.manager.applied_seq
+        if has_resumed or method in ("open_snapshot", "restore_stream"):
+            self.initial_rows = str(self.manager.initial_rows or "")
         if method in _OPENING:
             self._views.append(result := DatabaseView(self.manager.name, result, self._views.remove))
         return result
-
-    @property
-    def _has_position(self) -> bool:
-        return IStreamingResourceManager.providedBy(self.manager) and bool(getattr(self.manager, "applied_seq", 0))
 
     def _deliver(self, call: _Call, result: object) -> None:
         call.result.callback(result)  # first, so that the abort of a late yes is queued before a commit can begin

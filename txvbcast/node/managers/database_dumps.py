@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from txvbcast.errors import reason_of
-from txvbcast.interfaces import ISnapshotReader, IStreamingResourceManager
+from txvbcast.interfaces import ISnapshotReader
 from txvbcast.node.formats.snapshot_format import FRAME_BYTES, Loaded, Rows, joined, pack_rows
 from txvbcast.node.managers.database_views import DatabaseView, ViewFailed
 from txvbcast.node.managers.databases import Databases
@@ -69,9 +69,7 @@ class DatabaseDumps:
     def __init__(self, databases: Databases) -> None:
         self._databases = databases
         self._calls = databases.calls
-        self.streaming = {
-            name for name, each in self._calls.items() if IStreamingResourceManager.providedBy(each.manager)
-        }
+        self.streaming = {name for name, each in self._calls.items() if each.manager.has_streams}
         self.blocking = [name for name in self._calls if name not in self.streaming]
         self.kept: set[str] = set()
         self.awaited: set[str] = set()
@@ -130,7 +128,7 @@ class DatabaseDumps:
         return name in self._saved_layouts and self._layout_of(name) in ("", self._saved_layouts[name])
 
     def _layout_of(self, name: str) -> str:
-        return str(getattr(self._calls[name].manager, "dump_layout", "")) if name in self.streaming else ""
+        return str(self._calls[name].manager.dump_layout) if name in self.streaming else ""
 
     @property
     def changed(self) -> list[str]:

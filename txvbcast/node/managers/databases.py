@@ -9,9 +9,9 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast import interfaces
 from txvbcast.errors import StoreError, reason_of
 from txvbcast.node.managers.database_calls import DatabaseCalls
+from txvbcast.node.managers.manager_kinds import AdaptedManager
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.steps import Steps
 
@@ -20,15 +20,6 @@ log = Logger("txvbcast.node.databases")
 #: A stopping node waits this long for the pending calls, and as long again for ``stop``.
 STOP_S: Final = 5.0
 
-#: The node calls the methods of these interfaces synchronously, so they would overtake a pending call.
-_INCOMPATIBLE: Final = (
-    interfaces.IBatchResourceManager,
-    interfaces.ISlicedResourceManager,
-    interfaces.IIncrementalResourceManager,
-    interfaces.ILevelManager,
-    interfaces.IRevisionedResourceManager,
-)
-
 
 class Databases:
     """The providers of :class:`~txvbcast.interfaces.IDatabaseResourceManager` among ``managers``.
@@ -36,24 +27,14 @@ class Databases:
     :ivar calls: the calls of each of them, by name.
     :ivar last_seqs: the latest entry with a transaction for each of them that this process has seen, or 0.
     :ivar listeners: called when a call has ended, or a database's availability has changed.
-    :raises TypeError: one of them also provides an incompatible interface.
     """
 
-    def __init__(self, managers: Mapping[str, Any]) -> None:
+    def __init__(self, managers: Mapping[str, AdaptedManager]) -> None:
         self.listeners: list[Callable[[], None]] = []
-        self.calls = {
-            name: DatabaseCalls(manager, self._on_change)
-            for name, manager in managers.items()
-            if interfaces.IDatabaseResourceManager.providedBy(manager)
-        }
+        self.calls = {rm: DatabaseCalls(each, self._on_change) for rm, each in managers.items() if each.has_database}
         self.last_seqs = dict.fromkeys(self.calls, 0)
         self._started: list[DatabaseCalls] = []
         self._awaited: Callable[[], object] | None = None
-        for name in self.calls:
-            for other in _INCOMPATIBLE:
-                if other.providedBy(managers[name]):
-                    both = f"IDatabaseResourceManager and {other.__name__}"
-                    raise TypeError(f"resource manager {name} cannot provide both {both}; remove one of them")
 
     def _on_change(self) -> None:
         for listener in tuple(self.listeners):
@@ -135,7 +116,7 @@ class Databases:
         await self._wait(lambda: all(each.may_stop for each in started), clock)
         for each in started:
             each.cancel()
-        stopping = {each.manager.name: maybeDeferred(_stop, each.manager) for each in started}
+        stopping = {each.manager.name: maybeDeferred(_stop, each.manager.original) for each in started}
         for name, stopped in tuple(stopping.items()):
             stopped.addBoth(self._on_stopped, name, stopping)
         await self._wait(lambda: not stopping, clock)

@@ -2,31 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import partial
-from typing import Any, TypeVar, cast
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from typing import TypeVar, cast
 
 from twisted.logger import ILogObserver, Logger
 
-from txvbcast.interfaces import (
-    IBatchResourceManager,
-    ILevelManager,
-    IResourceManager,
-    IRevisionedResourceManager,
-    ISlicedResourceManager,
-    ISmallJumpResourceManager,
-    Run,
-    Tx,
-)
+from txvbcast.interfaces import IBatchResourceManager, IResourceManager, ISlicedResourceManager, Run, Tx
 from txvbcast.node.managers.databases import Databases
 from txvbcast.node.managers.manager_calls import Call, CallRecord, InternalCall, JumpCall, LevelCall
+from txvbcast.node.managers.manager_kinds import AdaptedManager
 from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.labels import INTERNAL_PREFIX, NOBODY
 from txvbcast.wire.messages import Label, Mode
 
 T = TypeVar("T")
 
-_Apply = Callable[[Run], list[bytes]]
 _ONLY_BYTES = {bytes}
 
 
@@ -43,7 +33,7 @@ class Applier:
 
     def __init__(
         self,
-        managers: Mapping[str, IResourceManager],
+        managers: Mapping[str, AdaptedManager],
         held_at_start: Mapping[str, int],
         databases: Databases,
         log_observer: ILogObserver | None = None,
@@ -55,10 +45,7 @@ class Applier:
         self._managers = managers
         self._held_at_start = held_at_start
         self._databases = databases
-        self._apply: dict[str, _Apply] = {name: _apply_function(each) for name, each in self._managers.items()}
-        self._sliced: dict[str, Any] = {
-            name: each for name, each in managers.items() if ISlicedResourceManager.providedBy(each)
-        }
+        self._sliced = {name: each.sliced for name, each in managers.items() if each.sliced is not None}
         self._invalid_logged: set[str] = set()  # managers whose invalid result has been logged
 
     def on_level(self, level: int, seq: int) -> None:
@@ -76,22 +63,20 @@ class Applier:
 
     def deliver(self, name: str, call: Call) -> None:
         """Pass a call to one manager, unless the call does not concern it or its own data already reflects it."""
-        manager: Any = self._managers[name]
+        manager = self._managers[name]
         if call.seq <= self._held_at_start[name]:
             return
         match call:
-            case LevelCall(seq, level) if ILevelManager.providedBy(manager):
+            case LevelCall(seq, level):
                 manager.on_level(level, seq)
-            case JumpCall(seq, unix_us, True) if ISmallJumpResourceManager.providedBy(manager):
-                manager.jump_revision_small(unix_us, seq)
-            case JumpCall(seq, min_revision) if IRevisionedResourceManager.providedBy(manager):
-                manager.jump_revision(min_revision, seq)
-            case InternalCall(seq, rm, epoch, payloads) if rm == name and name not in self._databases.calls:
+            case JumpCall(seq, min_revision, is_small):
+                manager.jump_revision(min_revision, seq, is_small)
+            case InternalCall(seq, rm, epoch, payloads) if rm == name and not manager.has_database:
                 label = Label(len(payloads), INTERNAL_PREFIX + name)
                 run = Run(label.rm, Mode.BROADCAST, "", seq, range(label.count), payloads, (label,), epoch)
                 finish(self.apply_run(run))
 
-    def defer_notifications(self, runs: Iterable[Run]) -> list[Any]:
+    def defer_notifications(self, runs: Iterable[Run]) -> list[ISlicedResourceManager]:
         """Make the sliced managers of ``runs`` wait for ``publish`` before they notify readers, and return them."""
         managers = self._sliced_of(runs)
         for manager in managers:
@@ -109,31 +94,33 @@ class Applier:
             manager.suspend(seq)
         return _isolated(steps, managers, seq)
 
-    def _sliced_of(self, runs: Iterable[Run]) -> list[Any]:
+    def _sliced_of(self, runs: Iterable[Run]) -> list[ISlicedResourceManager]:
         names = {run.rm.removeprefix(INTERNAL_PREFIX) for run in runs}
         return [manager for name, manager in self._sliced.items() if name in names]
 
     def apply_run(self, run: Run) -> Steps[Sequence[bytes]]:
         """Apply a batch of transactions to its resource manager, and return one result for each transaction."""
         name = run.rm.removeprefix(INTERNAL_PREFIX)
-        if name not in self._managers:
+        if (manager := self._managers.get(name)) is None:
             self._skip(name, run)
             return [b""] * len(run)
-        if name in self._databases.calls:
+        if manager.has_database:
             self._databases.last_seqs[name] = run.seq
         if run.seq <= self._held_at_start[name]:
             return [b""] * len(run)
         self.count += len(run.payloads)
-        if name in self._sliced:
+        if manager.sliced is not None:
             try:
-                results = yield from self._sliced[name].commit_in_slices(run)
+                results = yield from manager.sliced.commit_in_slices(run)
             except Exception as error:
                 _add_run_position(error, run)
                 raise
-        elif name in self._databases.calls:
+        elif manager.has_database:
             results = yield from self._apply_to_database(name, run)
+        elif manager.batch is not None:
+            results = _apply_batch(manager.batch, run)
         else:
-            results = self._apply[name](run)
+            results = [_apply_one(manager.original, tx) for tx in run]
         if len(results) != len(run.payloads):
             raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
         return results if _ONLY_BYTES.issuperset(map(type, results)) else self._as_bytes(run, results)
@@ -170,7 +157,7 @@ class Applier:
         return [bytes(result) if isinstance(result, (bytes, bytearray)) else b"" for result in results]
 
 
-def _isolated(steps: Steps[T], managers: Sequence[Any], seq: int) -> Steps[T]:
+def _isolated(steps: Steps[T], managers: Sequence[ISlicedResourceManager], seq: int) -> Steps[T]:
     while True:
         for manager in managers:
             manager.resume()
@@ -185,22 +172,15 @@ def _isolated(steps: Steps[T], managers: Sequence[Any], seq: int) -> Steps[T]:
         yield
 
 
-def _apply_function(manager: Any) -> _Apply:
-    """Return a function that applies a batch of transactions to ``manager``, adding the log position to any error."""
-    if IBatchResourceManager.providedBy(manager):
-        return partial(_apply_batch, manager)
-    return lambda run: [_apply_one(manager, tx) for tx in run]
-
-
-def _apply_batch(manager: Any, run: Run) -> list[bytes]:
+def _apply_batch(manager: IBatchResourceManager, run: Run) -> list[bytes]:
     try:
-        return cast(list[bytes], manager.commit_many(run))
+        return manager.commit_many(run)
     except BaseException as error:
         _add_run_position(error, run)
         raise
 
 
-def _apply_one(manager: Any, tx: Tx) -> bytes:
+def _apply_one(manager: IResourceManager, tx: Tx) -> bytes:
     try:
         result = manager.commit(tx)
         if isinstance(result, Awaitable):
@@ -209,7 +189,7 @@ def _apply_one(manager: Any, tx: Tx) -> bytes:
     except BaseException as error:
         _add_tx_position(error, tx)
         raise
-    return cast(bytes, result)
+    return result
 
 
 def _add_tx_position(error: BaseException, tx: Tx) -> None:

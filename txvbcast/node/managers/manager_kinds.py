@@ -1,11 +1,25 @@
-"""The protocols of built-in resource managers."""
+"""Adapt every kind of resource manager to one type, so that the node need not test for interfaces or attributes."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Final, Generic, Protocol, TypeVar, runtime_checkable
 
+from txvbcast import interfaces
 from txvbcast.runtime.steps import Steps
+from txvbcast.wire import arguments
+from txvbcast.wire.status import Incident
+
+T = TypeVar("T")
+
+#: The node calls the methods of these interfaces synchronously, so they would overtake a pending call.
+_INCOMPATIBLE: Final = (
+    interfaces.IBatchResourceManager,
+    interfaces.ISlicedResourceManager,
+    interfaces.IIncrementalResourceManager,
+    interfaces.ILevelManager,
+    interfaces.IRevisionedResourceManager,
+)
 
 
 @runtime_checkable
@@ -63,3 +77,91 @@ class ComparedDatabase(Protocol):
 
     def open_checksum(self, is_periodic: bool = False, /) -> Awaitable[ChecksumView]:
         """Fix a view of the state as of the last ``commit``. A periodic check's view must yield to transactions."""
+
+
+class _Optional(Generic[T]):
+    """A manager's optional attribute. It is read at each use, because it may appear or change at any time."""
+
+    def __init__(self, name: str, default: T) -> None:
+        self._name, self._default = name, default
+
+    def __get__(self, adapted: AdaptedManager, owner: type) -> T:
+        return getattr(adapted.original, self._name, self._default)
+
+
+class AdaptedManager:
+    """A resource manager of any kind.
+
+    Fields such as ``batch`` hold the manager itself if it has that interface, and otherwise None. Requests therefore
+    pass through no wrapper, and a method that is replaced on the manager takes effect.
+
+    :raises TypeError: it provides interfaces that exclude each other.
+    """
+
+    applied_seq = _Optional[object]("applied_seq", None)
+    initial_rows = _Optional[object]("initial_rows", None)
+    dump_layout = _Optional[object]("dump_layout", "")
+    incidents = _Optional[Mapping[Incident, int]]("database_incidents", {})
+    tables = _Optional[Mapping[str, interfaces.ITable]]("tables", {})
+    is_unused = _Optional("is_unused", False)
+    is_provisional = _Optional("is_provisional", False)
+
+    def __init__(self, manager: Any) -> None:
+        self.original: interfaces.IResourceManager = manager
+        self.name: str = manager.name
+        self.required_mode = arguments.required_mode(manager)
+        self.has_database: bool = interfaces.IDatabaseResourceManager.providedBy(manager)
+        self.has_streams: bool = interfaces.IStreamingResourceManager.providedBy(manager)
+        self.is_incremental: bool = interfaces.IIncrementalResourceManager.providedBy(manager)
+        self.batch: interfaces.IBatchResourceManager | None = self._as(interfaces.IBatchResourceManager)
+        self.sliced: interfaces.ISlicedResourceManager | None = self._as(interfaces.ISlicedResourceManager)
+        self.bounded: interfaces.IBoundedResourceManager | None = self._as(interfaces.IBoundedResourceManager)
+        self.validator = manager if isinstance(manager, Validator) else None
+        self.sized = manager if isinstance(manager, SizedManager) else None
+        for other in _INCOMPATIBLE:
+            if self.has_database and other.providedBy(manager):
+                both = f"IDatabaseResourceManager and {other.__name__}"
+                raise TypeError(f"resource manager {self.name} cannot provide both {both}; remove one of them")
+
+    def _as(self, interface: Any) -> Any:
+        return self.original if interface.providedBy(self.original) else None
+
+    @property
+    def staging(self) -> StagingManager | None:
+        """The manager, if it can prepare for restoring a snapshot."""
+        manager: object = self.original
+        return (
+            manager if self.is_incremental and is_scannable(manager) and isinstance(manager, StagingManager) else None
+        )
+
+    @property
+    def has_compared_database(self) -> bool:
+        """Whether corruption checks include the manager's database."""
+        return self.has_streams and isinstance(self.original, ComparedDatabase)
+
+    def on_level(self, level: int, seq: int) -> None:
+        """Report a new feature level, if the manager depends on levels."""
+        if (manager := self._as(interfaces.ILevelManager)) is not None:
+            manager.on_level(level, seq)
+
+    def jump_revision(self, min_revision: int, seq: int, is_small: bool) -> None:
+        """Advance the manager's revision, if it has one."""
+        if is_small and (manager := self._as(interfaces.ISmallJumpResourceManager)) is not None:
+            manager.jump_revision_small(min_revision, seq)
+        elif (manager := self._as(interfaces.IRevisionedResourceManager)) is not None:
+            manager.jump_revision(min_revision, seq)
+
+
+def is_scannable(table: object) -> bool:
+    """Return whether an incremental manager or a table can list all its rows."""
+    return bool(interfaces.IScannableRows.providedBy(table))
+
+
+def reports_all_rows(table: object) -> bool:
+    """Return whether the next ``changed_rows`` of an incremental manager or a table returns every row."""
+    return bool(getattr(table, "all_rows_changed", False))
+
+
+def is_checksummed(table: object) -> bool:
+    """Return whether corruption checks include a table."""
+    return bool(getattr(table, "is_compared", True))

@@ -15,13 +15,9 @@ from twisted.python.failure import Failure
 from twisted.python.reflect import safe_str
 
 from txvbcast.errors import reason_of
-from txvbcast.interfaces import (
-    IBatchResourceManager,
-    PrepareAnswer,
-    Refused,
-    Run,
-    Tx,
-)
+from txvbcast.interfaces import PrepareAnswer, Refused, Run, Tx
+from txvbcast.node.managers.databases import Databases
+from txvbcast.node.managers.manager_kinds import AdaptedManager
 from txvbcast.wire.labels import NOBODY
 from txvbcast.wire.messages import Flight, FlightId, Refusal
 
@@ -62,12 +58,12 @@ class VoteCollector:
     :ivar ballots: the flights that were put to the vote and are not decided yet.
     """
 
-    def __init__(self, managers: Mapping[str, Any], log_observer: ILogObserver | None = None) -> None:
+    def __init__(
+        self, managers: Mapping[str, AdaptedManager], databases: Databases, log_observer: ILogObserver | None
+    ) -> None:
         self._log = Logger("txvbcast.node.manager_votes", observer=log_observer)
-        self._managers = managers
-        self._batchwise: dict[str, Any] = {
-            name: each for name, each in self._managers.items() if IBatchResourceManager.providedBy(each)
-        }
+        self._managers: dict[str, Any] = {name: each.original for name, each in managers.items()} | databases.calls
+        self._batchwise = {name: each.batch for name, each in managers.items() if each.batch is not None}
         self.ballots: dict[FlightId, Ballot] = {}
         # Released ballots with unanswered votes. Each lives only as long as a manager can still answer.
         self._released: WeakValueDictionary[FlightId, Ballot] = WeakValueDictionary()

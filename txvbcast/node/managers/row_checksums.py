@@ -16,7 +16,8 @@ import attrs
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.interfaces import IScannableRows, Row
+from txvbcast.interfaces import Row
+from txvbcast.node.managers.manager_kinds import is_scannable, reports_all_rows
 from txvbcast.wire.messages import SnapshotChecksum
 
 #: One step hashes about this many bytes. Each row counts ``ROW_BYTES`` in addition to its size.
@@ -142,7 +143,7 @@ class TrackedTable:
     @property
     def all_rows_changed(self) -> bool:
         """Whether :meth:`changed_rows` would return every row."""
-        return self._unsaved_is_whole or bool(getattr(self._table, "all_rows_changed", False))
+        return self._unsaved_is_whole or reports_all_rows(self._table)
 
     def changed_rows(self) -> Iterator[Item]:
         """Return the rows that changed since the last snapshot."""
@@ -164,7 +165,7 @@ class TrackedTable:
             self._lazy.detach()  # a table may assume that its last iterator is exhausted before the next call
         while len(self._batches) >= BATCHES_MAX:
             deque(self._finish(self._batches[0][0]), maxlen=0)
-        whole = bool(getattr(self._table, "all_rows_changed", False))
+        whole = reports_all_rows(self._table)
         rows = self._table.changed_rows()
         batch = _Batch(whole, self._unsaved, iter(drained(rows)))
         self._lazy = None if isinstance(rows, dict) else batch
@@ -205,7 +206,7 @@ class TrackedTable:
 
 def with_checksum(table: Any) -> Any:
     """Wrap a resource manager or table in :class:`TrackedTable` if it cannot list its rows for a checksum."""
-    return table if IScannableRows.providedBy(table) else TrackedTable(table)
+    return table if is_scannable(table) else TrackedTable(table)
 
 
 def checksum_steps(
