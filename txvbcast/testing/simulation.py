@@ -63,7 +63,7 @@ class ObservedManager(ResourceManagers):
     ) -> None:
         super().__init__([manager], log_observer=log_observer)
         # A test's log hardly ever grows by the size of a dump, so snapshot_every would have no effect.
-        self.dumps.is_too_soon = lambda log_bytes: False  # type: ignore[method-assign]
+        self.dumps.are_spaced = False
         self.manager = manager
         self.results: dict[int, Sequence[tuple[bytes, bytes]]] = {}
         self.is_restored = False

@@ -79,12 +79,13 @@ class DatabaseDumps:
         self.captured: dict[str, object] = {}
         self._captured_changes: dict[str, int] = {}
         self._saved_changes: dict[str, int] = {}  # as of this process's latest dump that is on disk
-        self._due_bytes: dict[str, int] = {}  # the log size from which a streamed dump may be repeated
+        self.due_bytes: dict[str, int] = {}  # the log size from which a streamed dump may be repeated
+        self.are_spaced = True  # whether regular snapshots wait for those sizes
         self._saved_layouts: dict[str, str] = {}  # of each dump in the latest snapshot
 
     def on_adopted(self, loaded: Loaded) -> None:
         """Record that a loaded or received snapshot has replaced the one with this process's dumps."""
-        self._saved_changes, self._due_bytes = {}, {}
+        self._saved_changes, self.due_bytes = {}, {}
         self._saved_layouts = {
             name: loaded.parts.get(name + LAYOUT_SUFFIX, {}).get("", ("",))[0]
             for name in self._calls
@@ -136,10 +137,6 @@ class DatabaseDumps:
         unsaved, saved = self.unsaved, self._saved_changes
         return [name for name, each in self._calls.items() if name in unsaved or each.changes != saved.get(name)]
 
-    def is_too_soon(self, log_bytes: int) -> bool:
-        """Return whether a database needs a dump, and the log has not yet grown by the size of its previous one."""
-        return any(log_bytes < self._due_bytes.get(name, 0) for name in self.changed)
-
     def capture_in_advance(self, names: Iterable[str]) -> Steps[None]:
         """Dump databases that do not stream. :meth:`capture` uses such a dump while it is current."""
         for name in names:
@@ -188,7 +185,7 @@ class DatabaseDumps:
         self._saved_changes |= self._captured_changes
         self._saved_layouts |= {name: getattr(each, "layout", "") for name, each in self.captured.items()}
         if not was_requested:
-            self._due_bytes |= {name: log_bytes + each.size for name, each in self._streams.items()}
+            self.due_bytes |= {name: log_bytes + each.size for name, each in self._streams.items()}
         self.discard()
 
     def discard(self) -> None:
@@ -203,12 +200,11 @@ class DatabaseDumps:
         return {name: each for name, each in self.captured.items() if isinstance(each, DumpStream)}
 
     def restore(self, name: str, loaded: Loaded, open_dump: OpenDump | None) -> Steps[None]:
-        """Restore a database from a snapshot, if that has a dump of it and its rows are not :attr:`kept`."""
+        """Restore a database from its dump in a snapshot."""
         seq = loaded.prefix.seq
         if name not in self.streaming:
-            if name not in self.kept and (rows := loaded.parts.get(name)):
-                yield from self._databases.call_when_settled(name, "restore", joined(rows), seq)
-        elif has_dump(loaded, name):
+            yield from self._databases.call_when_settled(name, "restore", joined(loaded.parts[name]), seq)
+        else:
             assert open_dump is not None
             yield from self._databases.call_when_settled(name, "restore_stream", open_dump(loaded, name), seq)
 

@@ -1,4 +1,4 @@
-"""Decide when a database is dumped, and when a start reloads it.
+"""Decide when a database is dumped, and when it is reloaded.
 
 A dump without streams stops its node, so only the first of these occasions is free to take one.
 
@@ -9,6 +9,7 @@ regular snapshot      dumped if changed            dumped if changed
 first snapshot        dumped, until that succeeds  dumped before the ports open; not again after a failure
 backup or new member  dumped                       never dumped; if it needs a dump, the last snapshot serves
 start                 reloaded if behind           reloaded if behind, but not before its first transaction
+received snapshot     reloaded if behind           reloaded if behind
 ===================== ============================ ==========================================================
 
 The first snapshot and a requested one are *extra* snapshots. None is taken while it could end the chance to add a
@@ -28,6 +29,7 @@ from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.database_dumps import DatabaseDumps, has_dump
 from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.snapshots.dump_attempts import DumpAttempts
 from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry
@@ -40,12 +42,17 @@ class DumpRules:
     """The rules for the databases of one node.
 
     :ivar log_begin: returns the seq after which the stored log begins.
+    :ivar is_dropping_old_dumps: returns whether the merges after a requested dump are in progress.
+    :ivar awaits_retry: returns whether the pause after a failed snapshot is in progress.
     """
 
     managers: ResourceManagers
     dumps: DatabaseDumps
     storage: SnapshotStorage
     log_begin: Callable[[], int]
+    is_dropping_old_dumps: Callable[[], bool]
+    awaits_retry: Callable[[], bool]
+    attempts: DumpAttempts = attrs.Factory(DumpAttempts)
 
     # --- dumping ---
 
@@ -54,6 +61,11 @@ class DumpRules:
         """Whether the next snapshot must be a full one, which dumps every database."""
         is_corrupt = self.storage.latest.corruption is not None
         return (is_corrupt or self.managers.needs_full_snapshot) and not self.managers.unscannable
+
+    def is_too_soon(self, log_bytes: int) -> bool:
+        """Return whether a regular snapshot waits until the log has grown by the size of a changed database's dump."""
+        dumps = self.dumps
+        return dumps.are_spaced and any(log_bytes < dumps.due_bytes.get(name, 0) for name in dumps.changed)
 
     def to_dump_in_advance(self) -> list[str]:
         """Return the databases without streams that the first snapshot needs, to dump before the ports open."""
@@ -81,6 +93,16 @@ class DumpRules:
         is_awaited = self.dumps.lacks_stream or bool(self.dumps.awaited)
         return is_awaited and not self._forgotten() and self.dumps.failures.keys().isdisjoint(self._blocking_dumps())
 
+    @property
+    def is_requested(self) -> bool:
+        """Whether a backup or a new member waits for a dump that may begin now."""
+        return self.attempts.wanted > self.attempts.begun and not (self.is_dropping_old_dumps() or self.obstacle())
+
+    @property
+    def wants_extra(self) -> bool:
+        """Whether an extra snapshot should begin now."""
+        return self.is_requested or (self.wants_first_snapshot and not self.awaits_retry())
+
     def obstacle(self) -> str:
         """Return why a backup or a new member gets no dump now, or an empty string."""
         if names := self._forgotten():
@@ -105,6 +127,13 @@ class DumpRules:
         return InitialRows.SAVED if self.dumps.has_any else InitialRows.NONE
 
     # --- reloading ---
+
+    def to_reload(self, loaded: Loaded) -> list[str]:
+        """Return the databases that a stored or received snapshot replaces."""
+        dumps, held = self.dumps, self.managers.held_at_start
+        dumped = {name for name in dumps.streaming if has_dump(loaded, name)}
+        dumped |= {name for name in dumps.blocking if loaded.parts.get(name)} - dumps.kept
+        return [name for name in held if name in dumped and held[name] < loaded.prefix.seq]
 
     def plan_start(self, loaded: Loaded, stored_log: Iterable[Entry]) -> None:
         """Choose the databases that keep their rows at this start, and log why the others are reloaded."""

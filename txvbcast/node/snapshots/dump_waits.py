@@ -28,7 +28,7 @@ class DumpWait:
 
     def __init__(self, snapshotter: Snapshotter, clock: Clock, obstacle: Callable[[], str] = str) -> None:
         self._snapshotter = snapshotter
-        self._rules, self._attempts = snapshotter.rules, snapshotter.attempts
+        self._rules, self._attempts = snapshotter.rules, snapshotter.rules.attempts
         self._dumps = self._rules.dumps
         self._clock = clock
         self._obstacle = obstacle
@@ -55,7 +55,7 @@ class DumpWait:
         """Return whether the request should be served now. If not, ask for the dump."""
         attempts, snapshotter = self._attempts, self._snapshotter
         if self._dumps.streaming and attempts.saved >= self._attempt:
-            return attempts.saved > self._attempt or not snapshotter.is_dropping_old_dumps
+            return attempts.saved > self._attempt or not self._rules.is_dropping_old_dumps()
         if self._dumps.streaming and attempts.failed < self._attempt:
             if attempts.begun >= self._attempt:
                 return False

@@ -14,7 +14,7 @@ _REASONS: Final = {
         SeenFlights SortedKeys._blocks SortedKeys._existing SortedKeys._keys SortedKeys._unsorted Table.now
     """,
     "It is on disk, or describes the snapshot there.": """
-        DatabaseDumps._due_bytes DatabaseDumps._saved_changes DatabaseDumps._saved_layouts Delta
+        DatabaseDumps.due_bytes DatabaseDumps._saved_changes DatabaseDumps._saved_layouts Delta
         DeltaMerger._trimmed_for Disk EarlySnapshots._saved MemoryFiles._files MemoryStore._segment_next_seq RowSample
         SnapshotChecksums.own SnapshotStorage._checksums StoredSnapshot
     """,
