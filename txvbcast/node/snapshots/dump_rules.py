@@ -60,7 +60,7 @@ class DumpRules:
     def needs_all_rows(self) -> bool:
         """Whether the next snapshot must be a full one, which dumps every database."""
         is_corrupt = self.storage.latest.corruption is not None
-        return (is_corrupt or self.managers.needs_full_snapshot) and not self.managers.unscannable
+        return (is_corrupt or self.managers.snapshots.has_discarded) and not self.managers.snapshots.unscannable
 
     def is_too_soon(self, log_bytes: int) -> bool:
         """Return whether a regular snapshot waits until the log has grown by the size of a changed database's dump."""
@@ -113,7 +113,7 @@ class DumpRules:
 
     def _forgotten(self) -> list[str]:
         """Return the ignored managers that can still be added again, but perhaps not after another snapshot."""
-        latest, held = self.storage.latest, self.managers.ignored_data
+        latest, held = self.storage.latest, self.managers.snapshots.skipped
         if not latest.deltas:
             return []
         names = {name for name, seq in held.items() if seq >= latest.seq or self.needs_all_rows}
