@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
-from txvbcast.core.base.inputs import SnapshotRetained, SnapshotWanted
+from txvbcast.core.base.inputs import SnapshotterReady, SnapshotWanted
 from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.node.snapshots.free_space import InsufficientSpace
 from txvbcast.wire.kv import delete_payload, put_payload
@@ -85,7 +85,7 @@ class SpaceTests(SnapshotCase):
         self.put(5)
         refused = self.rewrite(size * 19 // 10, lambda: self.assertEqual(self.node.files, files))
         self.failureResultOf(refused, InsufficientSpace)
-        self.assertEqual(self.node.inputs[-1], SnapshotRetained(10))
+        self.assertEqual(self.node.inputs[-1], SnapshotterReady())
         self.successResultOf(self.rewrite(size * 21 // 10))
         self.assertEqual(self.node.restarted().kv.store.values, self.node.kv.store.values)
 

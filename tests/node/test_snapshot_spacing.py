@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from tests.node.test_database_cluster import DatabaseCase
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.core.base.inputs import SnapshotRetained
+from txvbcast.core.base.inputs import SnapshotterReady
 from txvbcast.core.replication.compaction import OVERDUE_TIMES
 from txvbcast.errors import CorruptStore
 from txvbcast.node.snapshots.snapshot_monitor import POLL_INTERVAL_S
@@ -62,7 +62,7 @@ class SpacingTests(SnapshotCase):
         self.assertFalse(self.take(2))
         for _ in range(5):
             self.node.snapshotter.retry_skipped()
-        self.assertEqual(self.node.inputs, [SnapshotRetained(0)])
+        self.assertEqual(self.node.inputs, [SnapshotterReady()])
 
 
 class RetryTests(DatabaseCase):

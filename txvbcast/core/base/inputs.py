@@ -192,8 +192,6 @@ class LogRead(msgspec.Struct, frozen=True):
 class SnapshotRetained(msgspec.Struct, frozen=True):
     """The snapshot at ``seq`` is durable on this node, and the next startup will load it.
 
-    The driver repeats this input to be asked again for a snapshot that is due. A ``seq`` of 0 means that it has none.
-
     :ivar state_sum: the snapshot's checksum, or None if it cannot be compared with those of other members.
     """
 
@@ -262,6 +260,10 @@ class ApplyProgressed(msgspec.Struct, frozen=True):
 
     applied: int | None
     waiting_bytes: int = 0
+
+
+class SnapshotterReady(msgspec.Struct, frozen=True):
+    """The node may have skipped a snapshot that is due, and asks the core to request it again."""
 
 
 class SnapshotWanted(msgspec.Struct, frozen=True):
@@ -521,6 +523,7 @@ Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
     SnapshotWanted, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt, InitialRowsChanged, NewDiskReady,
+    SnapshotterReady,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     JobReported, MemberChangesEnded, MemberChangesWithdrawn, ProxyEnded, LinkStalled, LinkRecovered,
     Arriving, Delivered, ApplyProgressed, ScanChanged,

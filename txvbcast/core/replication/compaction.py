@@ -113,8 +113,11 @@ class Compaction:
     def on_retained(self, seq: int) -> None:
         """Record that the snapshot at ``seq`` is durable."""
         self.journal.snapshot_seq = max(self.journal.snapshot_seq, seq)
+        self.take_due()
+
+    def take_due(self) -> None:
+        """Request a snapshot if one has become due since the latest durable one was taken."""
         marks = self.journal.marks
-        # Another snapshot became due while this one was written.
         if marks and marks[-1].seq > self.journal.snapshot_seq:
             self.context.out.append(TakeSnapshot(self.journal.prefix(), self._overdue_after))
 
