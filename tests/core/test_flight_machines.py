@@ -309,7 +309,7 @@ class DecidedTests(CoordinatorCase):
         self.assertEqual(self.led_to(), [ReplyUnknown(ALL_SLICES, "no answer in time")])
         self.machine.expired("no answer in time")
         self.assert_silent("decided")
-        self.machine.applied(12)
+        self.machine.dispatched(12)
         self.assertEqual(self.led_to(), [ForgetResults(self.flight.id)])
 
     def test_fencing_returns_only_transactions_without_a_result(self) -> None:
@@ -325,7 +325,7 @@ class DecidedTests(CoordinatorCase):
     def test_applying_reports_success_at_once_except_in_3pc(self) -> None:
         for mode in (BROADCAST, TWO_PHASE):
             self.decide(mode)
-            self.machine.applied(12)
+            self.machine.dispatched(12)
             self.assertEqual(self.led_to(), [ReplyCommitted(ALL_SLICES, (0, 2), self.flight.id, 12)])
             self.assert_phase("done")
             self.assertFalse(self.core.returned)
@@ -334,14 +334,14 @@ class DecidedTests(CoordinatorCase):
         self.propose(TWO_PHASE, frozenset({3}))
         self.vote(3, 0)
         self.led_to()
-        self.machine.applied(12)
+        self.machine.dispatched(12)
         self.assertEqual(self.led_to(), [ReplyCommitted((place(1), place(2)), (0, 1), self.flight.id, 12)])
 
     def test_rejection_inside_a_slice_splits_its_result(self) -> None:
         self.propose(TWO_PHASE, frozenset({3}), items=5)
         self.vote(3, 1)
         self.led_to()
-        self.machine.applied(12)
+        self.machine.dispatched(12)
         rest = (SubmissionSlice(101, 5, 1), SubmissionSlice(101, 7, 2), SubmissionSlice(102, 0, 1))
         self.assertEqual(self.led_to(), [ReplyCommitted(rest, (0, 1, 3), self.flight.id, 12)])
 
@@ -349,7 +349,7 @@ class DecidedTests(CoordinatorCase):
 class ThirdPhaseTests(CoordinatorCase):
     def setUp(self) -> None:
         self.decide(THREE_PHASE)
-        self.machine.applied_here(12)
+        self.machine.dispatched_here(12)
         self.assert_silent("applied")
         self.assertEqual(self.core.seq, 12)
 
@@ -382,7 +382,7 @@ def chart_of(name: str) -> dict[tuple[str, str], Decision]:
 
 votes = st.tuples(st.just("voted"), st.integers(1, 4), st.sets(st.integers(0, 3)))
 others = st.tuples(
-    st.sampled_from(["excused", "expired", "sent_again", "applied", "applied_here", "everywhere", "fenced"]),
+    st.sampled_from(["excused", "expired", "sent_again", "dispatched", "dispatched_here", "everywhere", "fenced"]),
     st.integers(1, 4),
     st.just(set[int]()),
 )
@@ -482,7 +482,7 @@ class ParticipantTests(unittest.TestCase):
     def test_applying_ends_the_flight_without_effects(self) -> None:
         for phase in ("held", "preparing", "voted"):
             self.reach(phase)
-            self.machine.applied()
+            self.machine.dispatched()
             self.assertEqual((effects(self.context), self.held.core.phase.value), ([], "over"))
             self.assertEqual(CoverageProbe.APPLIED_WHILE_PREPARING in self.context.reached, phase == "preparing")
 
@@ -504,7 +504,7 @@ class ParticipantTests(unittest.TestCase):
         self.assertEqual((effects(self.context), self.held.core.phase.value), ([], "over"))
 
     @examples()
-    @given(st.lists(st.sampled_from(["asked", "prepared", "applied", "released"]), max_size=8))
+    @given(st.lists(st.sampled_from(["asked", "prepared", "dispatched", "released"]), max_size=8))
     def test_flight_is_prepared_at_most_once_and_released_only_if_prepared(self, names: list[str]) -> None:
         self.setUp()
         for name in names:

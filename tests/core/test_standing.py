@@ -279,7 +279,7 @@ class OwnStandingTests(unittest.TestCase):
             self.reported(),
             [
                 ("returning", "catching_up", "fetching missed entries"),
-                ("catching_up", "normal", "applied all missed entries"),
+                ("catching_up", "normal", "fetched all missed entries"),
             ],
         )
 

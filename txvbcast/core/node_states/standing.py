@@ -491,7 +491,7 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
     @returning.upon(OwnInputs.marked_normal).to(normal)
     @catching_up.upon(OwnInputs.marked_normal).to(normal)
     def on_marked_normal(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter(OwnState.NORMAL, "applied all missed entries")
+        core.enter(OwnState.NORMAL, "fetched all missed entries")
 
     return builder.build()
 

@@ -477,9 +477,9 @@ class Coordinator:
             self.context.out.append(ForgetResults(flight.id))
             return flight.id.incarnation != self.context.incarnation
         if mine.core.flight.mode is Mode.THREE_PHASE:
-            mine.machine.applied_here(seq)
+            mine.machine.dispatched_here(seq)
         else:
-            mine.machine.applied(seq)
+            mine.machine.dispatched(seq)
         self._sweep()
         return True
 

@@ -52,11 +52,11 @@ class CoordinatorInputs(Protocol):
     def sent_again(self, to: int) -> None:
         """Resend the flight's proposal to node ``to``, which has reconnected or is the new master."""
 
-    def applied(self, seq: int) -> None:
-        """Report success to the clients, because this node has applied the flight."""
+    def dispatched(self, seq: int) -> None:
+        """Report success to the clients, once the resource managers have applied the flight."""
 
-    def applied_here(self, seq: int) -> None:
-        """Record that this node has applied a 3PC flight. Its clients wait until every normal member has stored it."""
+    def dispatched_here(self, seq: int) -> None:
+        """Record that a 3PC flight is dispatched. Its clients wait until every normal member has stored it."""
 
     def everywhere(self) -> None:
         """Report success for a 3PC flight, because every normal member has stored it."""
@@ -326,14 +326,14 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
             core.context.reach(CoverageProbe.DECIDED_FLIGHT_SENT_AGAIN)
             core.send_decision()
 
-    @decided.upon(CoordinatorInputs.applied).to(done)
-    def on_applied(inputs: CoordinatorInputs, core: CoordinatorCore, seq: int) -> None:
+    @decided.upon(CoordinatorInputs.dispatched).to(done)
+    def on_dispatched(inputs: CoordinatorInputs, core: CoordinatorCore, seq: int) -> None:
         core.enter(CoordinatorPhase.DONE)
         core.seq = seq
         core.reply_committed()
 
-    @decided.upon(CoordinatorInputs.applied_here).to(applied)
-    def on_applied_here(inputs: CoordinatorInputs, core: CoordinatorCore, seq: int) -> None:
+    @decided.upon(CoordinatorInputs.dispatched_here).to(applied)
+    def on_dispatched_here(inputs: CoordinatorInputs, core: CoordinatorCore, seq: int) -> None:
         core.enter(CoordinatorPhase.APPLIED)
         core.seq = seq
 
@@ -408,8 +408,8 @@ class ParticipantInputs(Protocol):
     def prepared(self, refused: tuple[Refusal, ...]) -> None:
         """Send the resource managers' vote to the coordinator."""
 
-    def applied(self) -> None:
-        """Finish the flight, because its log entry was applied. Any rejected transactions have been aborted."""
+    def dispatched(self) -> None:
+        """Finish the flight, because its log entry was dispatched. Applying it aborts any rejected transactions."""
 
     def released(self, reason: str) -> None:
         """Abort the prepared transactions, because the flight was withdrawn or can no longer take effect."""
@@ -473,10 +473,10 @@ def _participant_machine() -> TypeMachine[ParticipantInputs, ParticipantCore]:
     def on_asked_again(inputs: ParticipantInputs, core: ParticipantCore) -> None:
         core.context.send(core.flight.id.origin, Vote(core.flight.id, core.refused, core.attempts))
 
-    @held.upon(ParticipantInputs.applied).to(over)
-    @preparing.upon(ParticipantInputs.applied).to(over)
-    @voted.upon(ParticipantInputs.applied).to(over)
-    def on_applied(inputs: ParticipantInputs, core: ParticipantCore) -> None:
+    @held.upon(ParticipantInputs.dispatched).to(over)
+    @preparing.upon(ParticipantInputs.dispatched).to(over)
+    @voted.upon(ParticipantInputs.dispatched).to(over)
+    def on_dispatched(inputs: ParticipantInputs, core: ParticipantCore) -> None:
         if core.phase is ParticipantPhase.PREPARING:
             core.context.reach(CoverageProbe.APPLIED_WHILE_PREPARING)
         elif core.refused:

@@ -237,7 +237,7 @@ class Participant:
                 vetoed = (each.index for each in held.core.refused if not each.retry)
                 self.attempts.on_ended(held.core.flight, {*flight.indices, *vetoed})
             if held.machine is not None:
-                held.machine.applied()
+                held.machine.dispatched()
             self._drop(flight.id)
 
     def on_installed(self) -> None:

@@ -139,7 +139,7 @@ def _transition(state: str, name: str, to: str, outputs: Sequence[str]) -> Cell:
 # --- forbidden inputs --------------------------------------------------------------------
 
 _COORDINATOR_LATER = (
-    "voted", "excused", "expired", "sent_again", "applied", "applied_here", "everywhere", "fenced", "passed_over",
+    "voted", "excused", "expired", "sent_again", "dispatched", "dispatched_here", "everywhere", "fenced", "passed_over",
     "rolled_back",
 )  # fmt: skip
 
@@ -166,13 +166,13 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
     "CoordinatorMachine": (
         Never(
             ("voting",),
-            ("applied", "applied_here"),
+            ("dispatched", "dispatched_here"),
             "The master orders a 2pc or 3pc flight only after DECIDE, which is sent on the transition to `decided`. A "
             "broadcast flight starts in `decided`.",
         ),
         Never(
             ("applied",),
-            ("applied", "applied_here", "fenced"),
+            ("dispatched", "dispatched_here", "fenced"),
             "A flight is applied only once, and only flights that are not yet in the log can be fenced.",
         ),
         Never(
@@ -199,7 +199,7 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         ),
         Never(
             ("over",),
-            ("asked", "applied", "released"),
+            ("asked", "dispatched", "released"),
             "A finished flight is removed from the participant's list before the next input.",
         ),
     ),
