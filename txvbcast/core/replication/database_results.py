@@ -6,6 +6,7 @@ master compares them. Every node repeats the results in its heartbeats or replie
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Final, TypeVar
 
@@ -58,7 +59,7 @@ class DatabaseResults:
     context: ReplicaContext
     journal: Journal
     own: Mapping[str, SnapshotChecksum] = attrs.field(factory=dict)
-    rest_until_s: float | None = 0.0
+    rest_until_s: float | None = -math.inf
     results: dict[int, DatabaseResult] = attrs.field(factory=dict)
     sums: dict[int, dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
     scans: dict[int, int] = attrs.field(factory=dict)
