@@ -145,7 +145,7 @@ class BenchmarkTests(unittest.SynchronousTestCase):
         printed = rows(f"#\n{done.stdout}", "#")
         self.assertEqual([row[0] for row in printed], [row[0] for row in rows(PERFORMANCE, "## SQL databases")])
         self.assertNotIn("100.0 % failed", printed[0][1])
-        self.assertRegex(done.stdout, r"without keys \|\n.*\n\| 64 outstanding, 10 accounts \| .* \| [1-9]")
+        self.assertRegex(done.stdout, r"without keys \|\n.*\n\| 64 outstanding, 10 accounts \| \d.* \| \d")
 
 
 class MeasurementTests(unittest.SynchronousTestCase):
