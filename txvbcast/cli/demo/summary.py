@@ -44,7 +44,7 @@ def conclusion(results: Sequence[StepCost]) -> list[str]:
         for label, result in (("With an announcement,", announced), ("Without one,", silent))
     ]
     if silent.lock_kept:
-        lines.append("A lock can survive unannounced, because its TTL starts again once the others elect a master.")
+        lines.append("A lock can survive an unannounced freeze, because no lease expires without a master.")
     if not announced.lock_kept or announced.longest_gap_ms >= silent.longest_gap_ms:
         missed = "shorten the gap" if announced.lock_kept else "save the lock"
         lines.append(f"Announcing did not {missed} in this run. A busy machine can cause that. {load_text()}")
