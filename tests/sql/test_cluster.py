@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import attrs
 from twisted.internet.defer import DeferredList, gatherResults
 from twisted.internet.threads import deferToThread
 
@@ -83,6 +84,16 @@ class Cluster(ClusterCase):
         self.assertRegex(finding.detail, "different rows.* on nodes 1, 2; empty on node 3$")
         report = await self.nodes[0].driver.check_corruption(TIMEOUT_S)
         self.assertEqual((report["result"], report["not_compared"], self.halts), ("undecided", [], []))
+
+    async def test_periodic_check_reports_a_stray_row_on_every_node(self):
+        await self.form([self.seats() for _ in range(3)])
+        await self.send(1, b"a2 ann")
+        await deferToThread(self.databases[2].query, SOLD)
+        for node in self.nodes:
+            node.driver.reconfigure(attrs.evolve(node.driver.config, check_interval_s=0.1))
+        reason = "seats differs from the others on node 3"
+        await until(lambda: all(reason in str(node.status()["corruption_check"]) for node in self.nodes))
+        self.assertEqual(((await self.send(3, b"a3 bob")).result, self.halts), (b"ok:sold a3", []))
 
     async def test_lock_on_the_coordinators_database_vetoes_nothing(self):
         await self.form([self.seats() for _ in range(3)])
