@@ -40,6 +40,9 @@ _DEVICE: Final = "delay"
 _PACKET_BYTES: Final = 65535
 #: From linux/if_tun.h.
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+_TUNSETOFFLOAD, _IFF_VNET_HDR, _TUN_F_CSUM, _TUN_F_TSO4 = 0x400454D0, 0x4000, 0x01, 0x02
+#: The size of ``struct virtio_net_hdr``, which precedes each packet.
+_HEADER_BYTES: Final = 10
 _VBCAST: Final = (sys.executable, "-c", "from txvbcast.cli.main import main; raise SystemExit(main())")
 
 
@@ -96,7 +99,9 @@ def _require(option: str, program: str, package: str) -> None:
 def _divert_peer_traffic() -> int:
     """Route the packets of all peer ports to a new TUN device, and return its file descriptor."""
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-    fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", _DEVICE.encode(), _IFF_TUN | _IFF_NO_PI))
+    fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", _DEVICE.encode(), _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR))
+    # Segments pass in batches, as through a VM's network device. Otherwise the relay would limit a link's throughput.
+    fcntl.ioctl(device, _TUNSETOFFLOAD, _TUN_F_CSUM | _TUN_F_TSO4)
     for name in ("all", _DEVICE):  # let packets between loopback addresses leave and return through the device
         for setting, value in (("route_localnet", "1"), ("accept_local", "1"), ("rp_filter", "0")):
             Path("/proc/sys/net/ipv4/conf", name, setting).write_text(value)
@@ -125,7 +130,7 @@ def _relay(device: int, delay_s: float, until_exit: int) -> None:
         if until_exit in readable:
             return
         if readable:
-            waiting.append((time.monotonic() + delay_s, os.read(device, _PACKET_BYTES)))
+            waiting.append((time.monotonic() + delay_s, os.read(device, _HEADER_BYTES + _PACKET_BYTES)))
         while waiting and waiting[0][0] <= time.monotonic():
             os.write(device, waiting.popleft()[1])
 
