@@ -10,12 +10,13 @@ from tests.node.database import Database, Table
 from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
 from tests.node.test_database_snapshots import DumpCase, InitialRowsCase
 from txvbcast.core.base.membership_table import RESTORED
-from txvbcast.errors import NoQuorum
+from txvbcast.errors import CorruptStore, NoQuorum
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
 from txvbcast.node.snapshots import dump_waits
 from txvbcast.node.snapshots.free_space import FreeSpace
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.store.memory import MemoryStore
 from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Standing
 
 
@@ -213,6 +214,18 @@ class WithoutStreamsTests(RulesCase):
         self.settle()
         self.restart_empty(4)
         self.assertRegex(self.logged(), "reloading the database .*the log begins after seq")
+
+    def test_corrupt_entry_that_the_snapshot_covers_does_not_prevent_the_start(self):
+        intact = MemoryStore.entries
+
+        def entries(store, bytes_max, after=0):
+            if not after:
+                raise CorruptStore("entry 1 of the log is corrupt")
+            yield from intact(store, bytes_max, after)
+
+        self.patch(MemoryStore, "entries", entries)
+        self.restart_empty()
+        self.assertRegex(self.logged(), "reloading the database .*entry 1 of the log is corrupt")
 
     def test_restored_log_is_a_reason_to_reload(self):
         end = Entry(1, 1, members=MembersEntry((MemberRow(1, RESTORED, True, Standing.NORMAL, 0, 0, LEVEL),)))

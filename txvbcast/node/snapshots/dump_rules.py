@@ -26,6 +26,7 @@ from twisted.logger import Logger
 
 from txvbcast.core.base.inputs import InitialRows
 from txvbcast.core.base.membership_table import RESTORED
+from txvbcast.errors import StoreError, reason_of
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.database_dumps import DatabaseDumps, has_dump
 from txvbcast.node.managers.resource_managers import ResourceManagers
@@ -140,7 +141,10 @@ class DumpRules:
         seq, held = loaded.prefix.seq, self.managers.held_at_start
         dumped = [name for name in self.managers.databases.calls if has_dump(loaded, name)]
         blocking = set(dumped) - self.dumps.streaming
-        reasons = self._reasons_to_reload(blocking, stored_log) if blocking else {}
+        try:
+            reasons = self._reasons_to_reload(blocking, stored_log) if blocking else {}
+        except StoreError as error:  # the start itself needs only the entries after the snapshot
+            reasons = dict.fromkeys(blocking, f"the log cannot be read ({reason_of(error)})")
         self.dumps.kept = blocking - reasons.keys()
         for name in dumped:
             if name in self.dumps.kept:
