@@ -25,7 +25,8 @@ from txvbcast.wire.actions import (
     RunRequest,
     encode_command,
 )
-from txvbcast.wire.messages import OPERATIONS_LEVEL, Mode
+from txvbcast.wire.levels import ACTIONS_LEVEL
+from txvbcast.wire.messages import Mode
 from txvbcast.wire.status import ActionStatus
 
 #: A vote is aborted after this many times the action's timeout, plus the margin. That is enough for a host to check and
@@ -127,7 +128,7 @@ class ActionService:
         return former_alarms(self._driver, self.state.alarms[action]) if action in self.state.alarms else []
 
     async def _submit(self, command: ActionCommand, timeout_s: float) -> None:
-        if behind := self._driver.missing_level_reason(OPERATIONS_LEVEL):
+        if behind := self._driver.missing_level_reason(ACTIONS_LEVEL):
             raise Aborted(f"actions cannot run yet: {behind}")
         committed = await self._driver.submit(ACTIONS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
         if committed.result:

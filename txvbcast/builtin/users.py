@@ -22,7 +22,7 @@ from txvbcast.security.invitations import Changes, Invitation
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import FIRST_USERS, Token, User, Users
 from txvbcast.security.withdrawals import REVOKED_MAX
-from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL
+from txvbcast.wire.levels import AUTH_REVISION_LEVEL, USERS_LEVEL
 from txvbcast.wire.users import (
     ALL_MEMBERS,
     USERS_MANAGER,
@@ -145,7 +145,7 @@ class UsersManager:
             self._has_begun = True
             for name, user in FIRST_USERS.items():
                 self._put_user(name, user)
-        if level >= OPERATIONS_LEVEL and not self._users.revision:
+        if level >= AUTH_REVISION_LEVEL and not self._users.revision:
             self._advance_revision()
 
     def jump_revision(self, min_revision: int, seq: int) -> None:

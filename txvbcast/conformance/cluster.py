@@ -27,6 +27,7 @@ from txvbcast.conformance.ports import HOST, Ports, try_connect
 from txvbcast.conformance.setting import CLUSTER_NAME, HEARTBEAT_INTERVAL_S, Setting
 from txvbcast.conformance.target import Target
 from txvbcast.wire import messages as m
+from txvbcast.wire.levels import ADVERTISED_ADDRESSES_LEVEL, HASH_CHAIN_LEVEL, MEMBERS_LEVEL
 
 T = TypeVar("T")
 
@@ -264,11 +265,11 @@ class Cluster:
         for hello in hellos:
             row = m.MemberRow(hello.node_id, hello.disk_id, True, m.Standing.NORMAL, hello.incarnation, 0, hello.level)
             line = self.line(hello.node_id)
-            has_address = level >= m.MEMBERS_LEVEL
-            if level >= m.OPERATIONS_LEVEL:
+            has_address = level >= MEMBERS_LEVEL
+            if level >= ADVERTISED_ADDRESSES_LEVEL:
                 row = replace(row, advertised=m.Addresses(hello.peer or "", hello.client, hello.http, hello.etcd))
             rows.append(replace(row, name=line.name, peer=line.peer, role=m.Role.MEMBER) if has_address else row)
-        return m.MembersEntry(tuple(rows), founding=True, starts_chain=level >= m.INTEGRITY_LEVEL or UNSET)
+        return m.MembersEntry(tuple(rows), founding=True, starts_chain=level >= HASH_CHAIN_LEVEL or UNSET)
 
     def bootstrap(self) -> None:
         """Make the simulated member with the lowest ID the first master, and wait until the node is normal.

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import UNSET
 
 from txvbcast.wire import bodies
+from txvbcast.wire.levels import DISK_IDENTITY_LEVEL
 from txvbcast.wire.messages import (
     ChainPoint,
     Entry,
@@ -97,7 +98,7 @@ class Table:
         """The ``table_digest`` of a heartbeat."""
         rows = self.rows.values()
         form: list[object] = [(key, r.standing.value, r.voter, r.absence, r.since) for key, r in self.rows.items()]
-        if self.level > 1:
+        if self.level >= DISK_IDENTITY_LEVEL:
             form.append(tuple((row.disk_id, row.level) for row in rows))
         if self.names_members:
             form.append((self.removed, self.records, *((row.name, row.peer, row.role.value) for row in rows)))

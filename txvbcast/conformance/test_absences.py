@@ -31,8 +31,8 @@ from txvbcast.conformance.steps import (
 from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Value
 from txvbcast.wire.kv import put_payload
+from txvbcast.wire.levels import COHORT_LEVEL
 from txvbcast.wire.messages import (
-    FINALITY_LEVEL,
     AbsenceOver,
     AbsenceTraits,
     Confirmed,
@@ -324,7 +324,7 @@ class OtherMemberTests(ConformanceCase):
         absent.expect(Propose)
 
         announcement = absent.announce(_LONG_MS)
-        if master.log.table.level >= FINALITY_LEVEL:  # otherwise the announcement suffices
+        if master.log.table.level >= COHORT_LEVEL:  # otherwise the announcement suffices
             master.replicate(master.standing_entry(absent.id, Standing.INACTIVE, change_id=announcement.change_id))
         client.expect(client_messages.Committed, batch=outstanding.batch)
         client.put("key", b"value", Mode.TWO_PHASE)

@@ -24,18 +24,8 @@ from txvbcast.conformance.steps import (
     switch_off,
 )
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.messages import (
-    STREAMS_LEVEL,
-    Entries,
-    Entry,
-    Fetch,
-    FetchRefused,
-    Grant,
-    Order,
-    Start,
-    Stored,
-    WantStart,
-)
+from txvbcast.wire.levels import STREAMS_LEVEL
+from txvbcast.wire.messages import Entries, Entry, Fetch, FetchRefused, Grant, Order, Start, Stored, WantStart
 
 _VALUE_BYTES: Final = 20_000
 #: More entries of that size than fit in one response outside a stream.

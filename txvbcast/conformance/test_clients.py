@@ -17,7 +17,8 @@ from txvbcast.wire import client_messages as c
 from txvbcast.wire.client_messages import FailureKind, Value
 from txvbcast.wire.kv import decode_result, delete_payload, put_payload
 from txvbcast.wire.labels import SETTLEMENT
-from txvbcast.wire.messages import SETTLEMENTS_LEVEL, Decide, Label, Mode, Propose, Read, ReadAt
+from txvbcast.wire.levels import SETTLEMENTS_LEVEL
+from txvbcast.wire.messages import Decide, Label, Mode, Propose, Read, ReadAt
 
 _MISSING = Value(b"", 0)
 

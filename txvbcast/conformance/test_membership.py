@@ -24,6 +24,7 @@ from txvbcast.conformance.steps import (
 )
 from txvbcast.conformance.transcript import describe
 from txvbcast.wire import messages as m
+from txvbcast.wire.levels import HASH_CHAIN_LEVEL, MEMBERS_LEVEL, SAFE_EVICTION_LEVEL
 from txvbcast.wire.messages import ChangeMember, MemberChange, Role, Standing
 
 
@@ -136,7 +137,7 @@ class ReadmissionTests(ConformanceCase):
 class LevelTests(ConformanceCase):
     @checks("MEMB-10")
     def test_hello_and_heartbeat_give_the_committed_level(self) -> None:
-        cluster = self.start_master(level=m.FINALITY_LEVEL)
+        cluster = self.start_master(level=SAFE_EVICTION_LEVEL)
         if cluster.hello.cluster_level is UNSET:
             return  # the field is optional
         self.assertEqual(cluster.hello.cluster_level, 0)
@@ -145,13 +146,17 @@ class LevelTests(ConformanceCase):
         member.disconnect()
         link_with(member)
 
-        self.assertEqual(cluster.hello.cluster_level, m.FINALITY_LEVEL)
+        self.assertEqual(cluster.hello.cluster_level, SAFE_EVICTION_LEVEL)
         member.clear()
-        self.assertEqual(member.expect(m.Heartbeat).level, m.FINALITY_LEVEL)
+        self.assertEqual(member.expect(m.Heartbeat).level, SAFE_EVICTION_LEVEL)
 
     @checks("MEMB-11")
     def test_node_without_a_log_keeps_since_if_the_reported_level_has_it(self) -> None:
-        for level, is_in_hello in (m.FINALITY_LEVEL, True), (m.FINALITY_LEVEL, False), (m.FINALITY_LEVEL - 1, True):
+        for level, is_in_hello in (
+            (SAFE_EVICTION_LEVEL, True),
+            (SAFE_EVICTION_LEVEL, False),
+            (SAFE_EVICTION_LEVEL - 1, True),
+        ):
             cluster = self.start_follower(level=level)
             if cluster.hello.cluster_level is UNSET:
                 return  # the requirement concerns only nodes that send the field
@@ -169,12 +174,12 @@ class LevelTests(ConformanceCase):
                 master.send(master.heartbeat(urgent=True, level=level))
 
             (label,) = master.expect(m.Forward).labels
-            self.assertEqual(label.since, 1 if level >= m.FINALITY_LEVEL else UNSET)
+            self.assertEqual(label.since, 1 if level >= SAFE_EVICTION_LEVEL else UNSET)
 
     @checks("MEMB-4", "MEMB-8")
     def test_feature_level_rises_only_as_far_as_every_member_supports(self) -> None:
-        if self.level < m.MEMBERS_LEVEL:
-            raise SkipTest(f"the case raises the feature level to {m.MEMBERS_LEVEL} or higher")
+        if self.level < MEMBERS_LEVEL:
+            raise SkipTest(f"the case raises the feature level to {MEMBERS_LEVEL} or higher")
         cluster = self.start_master(level=2)
         first, second = cluster.followers
 
@@ -190,7 +195,7 @@ class LevelTests(ConformanceCase):
         self.assertEqual(first.log.table.level, min(self.level, m.LEVEL))
         lines = [m.MemberLine(node_id, row.name, row.peer) for node_id, row in first.log.table.rows.items()]
         self.assertEqual(lines, list(map(cluster.line, (1, 2, 3))))
-        self.assertEqual(bool(first.log.hash_at(order.seq)), self.level >= m.INTEGRITY_LEVEL)
+        self.assertEqual(bool(first.log.hash_at(order.seq)), self.level >= HASH_CHAIN_LEVEL)
 
 
 class ChangeTests(ConformanceCase):

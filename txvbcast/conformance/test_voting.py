@@ -10,8 +10,8 @@ from txvbcast.conformance.steps import begin_absence, relink, switch_off
 from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Failed, FailureKind, Value
 from txvbcast.wire.kv import put_payload
+from txvbcast.wire.levels import COHORT_LEVEL
 from txvbcast.wire.messages import (
-    FINALITY_LEVEL,
     AskAttempts,
     AskFlight,
     Attempts,
@@ -72,7 +72,7 @@ class ParticipantTests(ConformanceCase):
         coordinator.expect_none(Vote)
 
         cluster.adapter.end()
-        if master.log.table.level >= FINALITY_LEVEL:  # its return fences the flight
+        if master.log.table.level >= COHORT_LEVEL:  # its return fences the flight
             cluster.wait_normal()
             coordinator.expect_none(Vote)
             undecided = coordinator.propose(mode=Mode.TWO_PHASE)

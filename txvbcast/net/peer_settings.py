@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from txvbcast.config.shared import NAMED_SECTIONS
-from txvbcast.wire.messages import SAFEGUARDS_LEVEL, PeerSettings, Setting
+from txvbcast.wire.levels import PEER_SETTINGS_LEVEL
+from txvbcast.wire.messages import PeerSettings, Setting
 from txvbcast.wire.status import SettingDifference, SettingsStatus, SettingValue
 
 
@@ -81,7 +82,7 @@ class SettingsExchange:
             self._send_settings(peer)
 
     def _send_settings(self, peer: int) -> None:
-        if self._own != PeerSettings(()) and self._levels[peer] >= SAFEGUARDS_LEVEL:
+        if self._own != PeerSettings(()) and self._levels[peer] >= PEER_SETTINGS_LEVEL:
             self._send(peer, self._own)
 
     def reported(self, peer: int, message: PeerSettings) -> None:

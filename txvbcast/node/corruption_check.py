@@ -22,7 +22,8 @@ from txvbcast.node.managers.database_calls import DatabaseCalls
 from txvbcast.node.managers.row_checksums import with_databases
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import CHECK_DATABASES, CHECK_MARKER, SCAN_DATABASES
-from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, SnapshotChecksum
+from txvbcast.wire.levels import CORRUPTION_CHECK_LEVEL
+from txvbcast.wire.messages import Mode, SnapshotChecksum
 from txvbcast.wire.status import CorruptionCheckStatus
 
 log = Logger()
@@ -112,7 +113,7 @@ class CorruptionCheck:
     def _obstacle(self) -> str:
         if self._host.config.witness:
             return "this node is a witness and holds no data; use another node"
-        return self._host.missing_level_reason(INTEGRITY_LEVEL)
+        return self._host.missing_level_reason(CORRUPTION_CHECK_LEVEL)
 
     def _submit(self, payload: bytes, timeout_s: float) -> Deferred[Committed]:
         return self._host.submit(CHECK_MARKER, payload, Mode.BROADCAST, timeout_s)

@@ -30,8 +30,9 @@ from txvbcast.security.identity import NodeIdentity
 from txvbcast.security.invitations import INVITATIONS_MAX, Invitation
 from txvbcast.security.join_token import SECRET_BYTES
 from txvbcast.security.signing_requests import key_digest, key_id
+from txvbcast.wire.levels import CONCURRENT_JOINS_LEVEL, INVITATIONS_LEVEL
 from txvbcast.wire.limits import NODE_ID_MAX
-from txvbcast.wire.messages import OPERATIONS_LEVEL, SAFEGUARDS_LEVEL, ChangeMember, MemberChange, Role, Standing
+from txvbcast.wire.messages import ChangeMember, MemberChange, Role, Standing
 from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand, RevokeInvitation
 
 log = Logger()
@@ -166,7 +167,7 @@ class Enrolment:
         return "joining" if invitation.key else "open"
 
     async def _execute(self, command: InvitationCommand) -> None:
-        if behind := self._node.missing_level_reason(OPERATIONS_LEVEL):
+        if behind := self._node.missing_level_reason(INVITATIONS_LEVEL):
             raise NotChanged(f"invitations are not available yet: {behind}")
         await self._admin.execute(command)
 
@@ -260,7 +261,7 @@ class Enrolment:
 
     async def _add_member(self, invitation: Invitation, peer: Address) -> None:
         node_id = invitation.node_id
-        concurrent = UNSET if self._node.missing_level_reason(SAFEGUARDS_LEVEL) else True
+        concurrent = UNSET if self._node.missing_level_reason(CONCURRENT_JOINS_LEVEL) else True
         change = ChangeMember(MemberChange.ADD, node_id, f"node{node_id}", str(peer), invitation.role, concurrent)
         if node_id in self._node.view.member_ids:
             change = ChangeMember(MemberChange.SET_ADDRESS, node_id, peer=str(peer))

@@ -18,10 +18,9 @@ import attrs
 from txvbcast.core.base.effects import ConfirmDelivery
 from txvbcast.core.base.inputs import Arriving, Delivered, Input, LinkRecovered, LinkStalled
 from txvbcast.core.view import ReplicaView
+from txvbcast.wire.levels import PROBE_LEVEL
 from txvbcast.wire.messages import Standing
 
-#: The lowest feature level at which every node responds to a link probe.
-PROBE_LEVEL: Final = 2
 #: The links are polled this often per heartbeat timeout, and a quiet one is probed at every second poll.
 POLLS_PER_TIMEOUT: Final = 4
 QUIET_POLLS: Final = 2

@@ -14,7 +14,8 @@ from txvbcast.errors import SubmissionError
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.signing_requests import key_id
 from txvbcast.security.users import Users
-from txvbcast.wire.messages import SAFEGUARDS_LEVEL, Mode
+from txvbcast.wire.levels import SESSION_KEYS_LEVEL
+from txvbcast.wire.messages import Mode
 from txvbcast.wire.users import USERS_MANAGER, encode_command
 
 log = Logger()
@@ -75,7 +76,7 @@ class SessionKeyPublisher:
                 sessions.replace_key(self._node.view.node_id, tls_key_id)
         if sessions.is_published or not self._node.view.master:
             return False
-        return not self._node.missing_level_reason(SAFEGUARDS_LEVEL)
+        return not self._node.missing_level_reason(SESSION_KEYS_LEVEL)
 
     def _check(self) -> None:
         if self._is_submitting or not self._is_due() or not self._node.view.is_normal:

@@ -17,7 +17,8 @@ from txvbcast.node.submissions import SubmissionHost, Submissions
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import SETTLEMENT
-from txvbcast.wire.messages import SETTLEMENTS_LEVEL, Mode
+from txvbcast.wire.levels import SETTLEMENTS_LEVEL
+from txvbcast.wire.messages import Mode
 from txvbcast.wire.problems import FailureCode
 
 

@@ -22,7 +22,7 @@ from txvbcast.security.sessions import Sessions
 from txvbcast.security.signed_sessions import SignedSessions
 from txvbcast.security.withdrawals import Withdrawals
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
-from txvbcast.wire.messages import SAFEGUARDS_LEVEL
+from txvbcast.wire.levels import SESSION_KEYS_LEVEL
 from txvbcast.wire.users import Permission
 
 log = Logger()
@@ -439,7 +439,7 @@ class Users:
     @property
     def signs_sessions(self) -> bool:
         """Whether every member can verify the tokens of :attr:`signed_sessions`, so that no others are accepted."""
-        return self.level() >= SAFEGUARDS_LEVEL
+        return self.level() >= SESSION_KEYS_LEVEL
 
     def begin_session(self, name: str) -> str:
         """Issue a session token to a user whose password was just verified."""

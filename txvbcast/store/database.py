@@ -30,7 +30,7 @@ from txvbcast.store import absence_history, segments
 from txvbcast.store.directory import REPAIR_HINT, OpenFiles
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.wire.codec import encode_entry
-from txvbcast.wire.messages import MEMBERS_LEVEL
+from txvbcast.wire.levels import MATCHING_FORMAT_LEVEL
 
 T = TypeVar("T")
 
@@ -383,7 +383,7 @@ def write_log(connection: apsw.Connection, write: Persist) -> int:
 
 def needed_format(write: Persist) -> int:
     """Return the lowest database format that can hold ``write``."""
-    if write.level >= MEMBERS_LEVEL:  # from here on, each feature level has the format with the same number
+    if write.level >= MATCHING_FORMAT_LEVEL:
         return min(write.level, FORMAT)
     if write.begin is not None:
         return FORMAT_WITH_STATES

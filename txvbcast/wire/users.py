@@ -145,7 +145,7 @@ class RemoveRole(_Message, frozen=True, tag="role-"):
 
 
 class AddInvitation(_Message, frozen=True, tag="invitation+"):
-    """Invites a host to join the cluster. Like the other invitation commands, it needs ``OPERATIONS_LEVEL``.
+    """Invites a host to join the cluster. Like the other invitation commands, it needs ``INVITATIONS_LEVEL``.
 
     :ivar is_exact: whether the node must get ``node_id``. Otherwise that is the lowest id that it may get.
     :ivar digest: the SHA-256 of the token's secret.
@@ -174,7 +174,7 @@ class RevokeInvitation(_Message, frozen=True, tag="invitation-"):
 
 
 class RevokeKey(_Message, frozen=True, tag="key-"):
-    """Revokes every certificate for a public key. Like the two session commands, it needs ``SAFEGUARDS_LEVEL``."""
+    """Revokes every certificate for a public key. Like the two session commands, it needs ``REVOCATION_LEVEL``."""
 
     key_id: _KeyId
     note: Annotated[str, msgspec.Meta(max_length=NOTE_CHARS_MAX)] = ""
@@ -202,7 +202,7 @@ class EndSession(_Message, frozen=True, tag="session-"):
 class KeepEtcdAccess(_Message, frozen=True, tag="etcd-access"):
     """Records that the cluster has had etcd's access policy, and whether that required authentication.
 
-    Only a restore writes this command, into the log of a cluster that starts at ``REVERTS_LEVEL`` or higher.
+    Only a restore writes this command, into the log of a cluster that starts at feature level 13 or higher.
     """
 
     had_auth: bool

@@ -45,7 +45,7 @@ WRONG = (
         name="does_not_stand_in",
         case="test_inactive_master_coordinates_until_a_member_returns",
         module="txvbcast.core.elections.election",
-        old="return self.journal.latest_level >= SAFEGUARDS_LEVEL",
+        old="return self.journal.latest_level >= STAND_IN_LEVEL",
         new="return False",
     ),
     WrongNode(

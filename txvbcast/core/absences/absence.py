@@ -33,9 +33,9 @@ from txvbcast.core.terms.term_state import Departure
 from txvbcast.core.transactions.coordinator import Coordinator
 from txvbcast.core.transactions.participant import Participant
 from txvbcast.events import AbsenceOutcome
+from txvbcast.wire.levels import ABSENCE_TRAITS_LEVEL, OVERLAPPING_PROXIES_LEVEL
 from txvbcast.wire.messages import (
     NO_TRAITS,
-    PROGRESS_LEVEL,
     AbsenceOver,
     Confirmed,
     EndChanges,
@@ -146,7 +146,7 @@ class AbsenceProtocol:
         :returns: whether the announcement was adopted.
         """
         incarnation, number = key = (message.incarnation, message.change_id)
-        can_overlap = self.journal.latest_level >= PROGRESS_LEVEL
+        can_overlap = self.journal.latest_level >= OVERLAPPING_PROXIES_LEVEL
         is_missed = can_overlap and isinstance(message, Inactive) and self.changes.has_missed(number, message.source)
         if incarnation != self.context.incarnation or (number <= self.changes.last_number and not is_missed):
             self.context.reach(CoverageProbe.PROXY_TOO_LATE)
@@ -261,7 +261,9 @@ class AbsenceProtocol:
         if not self.own.core.announced:
             return
         table = self.journal.table
-        differs = table.level >= PROGRESS_LEVEL and (table[self.context.me].traits or NO_TRAITS) != self.changes.traits
+        differs = (
+            table.level >= ABSENCE_TRAITS_LEVEL and (table[self.context.me].traits or NO_TRAITS) != self.changes.traits
+        )
         if self.changes.unanswered or differs:
             self.context.send(master, self._announcement())
 

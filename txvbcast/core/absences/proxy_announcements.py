@@ -30,17 +30,8 @@ from txvbcast.core.node_states.standing import Peer
 from txvbcast.core.node_states.vm_changes import FROM_NOW_ON, Selector, estimate_of, is_ended_by
 from txvbcast.events import AbsenceOutcome
 from txvbcast.wire import released_text
-from txvbcast.wire.messages import (
-    PROGRESS_LEVEL,
-    SAFEGUARDS_LEVEL,
-    SELF,
-    AbsenceOver,
-    AbsenceTraits,
-    EndChanges,
-    Inactive,
-    Standing,
-    StandingEntry,
-)
+from txvbcast.wire.levels import END_CHANGES_LEVEL, OVERLAPPING_PROXIES_LEVEL
+from txvbcast.wire.messages import SELF, AbsenceOver, AbsenceTraits, EndChanges, Inactive, Standing, StandingEntry
 
 #: The ``revision`` of a proxy announcement. A member's own revisions start at 1, so they take precedence.
 REVISION = 0
@@ -118,7 +109,7 @@ class ProxyAnnouncements:
     @property
     def _can_overlap(self) -> bool:
         """Whether all members keep several announcements for one member apart."""
-        return self.journal.known_level >= PROGRESS_LEVEL
+        return self.journal.known_level >= OVERLAPPING_PROXIES_LEVEL
 
     def begin(self, event: MemberAbsent) -> None:
         """Announce to all members that another member is, or is about to be, away."""
@@ -259,7 +250,7 @@ class ProxyAnnouncements:
         member, core = event.member, self.peers[event.member].core
         if core.standing is not Standing.INACTIVE or 0 in core.absence:
             return
-        if self.journal.known_level >= SAFEGUARDS_LEVEL:  # only the member knows all of its sources
+        if self.journal.known_level >= END_CHANGES_LEVEL:  # only the member knows all of its sources
             request = EndChanges(*core.absence, event.source, event.outcome, owner=event.owner or UNSET)
             self._keep(member, request)
             self.context.send(member, request)
@@ -269,7 +260,7 @@ class ProxyAnnouncements:
 
     def withdraw(self, event: MemberChangesWithdrawn) -> None:
         """Ask the other nodes to drop what they hold for a member from one source. Only they know their queues."""
-        if self.journal.known_level >= SAFEGUARDS_LEVEL and event.member in self.peers:
+        if self.journal.known_level >= END_CHANGES_LEVEL and event.member in self.peers:
             incarnation, number = self.peers[event.member].core.absence
             key = max(incarnation, 1), number + 1
             self.context.send_others(EndChanges(*key, event.source, WITHDRAWN, event.member, event.owner or UNSET))

@@ -17,6 +17,7 @@ from txvbcast.core.base.effects import Effect, Notify, Send, SendDatagram, SetTi
 from txvbcast.core.base.inputs import Identity, StoredState
 from txvbcast.core.base.signals import MembersChanged, Signal
 from txvbcast.events import Event
+from txvbcast.wire.levels import DISK_IDENTITY_LEVEL
 from txvbcast.wire.messages import (
     NEW_DISK,
     Claim,
@@ -174,7 +175,9 @@ class ReplicaContext:
     def update_muted(self) -> None:
         """Recompute ``mute_to``: the peers that are sent no votes or acknowledgements because their version is old."""
         is_new = self.disk_id.startswith(NEW_DISK)
-        self.mute_to = {peer for peer, identity in self.links.items() if is_new and identity.level < 2}
+        self.mute_to = {
+            peer for peer, identity in self.links.items() if is_new and identity.level < DISK_IDENTITY_LEVEL
+        }
 
     def send(self, to: int, message: Message) -> None:
         """Send a message to a peer over its link, or to this node itself."""

@@ -17,11 +17,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from txvbcast.config import ProtocolConfig
+from txvbcast.wire.levels import ABSENCE_TRAITS_LEVEL, COHORT_LEVEL, DISK_IDENTITY_LEVEL, VOTE_RETURN_LEVEL
 from txvbcast.wire.messages import (
-    FINALITY_LEVEL,
     NEW_DISK,
-    PROGRESS_LEVEL,
-    REVERTS_LEVEL,
     AbsenceTraits,
     Addresses,
     MemberRow,
@@ -182,7 +180,7 @@ class MembershipTable:
     :ivar records: permanent notes on the log's history, such as its restoration from a backup.
     :ivar strangers: nodes that are no longer configured, but appear in entries from before the log listed the members.
     :ivar given_up: the IDs of the disks that an operator has declared permanently lost.
-    :ivar cohort_since: the seq of the last entry that changed the :attr:`cohort`, or 0 below ``FINALITY_LEVEL``.
+    :ivar cohort_since: the seq of the last entry that changed the :attr:`cohort`, or 0 below ``COHORT_LEVEL``.
     """
 
     members: tuple[Member, ...]
@@ -254,7 +252,7 @@ class MembershipTable:
         rows: list[tuple[object, ...]] = [
             (m.node_id, m.standing.value, m.voter, m.absence, m.since) for m in self.members
         ]
-        if self.level > 1:  # versions at feature level 1 do not know these fields
+        if self.level >= DISK_IDENTITY_LEVEL:  # versions at feature level 1 do not know these fields
             rows.append(tuple((m.disk_id, m.level) for m in self.members))
         if self.names_members:
             rows.append((self.removed, self.records, *((m.name, m.peer, m.role.value) for m in self.members)))
@@ -305,7 +303,7 @@ def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> Mem
     before = table.origin(entry.node_id)
     if before is None:
         return table
-    is_absent_voter = before.voter and entry.standing is Standing.INACTIVE and table.level >= REVERTS_LEVEL
+    is_absent_voter = before.voter and entry.standing is Standing.INACTIVE and table.level >= VOTE_RETURN_LEVEL
     after = attrs.evolve(
         before,
         standing=entry.standing,
@@ -352,9 +350,7 @@ def with_members(table: MembershipTable, seq: int, entry: MembersEntry) -> Membe
 def _with_cohort(before: MembershipTable, seq: int, after: MembershipTable) -> MembershipTable:
     """Record in ``after`` that entry ``seq`` has changed the cohort, if it has, or has begun the first one."""
     is_new = after.cohort != before.cohort or not before.cohort_since
-    return (
-        attrs.evolve(after, cohort_since=seq) if is_new and after.members and after.level >= FINALITY_LEVEL else after
-    )
+    return attrs.evolve(after, cohort_since=seq) if is_new and after.members and after.level >= COHORT_LEVEL else after
 
 
 def _with(members: tuple[Member, ...], changed: Member) -> tuple[Member, ...]:
@@ -427,7 +423,7 @@ def are_votes_kept(table: MembershipTable, config: ProtocolConfig, is_requested:
     """
     quorum = config.quorum
     shrinks = quorum.has_planned_floor or quorum.last_man_standing or config.inactivity.at_once > 1
-    if shrinks or table.is_pair or table.level < PROGRESS_LEVEL:
+    if shrinks or table.is_pair or table.level < ABSENCE_TRAITS_LEVEL:
         return False
     return is_requested or any(member.keeps_votes for member in table.members)
 

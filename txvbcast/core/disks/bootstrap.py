@@ -16,17 +16,8 @@ from txvbcast.core.disks.member_entries import (
     with_configured_address,
     with_current_addresses,
 )
-from txvbcast.wire.messages import (
-    INTEGRITY_LEVEL,
-    MEMBERS_LEVEL,
-    REVERTS_LEVEL,
-    SAFEGUARDS_LEVEL,
-    Entry,
-    MemberRow,
-    MembersEntry,
-    Role,
-    Standing,
-)
+from txvbcast.wire.levels import BOOTSTRAP_LEARNERS_LEVEL, HASH_CHAIN_LEVEL, MEMBERS_LEVEL, SMALL_JUMP_LEVEL
+from txvbcast.wire.messages import Entry, MemberRow, MembersEntry, Role, Standing
 
 
 def bootstrap_entry(disks: DiskRegistry, bootstrap_members: Mapping[int, Identity]) -> MembersEntry:
@@ -40,10 +31,10 @@ def bootstrap_entry(disks: DiskRegistry, bootstrap_members: Mapping[int, Identit
             _with_role(with_configured_address(disks, row), bootstrap_members.get(row.node_id)) for row in rows
         )
         rows = tuple(with_current_addresses(disks, row, level) for row in rows)
-    if level >= REVERTS_LEVEL and not disks.lost and not disks.journal.table.is_restored:
+    if level >= BOOTSTRAP_LEARNERS_LEVEL and not disks.lost and not disks.journal.table.is_restored:
         rows = tuple(_keeping_learner(disks, row) for row in rows)
     entry = MembersEntry(rows, founding=True, reason="all members are present")
-    if level < INTEGRITY_LEVEL:
+    if level < HASH_CHAIN_LEVEL:
         return entry
     absent = (member for member in disks.journal.table.members if member.node_id not in bootstrap_members)
     given_up = tuple(member.disk_id for member in absent if member.disk_id not in ("", NO_DISK, RESTORED))
@@ -55,7 +46,7 @@ def bootstrap_entry(disks: DiskRegistry, bootstrap_members: Mapping[int, Identit
     is_small = disks.small_jump
     if is_small is None:
         is_small = defaults_to_small_jump(disks.journal.table.level, disks.journal.open_standings)
-    is_small = is_small and level >= SAFEGUARDS_LEVEL
+    is_small = is_small and level >= SMALL_JUMP_LEVEL
     return msgspec.structs.replace(entry, min_revision=disks.context.unix_us, small_jump=is_small or UNSET)
 
 
@@ -90,4 +81,4 @@ def defaults_to_small_jump(level: int, last_entries: Iterable[Entry] = ()) -> bo
     for entry in last_entries:
         if entry.members and any(row.disk_id == RESTORED for row in entry.members.rows):
             return bool(entry.members.small_jump)
-    return level >= SAFEGUARDS_LEVEL
+    return level >= SMALL_JUMP_LEVEL

@@ -16,7 +16,8 @@ from txvbcast.core.base.inputs import Identity
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.errors import StateDiffers
-from txvbcast.wire.messages import REVERTS_LEVEL, ChainPoint, LogSummary
+from txvbcast.wire.levels import REVERT_DETECTION_LEVEL
+from txvbcast.wire.messages import ChainPoint, LogSummary
 
 _ADVICE = "keep this data directory, because it may hold writes that the cluster lacks"
 
@@ -52,7 +53,7 @@ class Divergence:
         journal = self.journal
         is_restored = journal.table.is_restored
         points = {self._point(journal.committed), self._point(journal.tail), journal.chain.origin}
-        if journal.table.level >= REVERTS_LEVEL:
+        if journal.table.level >= REVERT_DETECTION_LEVEL:
             points.update(self._point(seq) for seq in journal.epoch_ends if journal.chain.at(seq))
         return LogSummary(
             committed=journal.committed,

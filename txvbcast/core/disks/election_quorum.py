@@ -13,6 +13,7 @@ import attrs
 
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.base.membership_table import NO_DISK, RESTORED, disk_family, is_quorum, is_same_disk, needed
+from txvbcast.wire.levels import DISK_IDENTITY_LEVEL
 from txvbcast.wire.messages import NEW_DISK, DiskRow, Grant
 
 
@@ -113,7 +114,9 @@ class ElectionQuorum:
         if self.has_quorum(grantors) or self.bootstrap_members(grantors, members):
             return ""
         missing = sorted(members - grantors.keys())
-        old = [node_id for node_id in sorted(members & grantors.keys()) if grantors[node_id].level < 2]
+        old = [
+            node_id for node_id in sorted(members & grantors.keys()) if grantors[node_id].level < DISK_IDENTITY_LEVEL
+        ]
         if self.is_empty:
             if missing:
                 return f"all members must be online to bootstrap the cluster: {name_nodes(missing)} not connected yet"

@@ -12,17 +12,8 @@ from txvbcast.core.base.inputs import Identity
 from txvbcast.core.base.membership_table import NO_DISK, Member
 from txvbcast.core.disks.addresses import advertised_by, own_addresses, with_addresses
 from txvbcast.core.disks.disk_identity import DiskRegistry
-from txvbcast.wire.messages import (
-    INTEGRITY_LEVEL,
-    LEVEL,
-    MEMBERS_LEVEL,
-    OPERATIONS_LEVEL,
-    Addresses,
-    MemberRow,
-    MembersEntry,
-    Role,
-    Standing,
-)
+from txvbcast.wire.levels import ADVERTISED_ADDRESSES_LEVEL, DISK_IDENTITY_LEVEL, HASH_CHAIN_LEVEL, MEMBERS_LEVEL
+from txvbcast.wire.messages import LEVEL, Addresses, MemberRow, MembersEntry, Role, Standing
 
 
 def next_members_entry(disks: DiskRegistry) -> MembersEntry | None:
@@ -49,7 +40,7 @@ def _is_up_to_date(disks: DiskRegistry) -> bool:
 def admission_entry(disks: DiskRegistry, member: Member) -> MembersEntry | None:
     """Return the log entry that admits a member's new disk as a non-voter, or None if no admission is due now."""
     identity = disks.context.links.get(member.node_id)
-    if identity is None or disks.journal.table.level < 2 or disks.is_registered(member.node_id):
+    if identity is None or disks.journal.table.level < DISK_IDENTITY_LEVEL or disks.is_registered(member.node_id):
         return None
     if identity.disk_id in disks.untrusted or _is_admitting(disks):
         # The member will reconnect with a new disk ID, or must wait until the previously admitted one is a voter.
@@ -85,7 +76,7 @@ def changed_role(disks: DiskRegistry, member: Member) -> MembersEntry | None:
 def changed_addresses(disks: DiskRegistry) -> MembersEntry | None:
     """Return a log entry that records the members' changed addresses, or None if the log has the current ones."""
     table = disks.journal.table
-    if table.level < OPERATIONS_LEVEL:
+    if table.level < ADVERTISED_ADDRESSES_LEVEL:
         return None
     rows = tuple(
         with_current_addresses(disks, member.row(), table.level)
@@ -101,7 +92,7 @@ def changed_addresses(disks: DiskRegistry) -> MembersEntry | None:
 
 def with_current_addresses(disks: DiskRegistry, row: MemberRow, level: int) -> MemberRow:
     """Return ``row`` with the member's current addresses, if the entry's feature ``level`` allows for them."""
-    if level < OPERATIONS_LEVEL:
+    if level < ADVERTISED_ADDRESSES_LEVEL:
         return row
     return with_addresses(row, disks.journal.table[row.node_id], _advertised(disks, row.node_id))
 
@@ -142,7 +133,7 @@ def raised_level(disks: DiskRegistry) -> MembersEntry | None:
     if level >= MEMBERS_LEVEL:
         rows = tuple(with_current_addresses(disks, with_configured_address(disks, row), level) for row in rows)
     reason = f"all members support feature level {level}"
-    return MembersEntry(rows, reason=reason, starts_chain=level >= INTEGRITY_LEVEL or UNSET)
+    return MembersEntry(rows, reason=reason, starts_chain=level >= HASH_CHAIN_LEVEL or UNSET)
 
 
 def _disk_to_register(disks: DiskRegistry, member: Member) -> str:

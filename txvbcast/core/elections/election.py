@@ -32,8 +32,8 @@ from txvbcast.core.terms.mandate import Mandate
 from txvbcast.core.terms.mastership import Candidacy, Mastership
 from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.core.terms.term_state import HandoverPlan
+from txvbcast.wire.levels import STAND_IN_LEVEL
 from txvbcast.wire.messages import (
-    SAFEGUARDS_LEVEL,
     Claim,
     ClaimWhy,
     FetchRefused,
@@ -143,7 +143,7 @@ class Election:
     @property
     def allows_stand_in(self) -> bool:
         """Whether all members accept an inactive master while no normal voter can lead."""
-        return self.journal.latest_level >= SAFEGUARDS_LEVEL
+        return self.journal.latest_level >= STAND_IN_LEVEL
 
     def _must_be_replaced(self, master: int) -> bool:
         """Return whether the master is inactive, and may not stand in."""

@@ -22,7 +22,8 @@ from txvbcast.core.elections.reasons import Reason
 from txvbcast.core.node_states.liveness import Liveness
 from txvbcast.core.terms.master_term import MasterTerm
 from txvbcast.core.terms.pace import REMEMBERED_TIMEOUTS
-from txvbcast.wire.messages import SLOW_CPU, SLOW_DISK, SLOW_LINK, STARVATION_LEVEL, StandingEntry
+from txvbcast.wire.levels import STARVATION_LEVEL
+from txvbcast.wire.messages import SLOW_CPU, SLOW_DISK, SLOW_LINK, StandingEntry
 
 #: A member shares the lag of the master's resource managers unless its own exceeds this multiple of it by ``BEHIND_S``.
 #: Equal databases differ by less under the same load. The value is a rough choice.

@@ -11,7 +11,8 @@ from txvbcast.core.base.inputs import MasterMoveRequested, ReplaceRequested
 from txvbcast.core.base.states import MastershipRole
 from txvbcast.core.elections.election import Election
 from txvbcast.core.transactions.coordinator import Coordinator
-from txvbcast.wire.messages import SAFEGUARDS_LEVEL, HandoverWhy, MoveMaster, MoveRefused
+from txvbcast.wire.levels import SMALL_JUMP_LEVEL
+from txvbcast.wire.messages import HandoverWhy, MoveMaster, MoveRefused
 
 #: A request to move mastership times out after this many heartbeat timeouts, plus the extra time of a slow election.
 #: That allows about one each for the successor to get the log, for its claim, and for the start of its term.
@@ -124,9 +125,9 @@ class OperatorRequests:
             return "a node cannot give up its own disk: use another node that has the cluster's log"
         if not self.election.journal.tail:
             return "this node's own disk is new: use a node that has the cluster's log"
-        if small_jump and self.election.journal.table.level < SAFEGUARDS_LEVEL:
+        if small_jump and self.election.journal.table.level < SMALL_JUMP_LEVEL:
             return (
-                f"the small revision jump needs feature level {SAFEGUARDS_LEVEL}, which this cluster has not reached: "
+                f"the small revision jump needs feature level {SMALL_JUMP_LEVEL}, which this cluster has not reached: "
                 "use the large jump, or 'vbcast members force-quorum'"
             )
         return ""

@@ -29,16 +29,8 @@ from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.core.terms.roll_call import RollCall
 from txvbcast.core.terms.term_state import Departure
 from txvbcast.core.transactions.participant import Participant
-from txvbcast.wire.messages import (
-    PROGRESS_LEVEL,
-    AbsenceTraits,
-    Confirmed,
-    Resumed,
-    Role,
-    Standing,
-    StandingEntry,
-    Unsafe,
-)
+from txvbcast.wire.levels import ABSENCE_TRAITS_LEVEL, STAND_IN_ABSENCE_LEVEL
+from txvbcast.wire.messages import AbsenceTraits, Confirmed, Resumed, Role, Standing, StandingEntry, Unsafe
 
 
 @attrs.define(eq=False)
@@ -146,7 +138,9 @@ class MemberMonitor:
         traits = self._traits(member, term)
         # While the log lists a stand-in as normal, 3PC transactions wait for its disk.
         is_behind = self.journal.stored < min(term.pace.tail_before, self.journal.committed)
-        delays_3pc = is_behind and member.standing is Standing.NORMAL and self.journal.table.level >= PROGRESS_LEVEL
+        delays_3pc = (
+            is_behind and member.standing is Standing.NORMAL and self.journal.table.level >= STAND_IN_ABSENCE_LEVEL
+        )
         # Coordinators also wait for its vote, and it does not vote at all while the log lacks its incarnation.
         is_outdated = member.standing is Standing.NORMAL or member.incarnation < self.context.incarnation
         delays_vote = is_outdated and self.journal.table.cohort_since and self.participant.owes_vote
@@ -171,7 +165,7 @@ class MemberMonitor:
     def _traits(self, member: Member, term: MasterTerm) -> AbsenceTraits | UnsetType:
         """Return the traits to record for a member's absence. A copy counts as one only while the member responds."""
         node_id = member.node_id
-        if self.journal.table.level < PROGRESS_LEVEL:
+        if self.journal.table.level < ABSENCE_TRAITS_LEVEL:
             return UNSET
         if node_id == self.context.me:
             return self.changes.traits or UNSET

@@ -18,8 +18,8 @@ from txvbcast.core.base.membership_table import NO_DISK, Member, MembershipTable
 from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.core.elections.election import Election
 from txvbcast.core.terms.master_term import MasterTerm
+from txvbcast.wire.levels import MEMBERS_LEVEL
 from txvbcast.wire.messages import (
-    MEMBERS_LEVEL,
     ChangeMember,
     ChangeRefused,
     HandoverWhy,

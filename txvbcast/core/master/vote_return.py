@@ -13,7 +13,8 @@ from txvbcast.core.base.membership_table import Member, is_quorum, needed
 from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.core.terms.master_term import MasterTerm
 from txvbcast.core.terms.reads import QuorumChecks
-from txvbcast.wire.messages import REVERTS_LEVEL, MembersEntry, Role, Standing
+from txvbcast.wire.levels import VOTE_RETURN_LEVEL
+from txvbcast.wire.messages import MembersEntry, Role, Standing
 
 
 def next_vote_entry(
@@ -52,7 +53,7 @@ def _may_vote(member: Member, term: MasterTerm, disks: DiskRegistry) -> bool:
 
 def _has_caught_up_while_away(member: Member, term: MasterTerm) -> bool:
     """Return whether only its absence keeps a member from voting, as after a revert to an announced VM snapshot."""
-    if member.voter or member.role is Role.LEARNER or term.journal.table.level < REVERTS_LEVEL:
+    if member.voter or member.role is Role.LEARNER or term.journal.table.level < VOTE_RETURN_LEVEL:
         return False
     has_log = term.stored.get(member.node_id, -1) >= max(term.start_last, member.since)
     return member.standing is Standing.INACTIVE and has_log

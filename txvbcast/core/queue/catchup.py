@@ -46,7 +46,8 @@ from txvbcast.core.queue.streams import (
     position,
     stream_bytes,
 )
-from txvbcast.wire.messages import STREAMS_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
+from txvbcast.wire.levels import STREAMS_LEVEL
+from txvbcast.wire.messages import Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
 
 #: Limits on the payload bytes and entries in one Entries message outside a stream, and in one write of buffered ORDERs.
 #: They are small because a node cannot respond to clients while it handles a window.

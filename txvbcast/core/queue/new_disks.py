@@ -10,7 +10,8 @@ from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.inputs import InitialRows
 from txvbcast.core.base.journal import BOOTSTRAP_SEQ, INCARNATION_BITS, Journal
 from txvbcast.core.base.membership_table import Member, is_same_disk
-from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Fetch, FetchSnapshot
+from txvbcast.wire.levels import SNAPSHOTS_LEVEL
+from txvbcast.wire.messages import Fetch, FetchSnapshot
 
 
 def needs_snapshot(context: ReplicaContext, journal: Journal, peer: int, fetch: Fetch | FetchSnapshot) -> bool:

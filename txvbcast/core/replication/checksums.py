@@ -19,7 +19,8 @@ from txvbcast.core.replication.check_report import CheckReport, Verdict, data_me
 from txvbcast.core.replication.database_results import DatabaseResults
 from txvbcast.core.terms.term_state import MemberReports
 from txvbcast.errors import StateDiffers
-from txvbcast.wire.messages import MEMBERS_LEVEL, ChecksumGroup, Role, SnapshotChecksum, Standing
+from txvbcast.wire.levels import SNAPSHOT_CHECKSUMS_LEVEL
+from txvbcast.wire.messages import ChecksumGroup, Role, SnapshotChecksum, Standing
 
 #: Number of snapshot checksums retained, because other members may be slightly behind or ahead.
 REMEMBERED = 8
@@ -187,7 +188,7 @@ class SnapshotChecksums:
 
     @property
     def _may_send(self) -> bool:
-        return self.journal.table.level >= MEMBERS_LEVEL
+        return self.journal.table.level >= SNAPSHOT_CHECKSUMS_LEVEL
 
     def agreed(self, reports: MemberReports) -> SnapshotChecksum | UnsetType:
         """Return the majority's snapshot checksum, for the master to send in its heartbeat.

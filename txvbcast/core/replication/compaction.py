@@ -17,7 +17,8 @@ from txvbcast.core.queue.catchup import FetchServer
 from txvbcast.core.replication.follower import Follower
 from txvbcast.core.replication.witness_snapshot import WitnessSnapshots
 from txvbcast.core.terms.mastership import Mastership
-from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Standing
+from txvbcast.wire.levels import SNAPSHOTS_LEVEL
+from txvbcast.wire.messages import Standing
 
 #: Bytes that each entry counts towards the next snapshot, besides its payload. It approximates the replay cost.
 ENTRY_BYTES = 2048

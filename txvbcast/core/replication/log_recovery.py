@@ -17,7 +17,8 @@ from txvbcast.core.base.journal import Journal
 from txvbcast.core.base.membership_table import is_quorum
 from txvbcast.core.queue.catchup import FetchServer
 from txvbcast.core.replication.compaction import Compaction
-from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Standing
+from txvbcast.wire.levels import SNAPSHOTS_LEVEL
+from txvbcast.wire.messages import Standing
 
 
 @attrs.define(eq=False)

@@ -35,20 +35,8 @@ from txvbcast.core.transactions.pending_aborts import PendingAborts
 from txvbcast.core.transactions.queued_submission import QueuedSubmission
 from txvbcast.core.transactions.retries import Postponement
 from txvbcast.wire.labels import cut, labels_without
-from txvbcast.wire.messages import (
-    FINALITY_LEVEL,
-    PROGRESS_LEVEL,
-    REVERTS_LEVEL,
-    Attempts,
-    Flight,
-    FlightId,
-    ForwardRefused,
-    Label,
-    Mode,
-    Suspect,
-    Vote,
-    Withdraw,
-)
+from txvbcast.wire.levels import FLIGHT_NONCE_LEVEL, FORWARD_SESSIONS_LEVEL, SAFE_EVICTION_LEVEL
+from txvbcast.wire.messages import Attempts, Flight, FlightId, ForwardRefused, Label, Mode, Suspect, Vote, Withdraw
 
 #: The limit of the random part of a flight ID. A reverted node reuses flight numbers, and 32 random bits make it
 #: unlikely that it also repeats the ID, at a cost of a few bytes per message.
@@ -220,10 +208,10 @@ class Coordinator:
         level, links = self.journal.known_level, self.context.links
         if not level and links.get(master, links[to]).cluster_level is not UNSET:
             return  # the master will report the level as soon as anything can commit
-        is_numbered = level >= PROGRESS_LEVEL
+        is_numbered = level >= FORWARD_SESSIONS_LEVEL
         if is_numbered:
             self.forwarding.session.prepare(max(committed, self.journal.committed), self.pending_tickets())
-        since = max(committed, self.journal.committed) if level >= FINALITY_LEVEL else None
+        since = max(committed, self.journal.committed) if level >= SAFE_EVICTION_LEVEL else None
         while key := self._next_queue():
             self.forwarding.forward(to, self._next_id(), self._next_batch(key, is_numbered), since)
 
@@ -264,7 +252,7 @@ class Coordinator:
     def _next_id(self) -> FlightId:
         number = self.next_number
         self.next_number += 1
-        nonce = self.context.random() % NONCE_MAX if self.journal.known_level >= REVERTS_LEVEL else 0
+        nonce = self.context.random() % NONCE_MAX if self.journal.known_level >= FLIGHT_NONCE_LEVEL else 0
         return FlightId(self.context.me, self.context.incarnation, number, nonce)
 
     def _next_batch(self, key: tuple[Mode, float], is_numbered: bool = False) -> PendingFlight:

@@ -2,8 +2,8 @@
 
 That member proposes the transactions as its own, so they can commit even if this node is then paused. If the link is
 lost before the results arrive, or the member is paused, the transactions are resubmitted. The log deduplicates them by
-request ID or by :mod:`forward session <txvbcast.core.transactions.forward_session>`. Below ``PROGRESS_LEVEL`` there are
-no such sessions, so the outcome of a transaction without a request ID is then unknown.
+request ID or by :mod:`forward session <txvbcast.core.transactions.forward_session>`. Below ``FORWARD_SESSIONS_LEVEL``
+there are no such sessions, so the outcome of a transaction without a request ID is then unknown.
 """
 
 from __future__ import annotations
@@ -29,19 +29,8 @@ from txvbcast.core.transactions.forward_session import ForwardSession
 from txvbcast.core.transactions.slices import Unanswered
 from txvbcast.wire import released_text
 from txvbcast.wire.labels import cut, is_deduplicated, neighbours
-from txvbcast.wire.messages import (
-    SAFEGUARDS_LEVEL,
-    FlightId,
-    Forward,
-    ForwardCommitted,
-    ForwardFailed,
-    ForwardFailure,
-    Label,
-    Mode,
-)
-
-#: The lowest feature level at which a node accepts forwarded transactions.
-FORWARD_LEVEL = 2
+from txvbcast.wire.levels import FORWARD_LEVEL, STAND_IN_LEVEL
+from txvbcast.wire.messages import FlightId, Forward, ForwardCommitted, ForwardFailed, ForwardFailure, Label, Mode
 
 
 @attrs.define(eq=False)
@@ -92,7 +81,7 @@ class Forwarding:
         """
         taking = [peer for peer in self.context.links if self._takes(peer)]
         able = [peer for peer in taking if peer not in absent]
-        if master in able or (not able and master in taking and level >= SAFEGUARDS_LEVEL):
+        if master in able or (not able and master in taking and level >= STAND_IN_LEVEL):
             return master
         return min(able, default=0)
 
@@ -104,8 +93,8 @@ class Forwarding:
     def forward(self, to: int, flight_id: FlightId, batch: PendingFlight, since: int | None = None) -> None:
         """Forward a flight to member ``to``.
 
-        :param since: from ``FINALITY_LEVEL`` on, a committed seq. Labels with a request ID get it unless they have one,
-            so that a resubmission is safe even if the log forgets their session.
+        :param since: from ``SAFE_EVICTION_LEVEL`` on, a committed seq. Labels with a request ID get it unless they
+            have one, so that a resubmission is safe even if the log forgets their session.
         """
         if since is not None:
             batch.labels = tuple([_with_since(label, since) for label in batch.labels])

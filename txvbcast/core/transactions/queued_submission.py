@@ -9,7 +9,8 @@ from msgspec import UNSET
 
 from txvbcast.core.base.effects import SubmissionSlice
 from txvbcast.wire.labels import cut
-from txvbcast.wire.messages import FINALITY_LEVEL, OPERATIONS_LEVEL, Label
+from txvbcast.wire.levels import PRIVATE_RESULTS_LEVEL, SAFE_EVICTION_LEVEL
+from txvbcast.wire.messages import Label
 
 #: Encoded size of an item in a flight, excluding its payload.
 ITEM_OVERHEAD_BYTES = 16
@@ -54,9 +55,9 @@ class QueuedSubmission(msgspec.Struct, frozen=True):
 
         Forwarded labels keep theirs, because their node has checked the level, and may have learned of it first.
         """
-        if level >= FINALITY_LEVEL or not self.needs_level:
+        if level >= SAFE_EVICTION_LEVEL or not self.needs_level:
             return self
-        removed = dict.fromkeys(("since",) if level >= OPERATIONS_LEVEL else ("since", "user"), UNSET)
+        removed = dict.fromkeys(("since",) if level >= PRIVATE_RESULTS_LEVEL else ("since", "user"), UNSET)
         labels = tuple([msgspec.structs.replace(label, **removed) for label in self.labels])
         return QueuedSubmission.make(self.tx_slice, self.items, labels, self.deadline_s)
 

@@ -1,6 +1,6 @@
 """Choose the results that a full deduplication table drops, and record which sessions it has forgotten.
 
-Both decide what is applied from ``FINALITY_LEVEL`` on, so they depend only on what a snapshot holds.
+Both decide what is applied from ``SAFE_EVICTION_LEVEL`` on, so they depend only on what a snapshot holds.
 """
 
 from __future__ import annotations

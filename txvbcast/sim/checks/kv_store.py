@@ -25,7 +25,8 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.messages import FINALITY_LEVEL, Entry
+from txvbcast.wire.levels import SAFE_EVICTION_LEVEL
+from txvbcast.wire.messages import Entry
 
 
 @attrs.define
@@ -68,7 +69,7 @@ class KvCheck(Watcher):
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         for effect in effects if self._level is None else ():
-            if type(effect) is LevelReached and effect.level >= FINALITY_LEVEL:
+            if type(effect) is LevelReached and effect.level >= SAFE_EVICTION_LEVEL:
                 self._level = effect
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:

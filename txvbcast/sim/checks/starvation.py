@@ -12,7 +12,8 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
-from txvbcast.wire.messages import STARVATION_LEVEL, Handoff, HandoverWhy, Role, Standing
+from txvbcast.wire.levels import STARVATION_LEVEL
+from txvbcast.wire.messages import Handoff, HandoverWhy, Role, Standing
 
 #: The probation of a starved master's successor, which doubles with each further such handover, and its limit.
 PROBATION_S_FIRST, PROBATION_S_MAX = 15.0, 600.0

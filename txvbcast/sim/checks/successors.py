@@ -19,7 +19,8 @@ from txvbcast.sim.checks.starvation import PROBATION_S_FIRST
 from txvbcast.sim.machines.impairments import MachineFaults, Machines
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.messages import STARVATION_LEVEL, Claim, Handoff, HandoverWhy, Standing
+from txvbcast.wire.levels import STARVATION_LEVEL
+from txvbcast.wire.messages import Claim, Handoff, HandoverWhy, Standing
 
 #: A fault is reported after this long, and forgotten this long after its end.
 REPORTED_AFTER_S, FORGOTTEN_AFTER_S = 7.0, 13.0

@@ -30,7 +30,8 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.store.memory import Disk
-from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Mode
+from txvbcast.wire.levels import SNAPSHOTS_LEVEL
+from txvbcast.wire.messages import Mode
 
 #: The mean time between two transactions of the ledger's client, and between two faults of a database.
 WRITE_EVERY_S: Final = 0.2

@@ -1,0 +1,75 @@
+"""The manual's three tables of feature levels are generated from :mod:`txvbcast.wire.levels`."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.docs.pages import DOCS
+from txvbcast.wire import levels, messages
+from txvbcast.wire.levels import FEATURES, RELEASES
+
+COMMAND = "TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_levels"
+MARKER = f"<!-- Generated from wire/levels.py: {COMMAND} -->\n\n"
+LEVELS = range(1, messages.LEVEL + 1)
+
+
+def protocol_table() -> Iterator[str]:
+    yield "| level | adds on the wire |\n| --- | --- |"
+    for level in LEVELS:
+        added = "; ".join(each.wire for each in FEATURES if each.wire and each.level == level)
+        yield f"| {level} | {added or 'nothing'} |"
+
+
+def format_table() -> Iterator[str]:
+    yield "| format | change |\n| --- | --- |"
+    for level in LEVELS:
+        change = " ".join(each.store for each in FEATURES if each.store and each.level == level)
+        yield f"| {level} | {change or 'The layout is unchanged.'} |"
+
+
+def release_table() -> Iterator[str]:
+    yield "| release | level | available once all members have it |\n| --- | --- | --- |"
+    before = 0
+    for release, level in RELEASES.items():
+        added = ", ".join(each.user for each in FEATURES if each.user and before < each.level <= level)
+        yield f"| {release} | {level} | {added or 'nothing new'} |"
+        before = level
+
+
+TABLES = {
+    DOCS / "protocol/README.md": protocol_table,
+    DOCS / "reference/file-formats.md": format_table,
+    DOCS / "operations/upgrading.md": release_table,
+}
+
+
+def regenerated(page: Path) -> str:
+    """Return the text of a page, with the current table after its marker."""
+    before, rest = page.read_text().split(MARKER)
+    return before + MARKER + "\n".join(TABLES[page]()) + rest[rest.index("\n\n") :]
+
+
+if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
+    for path in TABLES:
+        path.write_text(regenerated(path))
+
+
+class LevelTableTests(unittest.SynchronousTestCase):
+    def test_tables_are_up_to_date(self) -> None:
+        for page in TABLES:
+            self.assertEqual(page.read_text(), regenerated(page), f"regenerate {page} with {COMMAND}")
+
+    def test_features_are_in_order_and_cover_every_level(self) -> None:
+        listed = [each.level for each in FEATURES]
+        self.assertEqual((listed, set(listed)), (sorted(listed), set(LEVELS)))
+
+    def test_package_names_only_gates_of_the_table(self) -> None:
+        sources = set((ROOT / "txvbcast").rglob("*.py")) - {ROOT / "txvbcast/wire/messages.py"}
+        named = {name for source in sources for name in re.findall(r"\b[A-Z]\w*_LEVEL\b", source.read_text())}
+        self.assertEqual(named - set(vars(levels)), set())
