@@ -15,6 +15,7 @@ from tests.patience import WAIT_S
 from tests.polling import until
 from tests.sql.endless import ENDLESS, running_endless
 from tests.sql.support import SOLD, SqlCase, applying, for_dialects, rows_of
+from txvbcast.interfaces import Tx
 from txvbcast.sql import Veto, call_timer, supervisor, votes
 from txvbcast.sql.call_timer import PROMPT_TICKS, CallTimer
 from txvbcast.sql.rehearsal import Rehearsal
@@ -32,6 +33,7 @@ class SlowCase(SqlCase):
         self.addCleanup(self.proceed.set)
         self.patch(supervisor, "TICK_S", 0.05)
         self.patch(call_timer, "PROMPT_TICKS", NEVER)
+        self.patch(call_timer, "OPTIONAL_TICKS", NEVER)
         self.patch(supervisor, "PROMPT_TICKS", NEVER)
         self.database = self.seats(*schema)
         self.manager = await self.start(self.database, applying(self.apply))
@@ -162,15 +164,44 @@ class Judgement(SlowCase):
         self.proceed.set()
         await committing
 
-    async def test_votes_after_an_overdue_one_reserve_keys_but_are_rehearsed_only_by_their_coordinator(self):
+    async def test_quick_vote_after_an_overdue_one_can_still_veto(self):
         await self.start_voter()
         await self.overdue(self.tx(b"loop"))
-        self.assertIs(await self.manager.prepare(self.tx(b"veto 1", origin=2)), True)
-        self.assert_refused(await self.manager.prepare(self.tx(b"veto 1", origin=3)), "reserved", retry=True)
-        self.assert_refused(await self.manager.prepare(self.tx(b"veto 2")), "no", retry=False)
-        self.patch(votes, "DELEGATE_S", 0)
+        self.assert_refused(await self.manager.prepare(self.tx(b"veto", origin=2)), "no", retry=False)
+
+    async def test_slow_votes_after_an_overdue_one_are_left_to_their_coordinator_for_a_while(self):
+        await self.start_voter()
         await self.overdue(self.tx(b"loop"))
-        self.assert_refused(await self.manager.prepare(self.tx(b"veto 3", origin=2)), "no", retry=False)
+        self.patch(call_timer, "OPTIONAL_TICKS", 1)
+        txs = self.tx(b"loop 1", origin=2), self.tx(b"loop 2", origin=2), self.tx(b"veto")
+        running, queued, own = [begin(self.manager.prepare(tx)) for tx in txs]
+        self.assertEqual((await running, await queued), (True, True))
+        self.assertNotIn(b"loop 2", self.calls)
+        self.assert_refused(await own, "no", retry=False)
+        self.assert_refused(await self.manager.prepare(self.tx(b"loop 1", origin=3)), "reserved", retry=True)
+        self.patch(votes, "DELEGATE_S", 0)
+        voting = begin(self.manager.prepare(self.tx(b"loop 3", origin=2)))
+        await deferLater(reactor, 0.3)
+        self.assertNoResult(voting)
+        self.proceed.set()
+        await voting
+
+    async def test_coordinators_vote_includes_the_time_that_this_nodes_vote_was_queued(self):
+        await self.start_voter()
+        await self.overdue(self.tx(b"loop"))
+        own, tx = begin(self.manager.prepare(self.tx(b"stuck"))), self.tx(b"endless", origin=2)
+        voting = begin(self.manager.prepare(tx))
+        await deferLater(reactor, 0.6)
+        self.patch(call_timer, "OPTIONAL_TICKS", 1)
+        self.proceed.set()
+        self.assertEqual((await own, await voting), (True, True))
+        self.proceed.clear()
+        self.patch(supervisor, "PROMPT_TICKS", 1)
+        committing = begin(self.manager.commit(Tx(tx.rm, b"stuck", tx.mode, tx.flight, tx.index, tx.seq)))
+        await deferLater(reactor, 0.6)  # a busy machine only counts fewer ticks
+        self.assertEqual(self.context.outages, [])
+        self.proceed.set()
+        await committing
 
     async def test_queued_votes_pass_if_they_are_quick_and_otherwise_do_not_each_take_the_whole_limit(self):
         await self.start_voter()

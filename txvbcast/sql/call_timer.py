@@ -10,6 +10,8 @@ from txvbcast.sql.rehearsal import Rehearsal
 #: A cancelled ``apply`` must end within this many ticks. With fewer, a busy server would have an outage. With more,
 #: all nodes would wait longer for one whose disk hangs.
 PROMPT_TICKS: Final = 6
+#: An optional vote is cancelled after this many ticks. With more, it would outlast short timeouts of clients.
+OPTIONAL_TICKS: Final = 2
 
 
 class CallTimer:
@@ -52,11 +54,16 @@ class CallTimer:
     def cancel_slow_votes(self, limit_ticks: int) -> None:
         """Cancel the running vote if it is overdue, and all votes unless those that waited for one end promptly.
 
-        Commits wait even for abandoned votes, so a slow server must not spend the whole limit on each of them.
+        Commits wait even for abandoned votes, so a slow server must not spend the whole limit on each of them. For
+        the same reason, a slow optional vote is cancelled together with the other optional ones.
         """
         if (vote := self.vote) and vote.has_begun and self.ticks >= limit_ticks:
             vote.is_overdue = True
             vote.cancel()
+        if vote and vote.is_optional and self.ticks >= OPTIONAL_TICKS:
+            for call in self._calls:
+                if isinstance(call, Rehearsal) and call.is_optional:
+                    call.cancel()
         if self._delayed and self._delayed_ticks >= PROMPT_TICKS:
             self._delayed = 0
             for call in self._calls:

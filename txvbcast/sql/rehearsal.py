@@ -20,12 +20,14 @@ class Rehearsal:
     """A call for the database's thread. Once cancelled, it raises :class:`Cancelled` instead of giving a result.
 
     :param run: runs the payload within :meth:`cancellable`, and returns its problem, if any.
+    :param is_optional: whether the coordinator's vote may replace it, unless it is quick.
     :ivar has_begun: whether it has reached ``apply``. A delay before that is not the payload's fault.
     :ivar has_applied: whether ``apply`` has ended, so that only the rollback remains.
     :ivar is_overdue: whether it was cancelled because of its own duration.
     """
 
-    def __init__(self, run: Callable[[Rehearsal], Veto | Fault | None]) -> None:
+    def __init__(self, run: Callable[[Rehearsal], Veto | Fault | None], is_optional: bool = False) -> None:
+        self.is_optional = is_optional
         self.has_begun = self.has_applied = self.is_cancelled = self.is_overdue = False
         self._run = run
         self._lock = threading.Lock()

@@ -26,8 +26,8 @@ STREAK_S: Final = 1.0
 GAP_S: Final = 2.0
 #: The number of causes that are remembered at once.
 CAUSES_MAX: Final = 1000
-#: For this long after an overdue vote, a node leaves rehearsals to the coordinators. If its server alone is slow, its
-#: votes would outlast every client's timeout, so no commit would ever make it absent. The value is a rough choice.
+#: For this long after an overdue vote, a node leaves slow rehearsals to the coordinators. If its server alone is slow,
+#: its votes would outlast every client's timeout, so no commit would ever make it absent. The value is a rough choice.
 DELEGATE_S: Final = 60.0
 
 _OVERDUE: Final = f"the vote was cancelled after {SLOW_TICKS * TICK_S:g} s; split the work into smaller transactions"
@@ -51,8 +51,8 @@ class Voter:
         self._keys: dict[tuple[str, int], frozenset[Hashable]] = {}
         self._reserved: set[Hashable] = set()
         self._streaks: dict[Hashable, _Streak] = {}
-        self._delegate_until_s = -math.inf
-        self._delegated_s: dict[tuple[str, int], float] = {}  # the time of each yes whose rehearsal was cancelled
+        self._overdue_s = -math.inf  # when the latest overdue vote ended
+        self._delegated_s: dict[tuple[str, int], float] = {}  # when the coordinator began each cancelled vote
 
     async def vote(self, tx: Tx, keys: frozenset[Hashable]) -> PrepareAnswer:
         """Vote on a transaction. After a yes, its keys stay reserved until :meth:`release`."""
@@ -61,14 +61,14 @@ class Voter:
             return Refused("another transaction has reserved one of its keys", retry=True)
         self._keys[tx.flight, tx.index] = keys
         self._reserved |= keys
-        rehearsal = Rehearsal(lambda this: self._database.rehearse(tx.payload, this))
-        if self._clock.seconds() < self._delegate_until_s and self._context.coordinator_also_votes(tx):
-            rehearsal.cancel()  # it still waits in the queue, or else its commit would, and hold up all managers
+        asked_s = self._clock.seconds()
+        is_optional = asked_s < self._overdue_s + DELEGATE_S and self._context.coordinator_also_votes(tx)
+        rehearsal = Rehearsal(lambda this: self._database.rehearse(tx.payload, this), is_optional)
         answer: PrepareAnswer = False
         try:
             answer = self._answer(tx, await self._supervisor.attempt(rehearsal))
         except Cancelled:
-            answer = self._judge_cancelled(tx, rehearsal)
+            answer = self._judge_cancelled(tx, rehearsal, asked_s)
         except Fault as fault:
             answer = self._refuse_for_now(tx, fault)
         finally:
@@ -107,12 +107,14 @@ class Voter:
                 self._supervisor.suspect(f"another session holds a lock: {fault}")
         return Refused(f"the database of node {self._node_id} is unavailable: {fault}", retry=True)
 
-    def _judge_cancelled(self, tx: Tx, rehearsal: Rehearsal) -> PrepareAnswer:
+    def _judge_cancelled(self, tx: Tx, rehearsal: Rehearsal, asked_s: float) -> PrepareAnswer:
         if self._supervisor.outage:  # it has not ended promptly, so the server may be at fault
             return self._refuse_for_now(tx, Fault(Kind.SERVER, self._supervisor.outage))
-        now_s = self._delegated_s[tx.flight, tx.index] = self._clock.seconds()
         if rehearsal.is_overdue:
-            self._delegate_until_s = now_s + DELEGATE_S
+            self._overdue_s = self._clock.seconds()
+        # The coordinator also votes while this node's vote is queued. Only an overdue vote excuses no slow commit.
+        self._delegated_s[tx.flight, tx.index] = max(asked_s, self._overdue_s)
+        if rehearsal.is_overdue:
             return self._judge_statement(tx, Fault(Kind.STATEMENT, _OVERDUE))
         reason = f"the database of node {self._node_id} is busy with slow votes; split long transactions"
         return self._context.coordinator_also_votes(tx) or Refused(reason, retry=True)
