@@ -57,10 +57,10 @@ class SizingTests(unittest.SynchronousTestCase):
 
 
 class TroubleshootingTests(unittest.SynchronousTestCase):
-    """``docs/operations/troubleshooting.md``."""
+    """``docs/reference/reason-codes.md``, and the concerns in ``docs/design/elections.md``."""
 
     def test_table_of_reasons_lists_exactly_the_codes(self) -> None:
-        table = rows((DOCS / "operations/troubleshooting.md").read_text(), "## Why is this node not the master?")
+        table = rows((DOCS / "reference/reason-codes.md").read_text(), "# Reason codes")
         self.assertEqual(sorted(row[0].strip("`") for row in table), sorted(each.code for each in Reason))
         self.assertEqual(tuple(row[0].strip("`") for row in table[:3]), USUAL_REASONS)
 

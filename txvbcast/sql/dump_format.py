@@ -1,4 +1,4 @@
-"""The format of a dump, which snapshots and backups store. docs/development/sql.md specifies it."""
+"""The format of a dump, which snapshots and backups store. docs/reference/file-formats.md specifies it."""
 
 from __future__ import annotations
 

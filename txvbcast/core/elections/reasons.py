@@ -1,6 +1,6 @@
 """The reasons why a node does not campaign, hand back, or leave for lack of CPU.
 
-``docs/operations/troubleshooting.md`` explains each code.
+``docs/reference/reason-codes.md`` explains each code.
 """
 
 from __future__ import annotations
