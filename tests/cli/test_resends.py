@@ -54,7 +54,7 @@ class WriteOnceTests(unittest.SynchronousTestCase):
                 raise remaining.pop(0)
             return ApiResponse(api.url, {}, b"{}", True)
 
-        write_once(api, send)
+        write_once(api, send, 5.0)
 
     def test_lost_attempt_is_not_repeated_and_its_error_has_the_seq_for_settling(self) -> None:
         failed = self.assertRaises(CommandError, self.write, LOST)

@@ -46,8 +46,10 @@ class CommandTests(CliCase):
         """A 500 ms timeout must expire within a second, including the command's startup time."""
         self.patience.restore()
         self.assertLessEqual(http_client.GRACE_S, 0.25)
-        url = self.canned(None, closes=False)
+        url, wait, waits_s = self.canned(None, closes=False), http_client._wait, list[float]()
+        self.patch(http_client, "_wait", lambda connection, wait_s: (waits_s.append(wait_s), wait(connection, wait_s)))
         await self.fails(4, "kv", "put", "k", "v", "--timeout", "500ms", says="did not respond in time", node=url)
+        self.assertTrue(0.5 < sum(waits_s) / 2 < 0.8, waits_s)  # the command has run with and without --json
 
     async def test_dns_lookup_is_limited_by_the_timeout(self) -> None:
         answer, resolve = threading.Event(), socket.getaddrinfo

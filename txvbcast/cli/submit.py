@@ -85,7 +85,7 @@ def send_write(
     """Send a write that has a request ID, with the ``since`` that makes a later settlement of that ID final."""
 
     def attempt(api: Api) -> ApiResponse:
-        return write_once(api, lambda since: api.send(method, path, query, body, timeout_s, since=since))
+        return write_once(api, lambda since: api.send(method, path, query, body, timeout_s, since=since), timeout_s)
 
     try:
         return session.nodes.call(attempt, is_idempotent=False)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import attrs
-
+from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.cli.connection.failover import Failover
@@ -13,16 +12,18 @@ from txvbcast.wire.problems import FailureCode
 
 #: How often a write starts over with a later seq on one node.
 RESTARTS_MAX = 3
-#: How long a single write waits for its node's applied seq. A silent node delays the write by this much.
-SEQ_WAIT_S = 0.5
+#: The share of its timeout, and the longest time, that a single write waits for its node's applied seq. Both are small,
+#: because a silent node delays the command's failure by this much.
+SEQ_WAIT_SHARE = 0.1
+SEQ_WAIT_S_MAX = 0.5
 
 
-def write_once(api: Api, send: Callable[[int | None], ApiResponse]) -> ApiResponse:
+def write_once(api: Api, send: Callable[[int | None], ApiResponse], timeout_s: float) -> ApiResponse:
     """Call ``send`` with a recent seq of a node as ``since``, and start over if that is refused as too old.
 
     :raises CommandError: if the write fails. After a lost connection, its document has the seq, unless that is 0.
     """
-    since = _applied_seq(api)
+    since = _applied_seq(api, min(SEQ_WAIT_SHARE * timeout_s, SEQ_WAIT_S_MAX))
     for _ in range(RESTARTS_MAX):
         try:
             return send(since)
@@ -38,24 +39,24 @@ def write_once(api: Api, send: Callable[[int | None], ApiResponse]) -> ApiRespon
     return send(None)  # a node of an earlier version that is far behind knows no seq that the cluster accepts
 
 
-def _applied_seq(api: Api) -> int:
+def _applied_seq(api: Api, limit_s: float) -> int:
     """Return a node's applied seq, or 0, which is always safe, if the node does not give it in time."""
     try:
-        return api.get("/v1/status", wait_s=SEQ_WAIT_S).field("applied", int)
+        return api.get("/v1/status", wait_s=limit_s - http_client.GRACE_S).field("applied", int)
     except CommandError as failed:
         if failed.kind == "unauthenticated":  # the write would count as a second failed login
             raise
         return 0
 
 
-@attrs.define(eq=False)
 class Resender:
     """Sends each attempt of a write with a seq from before its first attempt. Threads may share it.
 
     :ivar committed: a seq that is known to be committed. A stale value only causes a refusal.
     """
 
-    committed: int = 0
+    def __init__(self, committed: int = 0) -> None:  # loading attrs would slow down every write command
+        self.committed = committed
 
     def write(self, nodes: Failover, send: Callable[[Api, int], ApiResponse]) -> ApiResponse:
         """Call ``send`` with each node in turn and the value for ``since``, as :meth:`Failover.call` does."""
