@@ -104,12 +104,13 @@ class RunTests(unittest.TestCase):
         (line,) = child.out.splitlines()
         report = json.loads(line)
         self.assertEqual((status, report["ok"], report["broken"]), (0, True, []), child.err.decode())
+        # Node 3 may be the healthier successor, or win the election, and may then first hand back to node 2.
+        successors = [[2, 1], [3, 1], [3, 2, 1]]
         for step, role, how, possible in zip(
             report["steps"],
             ["master", "master", "follower", "master"],
             ["announced", "unannounced", "announced", "killed"],
-            # After a failure, node 3 may win the election, and then first hand back to node 2.
-            [[[2, 1]], [[2, 1], [3, 1], [3, 2, 1]], [[]], [[2, 1], [3, 1], [3, 2, 1]]],
+            [successors, successors, [[]], successors],
             strict=True,
         ):
             self.assertEqual((step["role"], step["how"]), (role, how))
