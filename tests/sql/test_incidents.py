@@ -40,3 +40,9 @@ class FailedCommit(SqlCase):
         self.assert_refused(await manager.prepare(self.tx(b"a1 bob")), "belongs to old", retry=False)
         await self.submit(manager, b"a2 bob")
         self.assertEqual(warnings_of(manager), [])
+
+    async def test_applications_attribute_with_a_likely_name_is_left_alone(self):
+        manager = await self.start(self.seats(SOLD))
+        manager.incidents = manager.database_incidents = None
+        await manager.commit(self.tx(b"a1 ann"))
+        self.assertEqual(len(warnings_of(manager)), 1)

@@ -29,7 +29,7 @@ class RemovedLog(SqlCase):
         return manager
 
     def assert_survived(self, manager, removals=1):
-        self.assertEqual((manager.context.outages, manager.database_incidents["wal_removed"]), ([], removals))
+        self.assertEqual((manager.context.outages, manager.txvbcast_incidents["wal_removed"]), ([], removals))
         self.assertEqual(self.database.query("PRAGMA integrity_check"), [("ok",)])
 
     async def test_reader_sees_every_commit_and_removes_the_log_only_once(self):

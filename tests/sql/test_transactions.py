@@ -171,7 +171,7 @@ class Transaction(SqlCase):
         rivals = self.tx(b"a1 ann"), self.tx(b"a1 bob")
         self.assertEqual([await manager.prepare(tx) for tx in rivals], [True, True])
         self.assertEqual([await manager.commit(tx) for tx in rivals], [b"ok:sold a1", b"failed:a1 belongs to ann"])
-        self.assertEqual((self.logged, manager.database_incidents["failed_commit"]), ([], 0))
+        self.assertEqual((self.logged, manager.txvbcast_incidents["failed_commit"]), ([], 0))
 
     async def test_apply_cannot_end_its_transaction(self):
         manager = await self.start(database := self.seats(), Statements)

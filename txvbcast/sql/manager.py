@@ -55,7 +55,7 @@ class SqlManager:
 
     :cvar plugin: the name that selects the subclass in ``resource_managers[].plugin``.
     :cvar tables: the exact names of all tables that ``apply`` reads or writes. They must exist when the node starts.
-    :ivar database_incidents: the number of incidents of each kind, for the node's status, its metrics and the doctor.
+    :ivar txvbcast_incidents: the number of incidents of each kind, for the node's status, its metrics and the doctor.
     """
 
     plugin: ClassVar[str]
@@ -76,7 +76,7 @@ class SqlManager:
         """
         self.name = name
         self.applied_seq = 0
-        self.database_incidents: dict[Incident, int] = dict.fromkeys(get_args(Incident), 0)
+        self.txvbcast_incidents: dict[Incident, int] = dict.fromkeys(get_args(Incident), 0)
         self.__session_factory = session_factory(url)
         self.__started: _Parts | None = None
         _check_subclass(self)
@@ -137,7 +137,7 @@ class SqlManager:
         return session
 
     def __count(self, incident: Incident) -> None:
-        self.database_incidents[incident] += 1
+        self.txvbcast_incidents[incident] += 1
 
     async def start(self, database_status: IDatabaseContext) -> None:  # type: ignore[override]
         """Wait for the database, check its tables and its owner, and set ``applied_seq``."""

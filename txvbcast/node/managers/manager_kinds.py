@@ -101,7 +101,7 @@ class AdaptedManager:
     applied_seq = _Optional[object]("applied_seq", None)
     initial_rows = _Optional[object]("initial_rows", None)
     dump_layout = _Optional[object]("dump_layout", "")
-    incidents = _Optional[Mapping[Incident, int]]("database_incidents", {})
+    incidents = _Optional[Mapping[Incident, int]]("txvbcast_incidents", {})
     tables = _Optional[Mapping[str, interfaces.ITable]]("tables", {})
     is_unused = _Optional("is_unused", False)
     is_provisional = _Optional("is_provisional", False)
