@@ -140,13 +140,14 @@ class ExternalManagerTests(ManagerCase):
     """The accounts manager as an external resource manager."""
 
     def test_served_manager_applies_committed_transactions(self) -> None:
-        page = (DOCS / "development/resource-managers.md").read_text()
+        page = (DOCS / "development/external-managers.md").read_text()
         cluster = self.make()
         for node in cluster.nodes.values():
             with node.config.open("a") as config:
                 config.write(blocks(page, "yaml")[-1])
         self.run_cluster()
-        accounts, *_, program = blocks(page, "python")
+        accounts, *_ = blocks((DOCS / "development/resource-managers.md").read_text(), "python")
+        [program] = blocks(page, "python")
         (cluster.directory / "accounts_plugin.py").write_text(accounts)
         for node_id, port in ((1, "8411"), (2, "8421")):
             program = program.replace(f":{port}", f":{load(cluster[node_id].config).listen.client.port}")

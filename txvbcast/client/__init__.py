@@ -1,6 +1,29 @@
 """Clients for the native protocol: ``connect`` for Twisted, ``aio`` for asyncio, and ``blocking`` for other code.
 
 Importing this package does not install a reactor.
+
+Calls of the Twisted client return Deferreds, so they can run concurrently, as with ``gatherResults``. A call starts
+when it is awaited or gets a callback, or else at the end of the reactor turn:
+
+- A read that nobody awaits yet waits until the client's earlier writes have ended, so that it sees them. Its timeout
+  begins when it starts.
+
+- A later ``put``, ``delete``, ``txn`` or ``revoke`` that may change that read's keys is *held* until the read ends, so
+  that the read does not see it. Further writes queue after the held one. The time that a write waits counts towards its
+  timeout.
+
+- Writes start in their order of creation, except that an awaited write without conflicts may overtake a held one to
+  prevent a deadlock. They can commit in another order, especially if their modes or timeouts differ, so await a call
+  before you create a write that depends on it.
+
+- ``submit`` and ``submit_many`` start at once. They first send the held writes that name the same key, so an earlier
+  read may see those.
+
+- Lease renewals and ``client.close()`` never wait.
+
+- ``submit_many`` and ``client.close()`` also start the calls that were created before them.
+
+- ``call.close()`` cancels a call that has not started.
 """
 
 from txvbcast.client.effects import Event

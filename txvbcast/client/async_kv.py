@@ -231,7 +231,7 @@ class AsyncKvCalls(ABC):
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
         Returns when the client is closed. The nodes must configure the resource manager with ``plugin: program`` (see
-        ``docs/development/resource-managers.md``). ``manager.prepare`` may return an awaitable.
+        ``docs/development/external-managers.md``). ``manager.prepare`` may return an awaitable.
 
         The node that was given to ``connect`` first becomes the client's home. By default it votes only there. While
         that node is absent, the client follows the log through another, and then it returns.

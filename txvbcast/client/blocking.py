@@ -302,7 +302,7 @@ class Client:
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
         Returns when another thread closes the client. The nodes must configure the resource manager with ``plugin:
-        program`` (see ``docs/development/resource-managers.md``).
+        program`` (see ``docs/development/external-managers.md``).
 
         The node that was given to ``connect`` first becomes the client's home. By default it votes only there. While
         that node is absent, the client follows the log through another, and then it returns.

@@ -1,7 +1,7 @@
 """Test resource managers without sockets or a running reactor, under any test runner.
 
 :class:`MemoryCluster` runs the production protocol code on a simulated network with virtual time.
-:func:`check_manager` uses it to look for common mistakes. See ``docs/development/resource-managers.md``.
+:func:`check_manager` uses it to look for common mistakes. See ``docs/development/testing-managers.md``.
 """
 
 from txvbcast.testing.check import check_manager

@@ -186,7 +186,7 @@ class ExternalManager:
 
 @implementer(IResourceManagerFactory)
 class ExternalManagerFactory:
-    """The factory of the ``program`` plugin. For its options, see ``docs/development/resource-managers.md``."""
+    """The factory of the ``program`` plugin. For its options, see ``docs/development/external-managers.md``."""
 
     plugin = "program"
 

@@ -3,6 +3,21 @@
 If the periodic timer (the tick) fires very late, this node was paused or starved of CPU. The node then restarts every
 peer's timeout before it suspects any of them. Smaller delays only extend those timeouts. Safety does not depend on this
 module.
+
+Recurring pauses only suspend the silence timers, or a node that runs briefly between them would never notice a failure.
+
+After a pause of 5 s or more, or after its VM was restored from a saved state, the node recovers:
+
+- It discards buffered datagrams.
+
+- It considers itself absent, and goes through the return procedure.
+
+- It abandons any candidacy.
+
+- If it is master, it orders nothing until a QUORUM_CHECK succeeds.
+
+- It reopens all links if the pause exceeded ``heartbeat.timeout``, because TCP retransmissions would be slow. After a
+  restore, it reopens them whatever the length of the pause.
 """
 
 from __future__ import annotations

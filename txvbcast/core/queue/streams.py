@@ -5,6 +5,13 @@ position. As in TCP BBR, the window follows the measured delivery rate and the s
 fills a fast link, but builds no long queue in front of the heartbeats and commits on a slow one.
 
 Time only sets the pace. The receiver checks every response as it would without a stream.
+
+On a slow link, a large message can take longer than the timeout of a fetch, and a second copy would only congest the
+link further. A node therefore keeps waiting while its response is arriving, and a source repeats one only after a link
+probe has shown that the first copy has arrived.
+
+Under TLS, a frame's header is unreadable until 16 KiB have arrived. On a very thin link, a large write can therefore
+still be sent twice.
 """
 
 from __future__ import annotations

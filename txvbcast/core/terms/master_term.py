@@ -2,6 +2,9 @@
 
 A term is one node's mastership of one epoch, and nothing in it carries over to the next. ``committed`` is Raft's commit
 index, and ``everywhere`` is the fully replicated watermark.
+
+Members that do not wait for a commit are notified at intervals, because every ORDER reports it anyway. A follower
+starts writing a new entry before it applies the committed ones, because the master waits for that write.
 """
 
 from __future__ import annotations
