@@ -1,8 +1,26 @@
 """Reject harmful key-value commands before they enter the log, whichever port or member they come from.
 
-Everything else is accepted, including malformed payloads, which fail when they are applied. These checks never see log
+Harmless commands are accepted, as are malformed payloads, which fail when they are applied. These checks never see log
 entries, so they can change without a new feature level. Costs that depend on a command's position in the log are
 limited by :mod:`txvbcast.kv.executor`.
+
+The store rejects the following commands, whether they come from a port, a raw payload or ``Service.submit``. Each fails
+as aborted and changes nothing, and the other transactions of its batch are unaffected.
+
+- Rejected on submission: a grant of lease ID 0, which means "no lease".
+
+- Rejected on submission: an expiry or checkpoint of leases that does not come from the master.
+
+- Rejected on submission: a transaction that copies more than 16 MiB.
+
+- Rejected when it is applied: a command that takes the copies of its log entry above 16 MiB.
+
+- Rejected when it is applied: a transaction that has conditions on more than 128 key ranges, if the keys that they
+  compare outnumber the store's keys by over a million.
+
+A put can keep a key's current value, as with etcd's ``ignore_value``. Such a put *copies* the value if the same
+transaction or log entry has already written that key. The etcd port retries such a put in a later entry.
+``Service.submit`` reports the last two rejections in the transaction's result.
 """
 
 from __future__ import annotations
