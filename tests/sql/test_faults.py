@@ -20,7 +20,9 @@ class LockTests(unittest.SynchronousTestCase):
     def is_outage(self, votes: int, interval_s: float) -> bool:
         """Return whether votes that meet a lock at this interval make the database suspect."""
         clock, reasons = Clock(), []
-        supervisor = SimpleNamespace(attempt=lambda work: fail(Fault(Kind.LOCK, "locked")), suspect=reasons.append)
+        supervisor = SimpleNamespace(
+            attempt=lambda work: fail(Fault(Kind.LOCK, "locked")), suspect=reasons.append, report_lock=lambda: None
+        )
         voter = Voter(clock, SimpleNamespace(owner=("seats", "c1", 1)), supervisor, Context("c1", 1))
         for number in range(votes):
             vote = voter.vote(Tx("seats", b"a1", Mode.TWO_PHASE, f"1.1.{number}", 0), frozenset())
