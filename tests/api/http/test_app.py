@@ -436,6 +436,7 @@ class ConnectionTests(HttpCase):
     async def test_trickling_request_times_out_from_its_first_byte(self) -> None:
         for start in (b"GET /healthz HTTP/1.1\r\n", b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: 99\r\n\r\n"):
             client = await self.raw(start)
+            await until(lambda: any(channel._begun for channel in self.api.site.limiter._idle))
             for _ in range(3):
                 await deferLater(reactor, 0.02)
                 self.assertFalse(client.lost.called)
