@@ -2,7 +2,8 @@
 
 Usage: ``gated_dumps_node.py NODE.yaml``
 
-The file's content makes a dump ``fail``, ``hang``, or ``crawl`` by one byte at a time.
+The file's content makes a dump ``fail``, ``hang``, or ``crawl`` by one byte at a time. If the file ``table`` exists,
+the node also has a manager without streams.
 """
 
 from __future__ import annotations
@@ -51,7 +52,12 @@ class Notes(SqlManager):
 def main(path: Path) -> None:
     globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stdout)], redirectStandardIO=False)
     use_monotonic_time(reactor)
-    service = Service.from_config(load(path), [Notes("notes", f"sqlite://{path.with_suffix('.db')}")])
+    managers = [Notes("notes", f"sqlite://{path.with_suffix('.db')}")]
+    if Path("table").exists():
+        from tests.node.database import Database, Table  # a release's tree has no tests
+
+        managers.append(Table(Database()))
+    service = Service.from_config(load(path), managers)
     service.startService()
     reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
     reactor.run()

@@ -15,7 +15,8 @@ from tests.cluster.test_backup_versions import LEVEL_15, run_earlier
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_upgrade import unpack_earlier
 from tests.tiers import extended, thorough
-from txvbcast.deploy.local_cluster import LocalCluster
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
+from txvbcast.node.snapshots.dump_waits import JOIN_STALL_S
 
 #: The last release whose backups use the last snapshot.
 WITHOUT_REQUESTED_DUMPS = "92cae276"
@@ -45,10 +46,12 @@ class RequestedDumpTests(BackupsCase):
             query(node, "CREATE TABLE notes (text TEXT PRIMARY KEY)")
         return cluster
 
-    def start(self, size):
+    def start(self, size, has_table=False):
         """Start a cluster whose databases have a row that only a new dump can have."""
         self.old = self.configure(size)
         self.gate = self.old.directory / "gate"
+        if has_table:
+            (self.old.directory / "table").touch()
         self.old.start()
         self.old.wait("all have dumped", lambda: all(map(self.snapshots, self.old.nodes.values())))
         for node in self.old.nodes.values():
@@ -134,6 +137,36 @@ class RequestedDumpTests(BackupsCase):
         self.start(1)
         self.gate.write_text("hang")
         self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*has not ended in time")
+
+    @thorough
+    def test_new_disk_falls_back_from_a_dump_that_hangs(self):
+        self.start(3)
+        self.old[1].api.send("POST", "/v1/tx", body={"rm": "notes", "payload": "logged"}, wait_s=20.0)
+        self.gate.write_text("hang")
+        self.rebuild(self.old[3])
+        self.old.wait("it falls back", lambda: notes(self.old[3]) == ["logged"], JOIN_STALL_S + 2 * TIMEOUT_S, 1.0)
+        self.assertIn("has not ended in time", "".join(self.old[k].log.read_text() for k in (1, 2)))
+
+    @thorough
+    def test_backup_falls_back_beside_a_changed_manager_without_streams_and_once_that_is_forgotten(self):
+        self.start(1, has_table=True)
+        self.old[1].api.send("POST", "/v1/tx", body={"rm": "table", "payload": "row"}, wait_s=20.0)
+        self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*would stall the cluster")
+        self.old.stop_nodes()
+        (self.old.directory / "table").unlink()
+        self.old.start()
+        self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*removal of resource manager table final")
+
+    @thorough
+    def test_survivor_that_restarts_without_a_quorum_gives_a_new_dump_or_a_warning(self):
+        self.start(3)
+        self.old[1].api.send("POST", "/v1/tx", body={"rm": "notes", "payload": "last"}, wait_s=20.0)
+        for node in self.old.nodes.values():
+            node.kill()
+        self.old[1].start()
+        self.old.wait("it responds", lambda: self.old[1].status() is not None)
+        is_new, stderr = self.back_up()
+        self.assertEqual("until it has applied further entries" in stderr, not is_new, stderr)
 
     @thorough
     def test_backup_fails_if_no_snapshot_has_the_database(self):
