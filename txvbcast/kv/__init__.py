@@ -6,8 +6,6 @@ reads and watches see the earlier state. Later writes, linearizable reads and th
 Defragment fails if the disk lacks the space for a second snapshot, or if the node cannot catch up. It also fails if a
 resource manager provides no snapshot, or is ahead of the log.
 
-Towards ``kv.history_bytes``, a change counts as its key, its new value, its previous value and 64 bytes.
-
 A NOSPACE alarm that a user has raised rejects every put and lease grant. A raised CORRUPT alarm is only reported.
 
 A lease can outlast its TTL:
