@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
-from pathlib import Path
 
 import click
 from click.testing import CliRunner
@@ -16,7 +15,6 @@ from tests.docs.pages import DOCS, PAGES, blocks, code
 from txvbcast.cli.main import COMMANDS, root
 
 CLI_PAGE = DOCS / "reference/cli.md"
-BENCH_PAGE = DOCS / "contributing/bench-commands.md"
 GENERATED = "<!-- Generated from the commands: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_cli -->"
 HELP_COLUMNS = 100
 #: The options that the reference shows once, as a command's help has them. An option with another text stays in place.
@@ -53,11 +51,7 @@ GUIDES = {
     "role": "operations/security.md#users-and-roles",
     "new-disk": "operations/recovery.md#restored-disk-or-vm-snapshot",
     "support": "operations/troubleshooting.md#support-bundle",
-    "bench rate": "contributing/benchmarking.md#throughput-and-latency",
-    "bench absence": "contributing/benchmarking.md#absences",
-    "bench freeze": "contributing/benchmarking.md#a-freeze-as-a-stock-client-sees-it",
-    "bench size": "contributing/benchmarking.md#large-stores",
-    "bench targets": "contributing/benchmarking.md#targets",
+    "bench": "contributing/benchmarking.md",
 }
 
 
@@ -96,43 +90,35 @@ def _options(command: click.Command) -> dict[str, click.Option]:
     return {**named, "--version": click.Option(["--version"], is_flag=True)}
 
 
-def command_pages() -> dict[Path, str]:
-    """Generate the command reference and the page of the benchmarks' commands from the current help texts."""
+def command_reference() -> str:
+    """Generate the command reference from the current help texts. It lists the benchmarks without their own help."""
     context = click.Context(root, info_name="vbcast", terminal_width=HELP_COLUMNS, **root.context_settings)
-    pages = {
-        CLI_PAGE: [
-            "# Command reference",
-            "",
-            GENERATED,
-            "",
-            "This page has the help of every command, except the [benchmarks](../contributing/bench-commands.md). See",
-            "also the [exit codes](../operations/running.md#exit-codes).",
-            "",
-            "## Common options",
-            "",
-            "The entries below omit these options. A command's `-h` or `--help` shows which of them it takes. `--node`",
-            "and `--json` may come before or after the command name.",
-            "",
-            "| option | meaning |",
-            "| --- | --- |",
-            *(f"| `{option}` | {meaning} |" for option, meaning in COMMON_OPTIONS.items()),
-        ],
-        BENCH_PAGE: [
-            "# Benchmark commands",
-            "",
-            GENERATED,
-            "",
-            "This page has the help of `vbcast bench`, without the",
-            "[common options](../reference/cli.md#common-options). [Benchmarking](benchmarking.md) has the methods.",
-        ],
-    }
+    lines = [
+        "# Command reference",
+        "",
+        GENERATED,
+        "",
+        "This page has the help of every command, except the individual benchmarks, which have `--help` too. See",
+        "also the [exit codes](../operations/running.md#exit-codes).",
+        "",
+        "## Common options",
+        "",
+        "The entries below omit these options. A command's `-h` or `--help` shows which of them it takes. `--node`",
+        "and `--json` may come before or after the command name.",
+        "",
+        "| option | meaning |",
+        "| --- | --- |",
+        *(f"| `{option}` | {meaning} |" for option, meaning in COMMON_OPTIONS.items()),
+    ]
     for name, command, inner in _walk("vbcast", root, context):
-        lines = pages[BENCH_PAGE if name.split()[1:2] == ["bench"] else CLI_PAGE]
+        if name.startswith("vbcast bench "):
+            continue
         text = command.get_help(inner)
         lines += ["", f"## {name}", "", f"```text\n{text if command is root else without_common_options(text)}\n```"]
         if guide := GUIDES.get(name.removeprefix("vbcast ")):
             lines += ["", f"See the [guide](../{guide})."]
-    return {page: "\n".join(lines) + "\n" for page, lines in pages.items()}
+    return "\n".join(lines) + "\n"
+
 
 
 def without_common_options(text: str) -> str:
@@ -156,20 +142,18 @@ def _walk(
 
 
 #: Generated at import time, before any test patches a constant that a help text mentions.
-PAGES_NOW = command_pages()
+REFERENCE = command_reference()
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-    for _page, _text in PAGES_NOW.items():
-        _page.write_text(_text)
+    CLI_PAGE.write_text(REFERENCE)
 
 
 class CommandTests(unittest.TestCase):
     def test_reference_matches_the_help_texts(self) -> None:
-        for page, text in PAGES_NOW.items():
-            self.assertEqual(page.read_text(), text, "regenerate the page with TXVBCAST_REWRITE_DOCS=1")
+        self.assertEqual(CLI_PAGE.read_text(), REFERENCE, "regenerate the page with TXVBCAST_REWRITE_DOCS=1")
 
     def test_reference_lists_every_command(self) -> None:
         """A command whose module is missing would silently drop out of the help."""
-        text = CLI_PAGE.read_text() + BENCH_PAGE.read_text()
+        text = CLI_PAGE.read_text()
         self.assertEqual([name for name in COMMANDS if f"\n## vbcast {name}\n" not in text], [])
 
     def test_reference_has_all_that_the_help_option_prints_except_the_common_options(self) -> None:
@@ -189,7 +173,7 @@ class CommandTests(unittest.TestCase):
             self.assertIn(f"{option} {meaning}", " ".join(ran.output.split()))
 
     def test_commands_and_options_in_the_manual_exist(self) -> None:
-        found = [words for page in PAGES if page not in PAGES_NOW for words in commands(page.read_text())]
+        found = [words for page in PAGES if page != CLI_PAGE for words in commands(page.read_text())]
         self.assertGreater(len(found), 20)
         for words in found:
             resolve(words)
