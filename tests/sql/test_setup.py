@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tomllib
 from pathlib import Path
 
 import psycopg
@@ -11,7 +10,6 @@ import pymysql
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
-from tests import ROOT
 from tests.polling import until
 from tests.sql.support import Context, Seats, SqlCase, for_dialects, rows_of
 from txvbcast.sql import mariadb
@@ -69,14 +67,18 @@ class UrlFile(SqlCase):
 
 
 class DriverTests(unittest.SynchronousTestCase):
-    def test_old_driver_is_named_with_the_version_that_its_extra_requires(self):
-        extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-        self.patch(pymysql, "VERSION", (1, 0, 2, None))
+    def test_old_driver_is_named_with_the_oldest_version_that_works(self):
+        self.patch(pymysql, "VERSION", (1, 2, 0, "final"))
         self.patch(psycopg, "__version__", "3.0.18")
-        for dialect, driver in (("mariadb", "pymysql 1.0.2"), ("postgresql", "psycopg 3.0.18")):
-            required = extras[dialect][0].partition(">=")[2].partition(",")[0]
+        for dialect, driver, oldest in (("mariadb", "pymysql 1.2.0", "1.2.1"), ("postgresql", "psycopg 3.0.18", "3.1")):
             error = self.assertRaises(ValueError, Seats, "seats", f"{dialect}://127.0.0.1/seats")
-            self.assertRegex(str(error), f"{driver} .* is too old; .* {required} or newer")
+            self.assertRegex(str(error), f"{driver} .* is too old; .* {oldest} or newer")
+
+    def test_oldest_drivers_that_work_are_accepted(self):
+        self.patch(pymysql, "VERSION", (1, 2, 1, "final"))
+        self.patch(psycopg, "__version__", "3.1")
+        for dialect in ("mariadb", "postgresql"):
+            self.assertEqual(Seats("seats", f"{dialect}://127.0.0.1/seats").name, "seats")
 
     def test_mysql_url_is_named(self):
         for scheme in ("mysql", "mysql+pymysql"):

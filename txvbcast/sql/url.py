@@ -15,8 +15,9 @@ from txvbcast.sql.session import Session
 #: The dialect of each URL scheme. It is also the name of a module in this package, and of the extra with its driver.
 _DIALECTS: Final = {"sqlite": "sqlite", "postgresql": "postgresql", "postgres": "postgresql", "mariadb": "mariadb"}
 #: Each dialect's driver, the attribute with its version, and the oldest version that works. Only pip enforces the
-#: extras. An older PyMySQL reports no SQLSTATE, so a violated constraint would be an outage on every node.
-_DRIVERS: Final = {"postgresql": ("psycopg", "__version__", "3.1"), "mariadb": ("pymysql", "VERSION", "1.2.4")}
+#: extras. An older PyMySQL cannot restore binary values. Before 1.2, it also reports no SQLSTATE, so a violated
+#: constraint would be an outage on every node.
+_DRIVERS: Final = {"postgresql": ("psycopg", "__version__", "3.1"), "mariadb": ("pymysql", "VERSION", "1.2.1")}
 #: A rough limit, so that a wrong path, such as that of the database, is not read into memory.
 URL_FILE_BYTES_MAX: Final = 8192
 
