@@ -120,7 +120,6 @@ def command_reference() -> str:
     return "\n".join(lines) + "\n"
 
 
-
 def without_common_options(text: str) -> str:
     """Remove the common options from a command's help, and the heading "Options" if no other option remains."""
     common = {f"{option} {meaning}" for option, meaning in COMMON_OPTIONS.items()}
