@@ -7,7 +7,7 @@ from twisted.internet.threads import deferToThread
 
 from tests.polling import until
 from tests.sql.servers import run
-from tests.sql.support import SOLD, SqlCase, for_dialects, replicating
+from tests.sql.support import SOLD, SqlCase, checksum, for_dialects, replicating
 from txvbcast.errors import StoreError
 from txvbcast.sql import views
 from txvbcast.sql.url import session_factory
@@ -65,3 +65,19 @@ class BlockingScan(SqlCase):
         await self.assert_fails(scanning, "has met a lock")
         await altering
         self.assertEqual(await committing, b"ok:sold a2")
+
+
+@for_dialects(globals(), "mariadb")
+class SwappedTable(SqlCase):
+    async def test_table_that_is_replaced_before_a_periodic_scan_reads_it_keeps_its_checksum(self):
+        self.patch(views, "PERIODIC_OPEN_TIMEOUT_S", views.OPEN_TIMEOUT_S)
+        manager = await self.start(database := self.seats(SOLD, "CREATE TABLE rebuilt LIKE seats"))
+        expected, view = await checksum(manager), await manager.open_checksum(True)
+        database.query("INSERT INTO rebuilt SELECT * FROM seats")
+        swapping = deferToThread(database.query, "RENAME TABLE seats TO old, rebuilt TO seats")
+        states = "SELECT state FROM information_schema.processlist WHERE db = DATABASE()"
+        await until(lambda: swapping.called or ("Waiting for table metadata lock",) in database.query(states))
+        found = view.columns, await view.compute()
+        view.close()
+        await swapping
+        self.assertEqual(found, expected)
