@@ -9,6 +9,7 @@ from twisted.logger import formatEvent, globalLogPublisher
 from tests.node.database import Database, Table
 from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
 from tests.node.test_database_snapshots import DumpCase, InitialRowsCase
+from tests.node.test_snapshotter import Sum
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.errors import CorruptStore, NoQuorum
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
@@ -101,6 +102,10 @@ class BackupTests(RulesCase):
         self.patch(self.driver(3).snapshotter._storage.files, "measure", lambda done: done(FreeSpace(1 << 20, 1 << 20)))
         self.assertIn("disk space", self.back_up())
         self.assertEqual((self.request().dumped_bytes, self.world.nodes[3].table.views), (0, []))
+
+    def test_capture_that_was_slow_without_a_manager_in_memory_prevents_no_dump(self):
+        self.driver(3).snapshotter._throttle_if_slow(1.0)
+        self.assertEqual((self.back_up(), self.dumps()), ("", 2))
 
     def test_outage_falls_back_at_once(self):
         self.stop_databases(3)
@@ -244,12 +249,15 @@ class TwoManagersCase(RulesCase):
             def make_resource_managers(self, config):
                 managers = [each.original for each in super().make_resource_managers(config)._managers.values()]
                 if case.has_second:
-                    managers.append(Table(case.second[self.node_id]))
+                    managers.append(case.make_second(self.node_id))
                     managers[-1].name = "second"
                 return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None)
 
         self.patch(WorldWithStores, "node_class", Node)
         super().setUp()
+
+    def make_second(self, node):
+        return Table(self.second[node])
 
     def write_second(self):
         self.outcome(self.driver(3).submit("second", b"row"))
@@ -272,6 +280,22 @@ class MixedManagersTests(TwoManagersCase):
         self.databases[3].columns = "more"
         self.restart()
         self.assertEqual(self.snapshot()["made"], 1)
+
+
+class ManagerInMemoryTests(TwoManagersCase):
+    def make_second(self, node):
+        return Sum()
+
+    def test_snapshot_that_stalls_the_node_is_not_repeated_for_a_backup_until_its_spacing_ends(self):
+        self.driver(3).snapshotter._throttle_if_slow(0.3)  # no virtual time passes in a real capture
+        self.assertTrue(self.request().is_over())
+        self.assertIn("resource manager second would stall this node again", self.back_up())
+        self.world.run(31.0)
+        self.assertEqual((self.back_up(), self.dumps()), ("", 2))
+
+    def test_brief_snapshot_prevents_no_dump(self):
+        self.driver(3).snapshotter._throttle_if_slow(0.1)
+        self.assertEqual((self.back_up(), self.dumps()), ("", 2))
 
 
 class ForgottenManagerTests(TwoManagersCase):

@@ -45,6 +45,7 @@ class DumpRules:
     :ivar log_begin: returns the seq after which the stored log begins.
     :ivar is_dropping_old_dumps: returns whether the merges after a requested dump are in progress.
     :ivar awaits_retry: returns whether the pause after a failed snapshot is in progress.
+    :ivar has_stalled: returns whether the pause after a snapshot that has stalled this node is in progress.
     """
 
     managers: ResourceManagers
@@ -53,6 +54,7 @@ class DumpRules:
     log_begin: Callable[[], int]
     is_dropping_old_dumps: Callable[[], bool]
     awaits_retry: Callable[[], bool]
+    has_stalled: Callable[[], bool]
     attempts: DumpAttempts = attrs.Factory(DumpAttempts)
 
     # --- dumping ---
@@ -110,6 +112,8 @@ class DumpRules:
             return f"a snapshot could make the removal of resource manager {names[0]} final"
         if names := self._blocking_dumps():
             return f"a dump of resource manager {names[0]}, which has no streams, would stall the cluster"
+        if self.has_stalled() and (names := self.managers.snapshots.whole_in_memory):
+            return f"a snapshot of resource manager {', '.join(names)} would stall this node again"
         return self.managers.databases.outage
 
     def _forgotten(self) -> list[str]:
