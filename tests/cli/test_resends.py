@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+from unittest import mock
+
 from twisted.trial import unittest
 
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.admin_client.http_client import Api, ApiResponse
+from txvbcast.admin_client.http_client import GRACE_S, Api, ApiResponse
 from txvbcast.cli.connection.failover import Failover
-from txvbcast.cli.connection.resends import RESTARTS_MAX, Resender, write_once
+from txvbcast.cli.connection.resends import RESTARTS_MAX, SEQ_WAIT_S_MAX, Resender, write_once
 
 LOST = CommandError("outcome-unknown", "lost")
 REFUSED = CommandError("outcome-unknown", "forgotten", {"code": "session-forgotten", "applied": 90})
@@ -67,3 +70,24 @@ class WriteOnceTests(unittest.SynchronousTestCase):
     def test_write_commits_without_since_if_the_node_knows_no_later_seq(self) -> None:
         self.write(REFUSED, REFUSED)
         self.assertEqual(self.sinces, [7, 90, None])
+
+
+class PasswordTests(unittest.SynchronousTestCase):
+    """A node hashes a password again if the command abandons the request that has begun the hash."""
+
+    def setUp(self) -> None:
+        self.enterContext(mock.patch.dict(os.environ, VBCAST_USER="ann"))
+        self.api, self.send = mock.create_autospec(Api, instance=True), mock.Mock()
+
+    def test_node_that_responds_gets_the_whole_timeout_to_check_the_password(self) -> None:
+        self.api.get.return_value = ApiResponse("", {}, b'{"applied": 7}', False)
+        write_once(self.api, self.send, 5.0)
+        self.api.get.assert_called_once_with("/v1/status", wait_s=5.0 - GRACE_S)
+        self.send.assert_called_once_with(7)
+
+    def test_silent_node_gets_the_password_only_with_the_write(self) -> None:
+        self.api.readiness.side_effect = CommandError("unreachable", "frozen")
+        write_once(self.api, self.send, 5.0)
+        self.api.readiness.assert_called_once_with(SEQ_WAIT_S_MAX)
+        self.api.get.assert_not_called()
+        self.send.assert_called_once_with(0)

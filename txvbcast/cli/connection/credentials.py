@@ -75,6 +75,11 @@ def given_credentials() -> ClientCredentials | None:
         ) from error
 
 
+def has_login() -> bool:
+    """Return whether the command authenticates with a user name and password. This never prompts."""
+    return bool(os.environ.get(_USER))
+
+
 def given_login() -> tuple[str, str] | None:
     """Return the name and the password to log in with, or None if no user was given.
 

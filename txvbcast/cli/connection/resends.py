@@ -7,6 +7,7 @@ from collections.abc import Callable
 from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
+from txvbcast.cli.connection.credentials import has_login
 from txvbcast.cli.connection.failover import Failover
 from txvbcast.wire.problems import FailureCode
 
@@ -23,7 +24,7 @@ def write_once(api: Api, send: Callable[[int | None], ApiResponse], timeout_s: f
 
     :raises CommandError: if the write fails. After a lost connection, its document has the seq, unless that is 0.
     """
-    since = _applied_seq(api, min(SEQ_WAIT_SHARE * timeout_s, SEQ_WAIT_S_MAX))
+    since = _applied_seq(api, timeout_s)
     for _ in range(RESTARTS_MAX):
         try:
             return send(since)
@@ -39,9 +40,14 @@ def write_once(api: Api, send: Callable[[int | None], ApiResponse], timeout_s: f
     return send(None)  # a node of an earlier version that is far behind knows no seq that the cluster accepts
 
 
-def _applied_seq(api: Api, limit_s: float) -> int:
+def _applied_seq(api: Api, timeout_s: float) -> int:
     """Return a node's applied seq, or 0, which is always safe, if the node does not give it in time."""
+    limit_s = min(SEQ_WAIT_SHARE * timeout_s, SEQ_WAIT_S_MAX)
     try:
+        if has_login():
+            # The node caches a password only after hashing it, so giving up early would make the write hash it again.
+            api.readiness(limit_s)
+            limit_s = timeout_s
         return api.get("/v1/status", wait_s=limit_s - http_client.GRACE_S).field("applied", int)
     except CommandError as failed:
         if failed.kind == "unauthenticated":  # the write would count as a second failed login
