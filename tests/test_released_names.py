@@ -19,6 +19,7 @@ from txvbcast.runtime.moved_modules import MOVED
 from txvbcast.sim import faults, machines
 from txvbcast.sim.faults import injection
 from txvbcast.sim.machines import impairments
+from txvbcast.sim.node import WatchedResourceManagers, WatchedWitness
 from txvbcast.sim.world import World
 
 #: The names that the first release's documentation and public docstrings mention, by module.
@@ -93,6 +94,18 @@ class NameTests(unittest.TestCase):
         world = World()
         self.assertEqual((world.tell, world.next_life), (world.notify_watchers, world.next_incarnation))
         self.assertIs(world.performed, world.applied)
+
+    def test_simulated_managers_keep_the_members_that_they_inherit(self) -> None:
+        names = (
+            "capture_databases checksum_databases needs_full_snapshot on_dumped on_stream_failed snapshot_problem "
+            "stage unhashed unscannable use_staged"
+        )
+        for each in WatchedResourceManagers, WatchedWitness:
+            managers = each([], lambda entry, skipped: None, lambda seq: None)
+            self.assertEqual([name for name in names.split() if not hasattr(managers, name)], [])
+            self.assertEqual(list(managers.capture_databases(is_full=True)), [])
+            self.assertEqual(list(managers.restore_databases(managers.empty(), None)), [])
+            self.assertFalse(managers.checksum_databases(1).is_pending)
 
     def test_adapter_of_the_first_release_still_verifies(self) -> None:
         self.assertTrue(verifyClass(IChangeAdapter, Adapter))

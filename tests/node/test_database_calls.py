@@ -76,7 +76,7 @@ class OrderTests(DatabaseCallsCase):
     def test_restore_waits_for_every_vote_and_its_abort(self) -> None:
         self.database.held |= {"prepare", "abort"}
         self.prepare(1)
-        self.assert_waits_for_vote_and_abort(self.managers.restore_databases(snapshot(), ["table"]), "restore")
+        self.assert_waits_for_vote_and_abort(self.managers.restore_databases(snapshot()), "restore")
 
     def test_commit_waits_for_its_own_vote_but_not_for_an_undecided_one(self) -> None:
         self.database.held.add("prepare")

@@ -82,7 +82,7 @@ class UnchangedDatabaseTests(DumpCase):
     def test_full_snapshot_dumps_an_unchanged_database(self):
         self.write(1)
         self.grow_log()
-        self.driver(3).resource_managers.snapshots.has_discarded = True
+        self.driver(3).resource_managers._snapshots.has_discarded = True
         self.grow_log()
         self.assertEqual(self.dumps(), 3)
         self.restart_empty()

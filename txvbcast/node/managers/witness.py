@@ -61,7 +61,7 @@ class Witness(ResourceManagers):
 
     def restore(self, loaded: Loaded) -> None:
         """Restore this witness's managers, the forward sessions and the recorded calls, and ignore the rest."""
-        for name, manager in self.snapshots.incremental.items():
+        for name, manager in self._snapshots.incremental.items():
             manager.restore_rows(loaded.parts.get(name, {}), loaded.prefix.seq)
         self._forwards.restore_rows(loaded.parts.get(FORWARDS_PART, {}))
         self._applier.calls.restore_rows(loaded.parts.get(CALLS_PART, {}), loaded.prefix.seq)

@@ -45,7 +45,6 @@ class DumpRules:
     :ivar log_begin: returns the seq after which the stored log begins.
     :ivar is_dropping_old_dumps: returns whether the merges after a requested dump are in progress.
     :ivar awaits_retry: returns whether the pause after a failed snapshot is in progress.
-    :ivar has_stalled: returns whether the pause after a snapshot that has stalled this node is in progress.
     """
 
     managers: ResourceManagers
@@ -54,7 +53,6 @@ class DumpRules:
     log_begin: Callable[[], int]
     is_dropping_old_dumps: Callable[[], bool]
     awaits_retry: Callable[[], bool]
-    has_stalled: Callable[[], bool]
     attempts: DumpAttempts = attrs.Factory(DumpAttempts)
 
     # --- dumping ---
@@ -63,7 +61,7 @@ class DumpRules:
     def needs_all_rows(self) -> bool:
         """Whether the next snapshot must be a full one, which dumps every database."""
         is_corrupt = self.storage.latest.corruption is not None
-        return (is_corrupt or self.managers.snapshots.has_discarded) and not self.managers.snapshots.unscannable
+        return (is_corrupt or self.managers.needs_full_snapshot) and not self.managers.unscannable
 
     def is_too_soon(self, log_bytes: int) -> bool:
         """Return whether a regular snapshot waits until the log has grown by the size of a changed database's dump."""
@@ -112,13 +110,13 @@ class DumpRules:
             return f"a snapshot could make the removal of resource manager {names[0]} final"
         if names := self._blocking_dumps():
             return f"a dump of resource manager {names[0]}, which has no streams, would stall the cluster"
-        if self.has_stalled() and (names := self.managers.snapshots.whole_in_memory):
-            return f"a snapshot of resource manager {', '.join(names)} would stall this node again"
+        if names := self.managers.stalls.names:
+            return f"a snapshot of resource manager {names[0]}, which is not incremental, would stall this node"
         return self.managers.databases.outage
 
     def _forgotten(self) -> list[str]:
         """Return the ignored managers that can still be added again, but perhaps not after another snapshot."""
-        latest, held = self.storage.latest, self.managers.snapshots.skipped
+        latest, held = self.storage.latest, self.managers.ignored_data
         if not latest.deltas:
             return []
         names = {name for name, seq in held.items() if seq >= latest.seq or self.needs_all_rows}

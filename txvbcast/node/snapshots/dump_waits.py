@@ -101,7 +101,7 @@ class DumpWaits:
 
     def check_backup(self) -> None:
         """Raise NoQuorum if no snapshot has a streaming manager's database, and the latest attempt has failed."""
-        if _awaits_first_stream(self._snapshotter) and (problem := self._managers.snapshots.problem):
+        if _awaits_first_stream(self._snapshotter) and (problem := self._managers.snapshot_problem):
             raise NoQuorum(f"a backup would lack a database ({problem}); use another node, or try again later")
 
     def for_backup(self) -> DumpWait:

@@ -324,7 +324,7 @@ class Databases(Watcher):
             covers = node.driver.snapshotter.to_json()["seq"] >= applied
             if isinstance(ledger, StreamingLedger) and not (wait.warning() or (covers and ledger.completed > opened)):
                 raise Violation(f"invariant 59: a backup of node {node.node_id} has an earlier dump")
-        elif wait.has_fallback or not node.driver.resource_managers.snapshots.problem:
+        elif wait.has_fallback or not node.driver.resource_managers.snapshot_problem:
             node.clock.callLater(POLL_INTERVAL_S, self._poll_backup, wait, ledger, opened, applied)
             return
         del self._backups[wait]
