@@ -48,8 +48,10 @@ class CommandTests(CliCase):
         self.assertLessEqual(http_client.GRACE_S, 0.25)
         url, wait, waits_s = self.canned(None, closes=False), http_client._wait, list[float]()
         self.patch(http_client, "_wait", lambda connection, wait_s: (waits_s.append(wait_s), wait(connection, wait_s)))
-        await self.fails(4, "kv", "put", "k", "v", "--timeout", "500ms", says="did not respond in time", node=url)
-        self.assertTrue(0.5 < sum(waits_s) / 2 < 0.8, waits_s)  # the command has run with and without --json
+        for words in ("kv", "put", "k", "v"), ("submit", "kv", "x"):
+            waits_s.clear()
+            await self.fails(4, *words, "--timeout", "500ms", says="did not respond in time", node=url)
+            self.assertTrue(0.5 < sum(waits_s) / 2 < 0.8, waits_s)  # the command has run with and without --json
 
     async def test_dns_lookup_is_limited_by_the_timeout(self) -> None:
         answer, resolve = threading.Event(), socket.getaddrinfo

@@ -68,15 +68,15 @@ class SettleTests(ClusterCase):
         code, output = self.vbcast([3], "--json", "settle", "new order", "--since", 0, "--timeout", "60s")
         self.assertEqual((code, json.loads(output)["seq"]), (0, self.connect(1).get("key", timeout=WAIT_S).version))
 
-    def test_commands_in_the_socket_of_a_frozen_node_are_not_applied_after_their_settlements_are_forgotten(self):
+    def test_submit_in_the_socket_of_a_frozen_node_is_not_applied_after_its_settlement_is_forgotten(self):
         cluster, payload = self.start(), Path(self.mktemp()).absolute()
         payload.write_bytes(put_payload("key", b"value"))
         client = self.connect(1)
         cluster[3].freeze()
         self.addCleanup(cluster[3].thaw)
-        for words in ("submit", "kv", "--file", payload), ("kv", "put", "key", "value"):
-            self.assertEqual(self.vbcast([3], *words, "--request-id", words[0], "--timeout", "2s")[0], 4)
-            self.assertFalse(client.settle(words[0], 0, timeout=WAIT_S).applied)
+        words = "submit", "kv", "--file", payload, "--request-id", "late", "--timeout", "2s"
+        self.assertEqual(self.vbcast([3], *words)[0], 4)
+        self.assertFalse(client.settle("late", 0, timeout=WAIT_S).applied)
         for batch in range(21):
             names = [f"{batch}-{number}" for number in range(500)]
             sent = client.submit_many("kv", [put_payload("other", b"")] * 500, request_ids=names, timeout=WAIT_S)

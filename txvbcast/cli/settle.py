@@ -59,9 +59,9 @@ def settle(session: CommandSession, request_id: str, since: int | None, timeout:
     """Find out whether the request ID took effect.
 
     If the request was not applied, the cluster rejects its ID from now on, and a new try needs a new ID. Once the
-    cluster has forgotten the ID, it rejects only a waiting attempt that has its own since. vbcast and the Python
-    clients send that; other HTTP clients need the header Vbcast-Since. Settle a request after its sender has given up.
-    This command is safe to repeat, on any node.
+    cluster has forgotten the ID, it rejects only a waiting attempt that has its own since. vbcast submit and the
+    Python clients send that, but vbcast kv put, delete and txn do not. HTTP clients need the header Vbcast-Since.
+    Settle a request after its sender has given up. This command is safe to repeat, on any node.
 
     For the full result of an applied request, repeat its own command with --request-id. A node that has restarted
     since may have an empty result.

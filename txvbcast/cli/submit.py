@@ -62,7 +62,14 @@ def submit(
         "request_id": effective_id,
     }
     body |= {"timeout_ms": to_ms(timeout), **as_json("payload", content)}
-    response = send_write(session, effective_id, "POST", "/v1/tx", None, body, timeout)
+
+    def attempt(api: Api) -> ApiResponse:
+        return write_once(api, lambda since: api.send("POST", "/v1/tx", None, body, timeout, since=since), timeout)
+
+    try:
+        response = session.nodes.call(attempt, is_idempotent=False)
+    except CommandError as failed:
+        raise with_request_id(failed, effective_id) from failed
     seq, index = response.field("seq", int), response.field("index", int)
     document = {**response.to_json(), "request_id": effective_id}
     text = f"committed as entry {seq}, index {index}"
@@ -71,26 +78,6 @@ def submit(
         advice = "to write keys, use vbcast kv put or vbcast kv delete"
         raise CommandError("aborted", f"{text}, but nothing was changed: {refusal}; {advice}", document)
     session.emit(document, with_result(text, document))
-
-
-def send_write(
-    session: CommandSession,
-    request_id: str,
-    method: str,
-    path: str,
-    query: Mapping[str, Any] | None,
-    body: Mapping[str, Any] | bytes | None,
-    timeout_s: float,
-) -> ApiResponse:
-    """Send a write that has a request ID, with the ``since`` that makes a later settlement of that ID final."""
-
-    def attempt(api: Api) -> ApiResponse:
-        return write_once(api, lambda since: api.send(method, path, query, body, timeout_s, since=since), timeout_s)
-
-    try:
-        return session.nodes.call(attempt, is_idempotent=False)
-    except CommandError as failed:
-        raise with_request_id(failed, request_id) from failed
 
 
 def with_result(text: str, document: Mapping[str, Any]) -> str:
@@ -125,7 +112,7 @@ def with_request_id(failed: CommandError, request_id: str) -> CommandError:
     since = failed.document.get("since")
     option = f"--since {since} " if isinstance(since, int) else ""
     detail = (
-        f"{cause}; retry with --request-id {quoted}, which takes effect only once, or learn the final outcome with: "
+        f"{cause}; retry with --request-id {quoted}, which takes effect only once, or learn the outcome with: "
         f"vbcast settle {option}{dashes}{quoted}"
     )
     return failed.with_detail(detail, request_id=request_id)

@@ -32,8 +32,8 @@ from txvbcast.cli.submit import (
     mode_option,
     new_request_id,
     request_id_option,
-    send_write,
     timeout_option,
+    with_request_id,
 )
 from txvbcast.runtime.text import printable
 
@@ -313,7 +313,10 @@ def _write(
         "request_id": effective_id,
         "lease": lease,
     }
-    return send_write(session, effective_id, method, _path(key), query, content, timeout)
+    try:
+        return session.nodes.send(method, _path(key), query, content, timeout)
+    except CommandError as failed:
+        raise with_request_id(failed, effective_id) from failed
 
 
 def _path(key: str) -> str:
