@@ -32,7 +32,7 @@ class TextTests(unittest.SynchronousTestCase):
 
     def test_table_matches_the_performance_page(self) -> None:
         quoted = [row[1:] for row in rows(README, "## What announcing gains")]
-        self.assertEqual(quoted, [row[2:4] for row in rows(PERFORMANCE, "## Stock clients and Kubernetes")])
+        self.assertEqual(quoted, [row[2:4] for row in rows(PERFORMANCE, "## Stock clients")])
 
     def test_catch_up_times_match_the_performance_page(self) -> None:
         (row,) = [row for row in rows(PERFORMANCE, "## Realistic networks and disks") if "freeze" in row[0]]
