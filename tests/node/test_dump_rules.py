@@ -13,7 +13,6 @@ from tests.node.test_snapshotter import Sum
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.errors import CorruptStore, NoQuorum
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
-from txvbcast.node.managers.manager_stalls import ManagerStalls
 from txvbcast.node.snapshots import dump_waits
 from txvbcast.node.snapshots.free_space import FreeSpace
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
@@ -103,10 +102,6 @@ class BackupTests(RulesCase):
         self.patch(self.driver(3).snapshotter._storage.files, "measure", lambda done: done(FreeSpace(1 << 20, 1 << 20)))
         self.assertIn("disk space", self.back_up())
         self.assertEqual((self.request().dumped_bytes, self.world.nodes[3].table.views), (0, []))
-
-    def test_capture_that_was_slow_without_a_manager_in_memory_prevents_no_dump(self):
-        self.driver(3).snapshotter._throttle_if_slow(1.0)
-        self.assertEqual((self.back_up(), self.dumps()), ("", 2))
 
     def test_outage_falls_back_at_once(self):
         self.stop_databases(3)
@@ -284,50 +279,15 @@ class MixedManagersTests(TwoManagersCase):
 
 
 class ManagerInMemoryTests(TwoManagersCase):
-    call_s = 0.0
-
     def make_second(self, node):
-        case = self
+        return Sum()
 
-        class Slow(Sum):
-            def snapshot(self):
-                case.spend()
-                return super().snapshot()
-
-            def restore(self, state, seq):
-                case.spend()
-                super().restore(state, seq)
-
-        return Slow() if node == 3 else Sum()
-
-    def setUp(self):
-        self.spent_s = 0.0
-        now_s = ManagerStalls._now_s  # no virtual time passes within a call
-        self.patch(ManagerStalls, "_now_s", lambda stalls: now_s(stalls) + (self.spent_s if stalls.clock else 0.0))
-        super().setUp()
-
-    def spend(self):
-        self.spent_s += self.call_s
-
-    def assert_backup_calls_nothing(self):
-        spent_s = self.spent_s
-        self.assertIn("resource manager second, which is not incremental, would stall this node", self.back_up())
-        self.assertEqual(self.spent_s, spent_s)
-
-    def test_snapshot_that_has_stalled_the_node_is_never_repeated_for_a_backup(self):
-        self.call_s = 0.3
-        self.assertEqual(self.back_up(), "")
-        self.world.run(31.0)
-        self.assert_backup_calls_nothing()
-
-    def test_slow_restore_predicts_the_stall_after_a_restart(self):
-        self.call_s = 0.3
-        self.restart()
-        self.assert_backup_calls_nothing()
-
-    def test_brief_snapshots_prevent_no_dump(self):
-        self.call_s = 0.2
-        self.assertEqual((self.back_up(), self.back_up()), ("", ""))
+    def test_backup_calls_no_snapshot_that_could_stall_the_node(self):
+        calls = []
+        self.patch(Sum, "snapshot", lambda manager: calls.append(manager) or b"0")
+        self.assertTrue(self.request().is_over())
+        self.assertIn("resource manager second, which is not incremental, could stall this node", self.back_up())
+        self.assertEqual((calls, self.dumps()), ([], 1))
 
 
 class ForgottenManagerTests(TwoManagersCase):

@@ -14,7 +14,8 @@ received snapshot     reloaded if behind           reloaded if behind
 
 The first snapshot and a requested one are *extra* snapshots. None is taken while it could end the chance to add a
 forgotten manager again. A snapshot has all managers at one seq, so the first one repeats a successful dump that a
-transaction has overtaken, as after a crash.
+transaction has overtaken, as after a crash. For the same reason, no dump is taken on request beside a manager in memory
+that is not incremental.
 """
 
 from __future__ import annotations
@@ -110,8 +111,8 @@ class DumpRules:
             return f"a snapshot could make the removal of resource manager {names[0]} final"
         if names := self._blocking_dumps():
             return f"a dump of resource manager {names[0]}, which has no streams, would stall the cluster"
-        if names := self.managers.stalls.names:
-            return f"a snapshot of resource manager {names[0]}, which is not incremental, would stall this node"
+        if names := self.managers.whole_in_memory:
+            return f"a snapshot of resource manager {names[0]}, which is not incremental, could stall this node"
         return self.managers.databases.outage
 
     def _forgotten(self) -> list[str]:
