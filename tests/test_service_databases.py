@@ -20,7 +20,7 @@ from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import StoreError
-from txvbcast.node.managers import database_calls
+from txvbcast.node.databases import database_calls
 from txvbcast.store import recovery_mark
 from txvbcast.wire.status import WAITING_NAME
 

@@ -16,8 +16,8 @@ from txvbcast.cli.diagnostics.waiting_checks import of_unreachable
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
-from txvbcast.node.managers.databases import Databases
-from txvbcast.node.managers.manager_kinds import AdaptedManager
+from txvbcast.node.databases.databases import Databases
+from txvbcast.node.manager_kinds import AdaptedManager
 from txvbcast.service.waiting_note import WaitingNote
 from txvbcast.store.restore import reject_used_directory
 from txvbcast.wire.status import WAITING_NAME

@@ -14,9 +14,9 @@ from tests.node.database import Database, Table
 from tests.node.test_snapshotter import Node, prefix
 from txvbcast.client.external_manager import ExternalManagerRunner
 from txvbcast.interfaces import IBatchResourceManager
+from txvbcast.node.databases import database_calls
+from txvbcast.node.databases.databases import STOP_S
 from txvbcast.node.formats.snapshot_format import Loaded, chunks
-from txvbcast.node.managers import database_calls
-from txvbcast.node.managers.databases import STOP_S
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.wire.messages import Entry, Flight, Label, Mode, Refusal
 

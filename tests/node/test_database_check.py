@@ -17,7 +17,7 @@ from txvbcast.core.base import effects
 from txvbcast.core.base.inputs import StoredState
 from txvbcast.errors import SubmissionError
 from txvbcast.interfaces import Tx
-from txvbcast.node.managers.database_check import READ_TIMEOUT_S, DatabaseCheck, ForeignDatabase
+from txvbcast.node.databases.database_check import READ_TIMEOUT_S, DatabaseCheck, ForeignDatabase
 from txvbcast.store.memory import Disk
 from txvbcast.testing import MemoryCluster
 

@@ -22,8 +22,8 @@ from txvbcast.core.elections.health import Concern
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.node.databases.database_check import ForeignDatabase
 from txvbcast.node.driver import Driver
-from txvbcast.node.managers.database_check import ForeignDatabase
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.security.users import Users

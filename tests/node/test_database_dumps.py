@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from twisted.trial import unittest
 
-from txvbcast.node.managers.database_dumps import DatabaseDumps
+from txvbcast.node.databases.database_dumps import DatabaseDumps
 from txvbcast.runtime.steps import finish
 
 NAMES = ("a", "b", "c")

@@ -13,7 +13,7 @@ from txvbcast.cli.diagnostics.data_checks import of_corruption_check
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.base.inputs import ScanChanged
 from txvbcast.core.replication.database_results import DATABASES_MAX, _compared
-from txvbcast.node import database_scans
+from txvbcast.node.databases import database_scans
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.limits import DATAGRAM_FILL_BYTES
 from txvbcast.wire.messages import DatabaseDifference, DatabaseResult, HeartbeatReply, SnapshotChecksum, Standing

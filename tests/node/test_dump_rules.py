@@ -12,8 +12,8 @@ from tests.node.test_database_snapshots import DumpCase, InitialRowsCase
 from tests.node.test_snapshotter import Sum
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.errors import CorruptStore, NoQuorum
+from txvbcast.node.databases import dump_waits
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
-from txvbcast.node.snapshots import dump_waits
 from txvbcast.node.snapshots.free_space import FreeSpace
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.sim.node import WatchedResourceManagers

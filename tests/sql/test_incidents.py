@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.sql.support import SOLD, Seats, SqlCase, for_dialects
 from txvbcast.cli.diagnostics.data_checks import of_incidents
-from txvbcast.node.managers.database_calls import DatabaseCalls
-from txvbcast.node.managers.manager_kinds import AdaptedManager
+from txvbcast.node.databases.database_calls import DatabaseCalls
+from txvbcast.node.manager_kinds import AdaptedManager
 
 
 def warnings_of(manager):

@@ -43,7 +43,7 @@ _MOVES: Final = {
     "managers.external": {"builtin.external": "grace manager registration snapshot votes work"},
     "node": {
         "node.absence": "absence_records absences deferrable_changes drain",
-        "node.apply": "database_monitor",
+        "node.databases": "database_monitor",
         "node.formats": "backup_format restored_log snapshot_format",
         "node.managers": "dedup manager_apply manager_snapshots manager_votes resource_managers row_checksums witness",
         "node.processes": "command_launcher command_process hooks",

@@ -11,7 +11,7 @@ from typing import Final
 from twisted.logger import Logger
 
 from txvbcast.config import Config
-from txvbcast.node.managers.databases import Databases
+from txvbcast.node.databases.databases import Databases
 from txvbcast.wire.status import WAITING_NAME, WaitingNode
 
 log = Logger()

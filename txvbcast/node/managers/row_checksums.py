@@ -17,7 +17,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.interfaces import Row
-from txvbcast.node.managers.manager_kinds import is_scannable, reports_all_rows
+from txvbcast.node.manager_kinds import is_scannable, reports_all_rows
 from txvbcast.wire.messages import SnapshotChecksum
 
 #: One step hashes about this many bytes. Each row counts ``ROW_BYTES`` in addition to its size.

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 import attrs
 from zlib_ng.zlib_ng import crc32
 
+from txvbcast.node.databases.database_dumps import DumpStream
 from txvbcast.node.formats.snapshot_format import DeltaHeader, Rows, pack_rows
-from txvbcast.node.managers.database_dumps import DumpStream
 from txvbcast.node.managers.manager_snapshots import SnapshotPart
 from txvbcast.node.task_runner import TaskRunner
 from txvbcast.wire.messages import SnapshotChecksum

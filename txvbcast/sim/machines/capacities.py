@@ -86,7 +86,7 @@ LIMITS: Final = {
     "core.transactions.pending_aborts.INQUIRIES_MAX": (1, 3),
     "core.transactions.pending_aborts.WAITING_FOR_ATTEMPTS_MAX": (1, 2),
     "kv.lease_requests.QUEUED_MAX": (1, 3),
-    "node.managers.database_calls.CALLS_MAX": (2, 8),
+    "node.databases.database_calls.CALLS_MAX": (2, 8),
     "node.managers.manager_snapshots.FAILURES_MAX": (1, 2),
     "node.snapshots.merged_rows.READ_BYTES": (1000, 8000),
     "node.snapshots.snapshot_merge.CHECK_BYTES": (1, 5000),

@@ -24,7 +24,7 @@ from txvbcast.core.base.inputs import InitialRows
 from txvbcast.core.base.journal import BOOTSTRAP_SEQ
 from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
 from txvbcast.interfaces import IDatabaseResourceManager, ISnapshotReader, ISnapshotView, IStreamingResourceManager, Tx
-from txvbcast.node.snapshots.dump_waits import DumpWait
+from txvbcast.node.databases.dump_waits import DumpWait
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode

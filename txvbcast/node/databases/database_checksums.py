@@ -9,8 +9,8 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.node.managers.database_calls import DatabaseCalls
-from txvbcast.node.managers.database_views import DatabaseView
+from txvbcast.node.databases.database_calls import DatabaseCalls
+from txvbcast.node.databases.database_views import DatabaseView
 
 log = Logger("txvbcast.node.databases")
 
@@ -30,7 +30,7 @@ class DatabaseChecksums:
         self._views: dict[str, DatabaseView | None] = {}  # of the unfinished checksums
 
     def begin(self, databases: Mapping[str, DatabaseCalls], is_periodic: bool) -> None:
-        """Open a view of each :class:`~txvbcast.node.managers.manager_kinds.ComparedDatabase`, and read it."""
+        """Open a view of each :class:`~txvbcast.node.manager_kinds.ComparedDatabase`, and read it."""
         self._views = dict.fromkeys(databases)
         for name, calls in databases.items():
             opened = calls.call("open_checksum", True) if is_periodic else calls.call("open_checksum")

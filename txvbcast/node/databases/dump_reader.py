@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 import msgspec
@@ -10,8 +10,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from txvbcast.interfaces import ISnapshotReader
-from txvbcast.node.formats.snapshot_format import Loaded
-from txvbcast.node.snapshots.merged_rows import stored_rows
+from txvbcast.node.formats.snapshot_format import Delta, Loaded, PackedRows
 
 _decode_chunk: Final = msgspec.msgpack.Decoder(tuple[bytes]).decode
 
@@ -20,11 +19,13 @@ _decode_chunk: Final = msgspec.msgpack.Decoder(tuple[bytes]).decode
 class DumpReader:
     """Reads the latest dump of resource manager ``name`` in the snapshot ``loaded``, whose files must stay on disk.
 
-    :param read: reads a range of a snapshot file, given its name, the offset and the length.
+    :param frames: reads the frames of a delta, except those of the named parts.
     """
 
-    def __init__(self, read: Callable[[str, int, int], Awaitable[bytes]], loaded: Loaded, name: str) -> None:
-        self._read = read
+    def __init__(
+        self, frames: Callable[[Delta, set[str]], AsyncIterator[PackedRows]], loaded: Loaded, name: str
+    ) -> None:
+        self._frames = frames
         self._name = name
         self._delta = next(delta for delta in reversed(loaded.deltas) if name in delta.header.whole)
         self.rewind()
@@ -51,6 +52,6 @@ class DumpReader:
 
     async def _all_chunks(self) -> AsyncIterator[bytes]:
         others = {each.part for each in self._delta.frame_ranges} - {self._name}
-        async for frame in stored_rows(self._read, self._delta, others):
+        async for frame in self._frames(self._delta, others):
             for row in frame.rows.values():
                 yield _decode_chunk(row)[0]

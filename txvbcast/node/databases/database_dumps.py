@@ -1,4 +1,4 @@
-"""Capture and restore the dumps of databases. :mod:`txvbcast.node.snapshots.dump_rules` decides when."""
+"""Capture and restore the dumps of databases. :mod:`txvbcast.node.databases.dump_rules` decides when."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from twisted.logger import Logger
 
 from txvbcast.errors import reason_of
 from txvbcast.interfaces import ISnapshotReader
+from txvbcast.node.databases.database_views import DatabaseView, ViewFailed
+from txvbcast.node.databases.databases import Databases
 from txvbcast.node.formats.snapshot_format import FRAME_BYTES, Loaded, Rows, joined, pack_rows
-from txvbcast.node.managers.database_views import DatabaseView, ViewFailed
-from txvbcast.node.managers.databases import Databases
 from txvbcast.runtime.steps import Steps
 
 log = Logger("txvbcast.node.database_dumps")

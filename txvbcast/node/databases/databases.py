@@ -10,8 +10,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.errors import StoreError, reason_of
-from txvbcast.node.managers.database_calls import DatabaseCalls
-from txvbcast.node.managers.manager_kinds import AdaptedManager
+from txvbcast.node.databases.database_calls import DatabaseCalls
+from txvbcast.node.manager_kinds import AdaptedManager
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.steps import Steps
 

@@ -18,9 +18,8 @@ from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.extension import Extension
 from txvbcast.node.absence.policy import STALL
-from txvbcast.node.apply.backlog import ApplyBacklog
+from txvbcast.node.databases.hosts import NodeManagers, WaitingEntries
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.runtime.clock import Clock, Timer
 
 #: The interval between checks.
@@ -35,11 +34,17 @@ class DatabaseHost(Protocol):
     """The parts of the driver that :class:`DatabaseMonitor` uses."""
 
     view: ReplicaView
-    resource_managers: ResourceManagers
-    backlog: ApplyBacklog
     absences: Absences
     events: EventLog
     halted: bool
+
+    @property
+    def resource_managers(self) -> NodeManagers:
+        """The node's resource managers."""
+
+    @property
+    def backlog(self) -> WaitingEntries:
+        """The entries that wait for the resource managers."""
 
     @property
     def applied(self) -> int:

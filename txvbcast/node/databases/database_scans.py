@@ -13,8 +13,8 @@ from twisted.logger import Logger
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core.base.inputs import Input, ScanChanged
-from txvbcast.node.managers.database_calls import DatabaseCalls
-from txvbcast.node.managers.database_checksums import DatabaseChecksums
+from txvbcast.node.databases.database_calls import DatabaseCalls
+from txvbcast.node.databases.database_checksums import DatabaseChecksums
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.messages import SnapshotChecksum
 

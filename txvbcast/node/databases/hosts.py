@@ -1,0 +1,65 @@
+"""The parts of a node that its database code uses, but cannot import without a cycle."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from txvbcast.errors import CorruptStore
+from txvbcast.node.databases.database_dumps import DatabaseDumps
+from txvbcast.node.databases.databases import Databases
+from txvbcast.node.formats.snapshot_format import Delta
+
+
+class NodeManagers(Protocol):
+    """A view of :class:`~txvbcast.node.managers.resource_managers.ResourceManagers`."""
+
+    databases: Databases
+    dumps: DatabaseDumps
+    held_at_start: dict[str, int]
+
+    @property
+    def lacking(self) -> tuple[str, ...]:
+        """The managers that appear in the log, but are missing on this node."""
+
+    @property
+    def ignored_data(self) -> Mapping[str, int]:
+        """The missing managers whose data the snapshot holds, each with the seq of that data."""
+
+    @property
+    def whole_in_memory(self) -> list[str]:
+        """The managers whose ``snapshot()`` blocks the reactor in every snapshot."""
+
+    @property
+    def unscannable(self) -> str:
+        """The name of a manager that prevents a full snapshot, or an empty string."""
+
+    @property
+    def needs_full_snapshot(self) -> bool:
+        """Whether changed rows were discarded."""
+
+    @property
+    def snapshot_problem(self) -> str:
+        """The reason why the latest capture failed, or an empty string."""
+
+
+class LatestSnapshot(Protocol):
+    """A view of :class:`~txvbcast.node.snapshots.snapshot_storage.StoredSnapshot`."""
+
+    @property
+    def seq(self) -> int:
+        """The last entry that the snapshot covers, or 0."""
+
+    @property
+    def deltas(self) -> tuple[Delta, ...]:
+        """The snapshot's deltas, oldest first."""
+
+    @property
+    def corruption(self) -> CorruptStore | None:
+        """The error from an earlier read of the snapshot, or None."""
+
+
+class WaitingEntries(Protocol):
+    """A view of :class:`~txvbcast.node.apply.backlog.ApplyBacklog`."""
+
+    user_change_seq: int
