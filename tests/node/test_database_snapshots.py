@@ -291,15 +291,17 @@ class OutdatedDumpTests(InitialRowsCase):
             self.world.restart(3)
             self.settle()
             self.world.run(1.0)
-            self.assertEqual((self.dumps(), self.driver(3).snapshotter.initial_rows), (dumps, InitialRows.SAVED))
+            self.assertEqual((self.dumps(), self.driver(3).snapshotter.extra.initial_rows), (dumps, InitialRows.SAVED))
 
     def test_received_snapshot_without_the_database_is_followed_by_one_dump(self):
         self.until(lambda: self.snapshot()["made"])
         snapshotter = self.driver(3).snapshotter
         snapshotter._dumps.on_adopted(Loaded())
-        snapshotter.report_initial_rows()
+        snapshotter.extra.report()
         self.world.run(5.0)
-        self.assertEqual((self.dumps(), self.snapshot()["made"], snapshotter.initial_rows), (2, 2, InitialRows.SAVED))
+        self.assertEqual(
+            (self.dumps(), self.snapshot()["made"], snapshotter.extra.initial_rows), (2, 2, InitialRows.SAVED)
+        )
 
 
 class InitialRowsWithoutStreamsTests(InitialRowsTests):
@@ -377,7 +379,7 @@ class UnsupportedSnapshotTests(InitialRowsCase):
         self.write(1)
         self.join()
         self.until(lambda: self.databases[4].rows == [b"0"])
-        self.assertIs(self.driver(1).snapshotter.initial_rows, InitialRows.NONE)
+        self.assertIs(self.driver(1).snapshotter.extra.initial_rows, InitialRows.NONE)
 
     def test_failed_dump_is_not_repeated_and_a_backup_warns_at_once_even_in_an_outage(self):
         self.stop_databases(1)

@@ -63,3 +63,19 @@ class WaitingEntries(Protocol):
     """A view of :class:`~txvbcast.node.apply.backlog.ApplyBacklog`."""
 
     user_change_seq: int
+
+
+class SnapshotWriter(Protocol):
+    """A view of :class:`~txvbcast.node.snapshots.snapshotter.Snapshotter`."""
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a snapshot is being written, so that no other one can begin."""
+
+    @property
+    def awaits_retry(self) -> bool:
+        """Whether the pause after a failed snapshot is in progress."""
+
+    @property
+    def written_bytes(self) -> int:
+        """The number of bytes that snapshots and merges have written."""

@@ -234,7 +234,7 @@ class StreamingLedger(Ledger):
 
 
 def _can_send_rows(node: SimNode) -> bool:
-    is_saved = node.driver.snapshotter.initial_rows is InitialRows.SAVED
+    is_saved = node.driver.snapshotter.extra.initial_rows is InitialRows.SAVED
     return is_saved and node.driver.replica.journal.committed_table.level >= SNAPSHOTS_LEVEL
 
 

@@ -27,6 +27,7 @@ from txvbcast.core.transactions.flight_machines import (
     ParticipantMachine,
 )
 from txvbcast.node.absence.deferrable_changes import AbsenceInputs, AbsenceMachine, AbsenceState
+from txvbcast.node.databases.extra_snapshot_machine import ExtraSnapshotInputs, ExtraSnapshotMachine, ExtraSnapshotState
 from txvbcast.sql.supervisor_machine import SupervisorInputs, SupervisorMachine, SupervisorState
 
 #: Automat's name for the output of a transition declared with ``.returns(None)``, which does nothing.
@@ -248,6 +249,9 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         ),
         Never(("queued",), ("withdraw",), "Responses and the log order are checked only in `announced`."),
     ),
+    "ExtraSnapshotMachine": (
+        Never(("dumping",), ("schedule", "begin"), "A node takes one snapshot at a time, and then schedules the next."),
+    ),
     "SupervisorMachine": (
         Never(("idle", "active", "committing", "restoring"), ("started",), "Each start creates a new supervisor."),
         Never(
@@ -339,6 +343,17 @@ STATE_TABLES: tuple[StateTable, ...] = (
         FORBIDDEN["AbsenceMachine"],
     ),
     StateTable(
+        "ExtraSnapshotMachine",
+        "Extra snapshot",
+        "Each node runs one of these machines (`txvbcast/node/databases/extra_snapshot_machine.py`). An extra snapshot "
+        "dumps the databases for the first time, or for a backup or a new member. In `merging`, further requests wait "
+        "until the previous dump has left the disk.",
+        ExtraSnapshotMachine,
+        ExtraSnapshotInputs,
+        tuple(state.value for state in ExtraSnapshotState),
+        FORBIDDEN["ExtraSnapshotMachine"],
+    ),
+    StateTable(
         "SupervisorMachine",
         "SQL supervisor",
         "Each SQL manager runs one of these machines (`txvbcast/sql/supervisor_machine.py`). A tick tests the database "
@@ -357,7 +372,7 @@ _HEAD = """\
 
 <!-- Generated from sim/reports/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.sim.test_state_tables -->
 
-Seven small [Automat](https://github.com/glyph/automat) state machines determine a node's behaviour. Each diagram shows
+Eight small [Automat](https://github.com/glyph/automat) state machines determine a node's behaviour. Each diagram shows
 the inputs that change the state, to the right of their arrows. The initial state has a thick border.
 
 Each table has a row for every input and a column for every state. A cell contains one of the following:
