@@ -27,8 +27,9 @@ WARNING = "taken without a quorum"
 class BackupNode(FakeNode):
     """A node that has applied ``seq`` entries, and has a quorum or not."""
 
-    def __init__(self, seq: int, has_quorum: bool) -> None:
+    def __init__(self, seq: int, has_quorum: bool, is_healthy: bool | None = None) -> None:
         super().__init__()
+        self.is_healthy = lambda: is_healthy
         self.applied = seq
         self.wait = FakeWait()
         self._has_quorum = has_quorum
@@ -66,6 +67,19 @@ class BackupSourceTests(BackupCase):
         document = await self.to_json("backup", self.path, node=nodes)
         self.assertEqual((document["seq"], "without_quorum" in document), (104, False))
         self.assertNotIn(WARNING, await self.text("verify", self.path))
+
+    async def test_doubtful_node_gives_way_only_to_a_healthy_one_of_the_same_rank(self) -> None:
+        for expected, *states in (
+            (2, (9, True, False), (9, True, None), (8, True, True)),
+            (0, (9, True, False), (9, True, None), (9, True, False)),
+            (0, (9, True, None), (9, True, True)),
+            (1, (9, False, True), (8, True, False), (9, False, True)),
+            (1, (8, False, True), (9, False, False), (8, False, True)),
+            (1, (9, False, False), (9, False, True)),
+        ):
+            nodes = [BackupNode(*each) for each in states]
+            await self.to_json("backup", self.path, node=self.serve(*nodes))
+            self.assertEqual([k for k, node in enumerate(nodes) if node.wait.dumped_bytes], [expected], states)
 
     async def test_progress_and_the_nodes_warning_go_to_stderr_and_the_warning_into_the_result(self) -> None:
         self.patch(backup, "REPORT_INTERVAL_S", 0.0)

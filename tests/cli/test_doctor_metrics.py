@@ -58,6 +58,7 @@ CONDITIONS: dict[str, list[str]] = {
     "doctor._actions": ["action_failed action_dropped_runs"],
     "doctor._clock": [LOCAL] * 2,
     "doctor._steal": [LOCAL] * 2,
+    "dump_checks.of_initial_rows": ["missing_managers snapshot_failing"],
     "history_checks.of_history": [Exempt("The command, not the node, has failed to read the history.")],
     "history_checks._pauses": ["unannounced_pauses_total"] * 2,
     "history_checks._unsafe": ["absences_unsafe_total"],

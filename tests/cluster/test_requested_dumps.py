@@ -16,7 +16,7 @@ from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_upgrade import unpack_earlier
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
-from txvbcast.node.databases.dump_waits import JOIN_STALL_S
+from txvbcast.node.databases.new_disks import JOIN_STALL_S
 
 #: The last release whose backups use the last snapshot.
 WITHOUT_REQUESTED_DUMPS = "92cae276"

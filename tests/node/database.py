@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from txvbcast.interfaces import IDatabaseResourceManager, IStreamingResourceManager, Tx
+from txvbcast.interfaces import NO_ROWS, IDatabaseResourceManager, IStreamingResourceManager, Tx
 
 
 @attrs.define
@@ -154,6 +154,10 @@ class StreamingTable(Table):
         super().__init__(database)
         self.views: list[View] = []
         self.dump_layout = database.columns
+
+    @property
+    def initial_rows(self) -> str:
+        return "initial" if b"initial" in self.database.rows else NO_ROWS
 
     async def open_snapshot(self) -> View:
         await self._work("snapshot")

@@ -2,54 +2,18 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-
-from twisted.logger import formatEvent, globalLogPublisher
-
 from tests.node.database import Database, Table
-from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
-from tests.node.test_database_snapshots import DumpCase, InitialRowsCase
+from tests.node.dump_cases import RulesCase, TwoManagersCase
+from tests.node.test_database_snapshots import DumpCase
 from tests.node.test_snapshotter import Sum
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.errors import CorruptStore, NoQuorum
-from txvbcast.node.databases import dump_waits
+from txvbcast.node.databases import new_disks
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
 from txvbcast.node.snapshots.free_space import FreeSpace
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
-from txvbcast.sim.node import WatchedResourceManagers
 from txvbcast.store.memory import MemoryStore
 from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Standing
-
-
-class RulesCase(InitialRowsCase):
-    def setUp(self):
-        self.events = []
-        globalLogPublisher.addObserver(self.events.append)
-        self.addCleanup(globalLogPublisher.removeObserver, self.events.append)
-        super().setUp()
-        self.world.run(0.5)
-
-    def logged(self):
-        return "\n".join(map(formatEvent, self.events))
-
-    def request(self, node=3):
-        return self.driver(node).dump_waits.for_backup()
-
-    def back_up(self, node=3):
-        """Wait as a backup does, and return its warning."""
-        wait = self.request(node)
-        self.until(wait.is_over, 5.0)
-        return wait.warning()
-
-    def load_by_hand(self):
-        for database in self.databases.values():
-            database.rows.append(b"loaded")
-
-    def restart(self, node=3):
-        self.world.crash(node)
-        self.world.restart(node)
-        self.until(self.world.quiet)
-        self.world.run(0.5)
 
 
 class BackupTests(RulesCase):
@@ -146,7 +110,7 @@ class NewMemberTests(RulesCase):
         self.assertRegex(self.logged(), "serving the new disk of node 4, but .*read failed")
 
     def test_last_snapshot_serves_if_the_dump_stalls(self):
-        self.patch(dump_waits, "JOIN_STALL_S", 3.0)
+        self.patch(new_disks, "JOIN_STALL_S", 3.0)
         self.hold_dumps()
         self.join()
         self.until(lambda: self.databases[4].rows)
@@ -233,32 +197,6 @@ class WithoutStreamsTests(RulesCase):
         self.assertIn("restored", self.driver(3).snapshotter.rules._reasons_to_reload({"table"}, [end])["table"])
 
 
-class TwoManagersCase(RulesCase):
-    """Each node has the manager ``second``, which has no streams, unless :attr:`has_second` is false at its start."""
-
-    has_second = True
-
-    def setUp(self):
-        self.second, case = defaultdict(Database), self
-
-        class Node(NodeWithStore):
-            def make_resource_managers(self, config):
-                managers = [each.original for each in super().make_resource_managers(config)._managers.values()]
-                if case.has_second:
-                    managers.append(case.make_second(self.node_id))
-                    managers[-1].name = "second"
-                return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None)
-
-        self.patch(WorldWithStores, "node_class", Node)
-        super().setUp()
-
-    def make_second(self, node):
-        return Table(self.second[node])
-
-    def write_second(self):
-        self.outcome(self.driver(3).submit("second", b"row"))
-
-
 class MixedManagersTests(TwoManagersCase):
     def test_backup_gets_a_dump_only_while_the_manager_without_streams_needs_none(self):
         self.assertEqual((self.back_up(), self.dumps()), ("", 2))
@@ -320,6 +258,9 @@ class ForgottenManagerTests(TwoManagersCase):
     def test_regular_snapshot_makes_the_removal_final_and_dumps_resume(self):
         self.forget()
         self.grow_log()
+        self.assertEqual(self.back_up(), "the snapshot lacks resource manager second, which this node omits")
+        for node in (2, 1):
+            self.restart(node)
         self.assertEqual(self.back_up(), "")
         self.restart()
         self.assertEqual(self.back_up(), "")

@@ -32,6 +32,7 @@ LATER_FIELDS = {
     "EndChanges.owner",
     "Failed.applied",
     "Failed.code",
+    "Fetch.empty_databases",
     "FlightId.nonce",
     "Forward.fenced",
     "ForwardFailed.code",

@@ -306,6 +306,10 @@ class Network:
         """Return the values that this node and the linked members have for a cluster-wide setting."""
         return self._links.settings.comparison.values_of(key)
 
+    def peer_settings(self, key: str) -> dict[int, str]:
+        """Return the value that each linked member reports for a cluster-wide setting, if it has one."""
+        return self._links.settings.of_peers(key)
+
     def page_keys(self) -> dict[int, str]:
         """Return each peer's viewer token key, from its last Hello."""
         return self._links.page_keys()

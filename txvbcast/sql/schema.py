@@ -10,9 +10,10 @@ from typing import Final
 import attrs
 
 from txvbcast.errors import StoreError
+from txvbcast.interfaces import NO_ROWS
 
 #: The digest of tables that have no rows, whatever their columns.
-EMPTY: Final = "empty"
+EMPTY: Final = NO_ROWS
 
 #: Column names by table name.
 Layout = dict[str, list[str]]

@@ -78,6 +78,9 @@ class BackupTests(HttpCase):
     def check(self) -> None:
         pass
 
+    def is_healthy(self) -> None:
+        return None
+
     def wait_for_dump(self) -> FakeWait:
         return self.wait
 

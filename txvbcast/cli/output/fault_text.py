@@ -49,6 +49,8 @@ def own_advice(status: NodeStatus) -> str:
         return _FAULTS[DISK_FAULT][1]
     if any(each["outage"] for each in status["databases"]):
         return _START
+    if status["databases"] and not status["applied"] and status["master"]:
+        return "this node waits for a copy of the databases; if that lasts, run vbcast doctor against the master"
     is_catching_up = any(each["unplanned"] and each["node_id"] == status["node_id"] for each in status["members"])
     return _WAIT if is_catching_up else ""
 

@@ -100,6 +100,10 @@ class DatabaseDumps:
             self.failures.pop(name, None)
             self._in_advance.pop(name, None)
 
+    def has(self, name: str) -> bool:
+        """Return whether the latest snapshot has a dump of a database, with any tables and columns."""
+        return name in self._saved_layouts
+
     @property
     def has_any(self) -> bool:
         """Whether the latest snapshot has a dump to send to a new member."""

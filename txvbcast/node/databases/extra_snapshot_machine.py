@@ -61,7 +61,7 @@ class DumpAttempts:
 
 
 def _extra_snapshot_machine() -> TypeMachine[ExtraSnapshotInputs, DumpAttempts]:
-    builder = TypeMachineBuilder(ExtraSnapshotInputs, DumpAttempts)  # type: ignore[type-abstract]
+    builder = TypeMachineBuilder(ExtraSnapshotInputs, DumpAttempts)
     idle, scheduled, dumping, merging = (builder.state(state.value) for state in ExtraSnapshotState)
 
     for state in (idle, scheduled, merging):

@@ -23,6 +23,10 @@ class NodeManagers(Protocol):
         """The managers that appear in the log, but are missing on this node."""
 
     @property
+    def ignored(self) -> tuple[str, ...]:
+        """The managers that appear in the log or the snapshot, but are missing on this node."""
+
+    @property
     def ignored_data(self) -> Mapping[str, int]:
         """The missing managers whose data the snapshot holds, each with the seq of that data."""
 

@@ -196,6 +196,10 @@ class ReplayNode:
     def reset_links(self, reason: str) -> None:
         """Ignore the request to reset peer connections. In a replay, only the trace opens and closes them."""
 
+    def peer_settings(self, key: str) -> dict[int, str]:
+        """Report no settings, which only nodes with databases need."""
+        return {}
+
     def sample_link(self, peer: int) -> None:
         """Report no counters, so that the driver neither probes nor reopens a link."""
 

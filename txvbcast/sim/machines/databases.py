@@ -23,7 +23,14 @@ from txvbcast.core.base.apply_progress import BACKLOG_BYTES_MAX
 from txvbcast.core.base.inputs import InitialRows
 from txvbcast.core.base.journal import BOOTSTRAP_SEQ
 from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
-from txvbcast.interfaces import IDatabaseResourceManager, ISnapshotReader, ISnapshotView, IStreamingResourceManager, Tx
+from txvbcast.interfaces import (
+    NO_ROWS,
+    IDatabaseResourceManager,
+    ISnapshotReader,
+    ISnapshotView,
+    IStreamingResourceManager,
+    Tx,
+)
 from txvbcast.node.databases.dump_waits import DumpWait
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
@@ -203,6 +210,11 @@ class StreamingLedger(Ledger):
         super().__init__()
         self.views: list[LedgerView] = []
         self.opened = self.completed = 0
+
+    @property
+    def initial_rows(self) -> str:
+        """A digest of the row with which the database began."""
+        return "initial" if INITIAL_ROW in self.database.rows[:1] else NO_ROWS
 
     async def open_snapshot(self) -> LedgerView:
         """Fix a view of the rows."""

@@ -1,0 +1,72 @@
+"""Simulated clusters for the tests of requested dumps."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from twisted.logger import formatEvent, globalLogPublisher
+
+from tests.node.database import Database, Table
+from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
+from tests.node.test_database_snapshots import InitialRowsCase
+from txvbcast.sim.node import WatchedResourceManagers
+
+
+class RulesCase(InitialRowsCase):
+    def setUp(self):
+        self.events = []
+        globalLogPublisher.addObserver(self.events.append)
+        self.addCleanup(globalLogPublisher.removeObserver, self.events.append)
+        super().setUp()
+        self.world.run(0.5)
+
+    def logged(self):
+        return "\n".join(map(formatEvent, self.events))
+
+    def request(self, node=3):
+        return self.driver(node).dump_waits.for_backup()
+
+    def back_up(self, node=3):
+        """Wait as a backup does, and return its warning."""
+        wait = self.request(node)
+        self.until(wait.is_over, 5.0)
+        return wait.warning()
+
+    def load_by_hand(self):
+        for database in self.databases.values():
+            database.rows.append(b"loaded")
+
+    def restart(self, node=3):
+        self.world.crash(node)
+        self.world.restart(node)
+        self.until(self.world.quiet)
+        self.world.run(0.5)
+
+
+class TwoManagersCase(RulesCase):
+    """Each node has the manager ``second``, which has no streams, unless :attr:`has_second` is false at its start."""
+
+    has_second = True
+    without_table = ()  # the nodes that start without the first manager
+
+    def setUp(self):
+        self.second, case = defaultdict(Database), self
+
+        class Node(NodeWithStore):
+            def make_resource_managers(self, config):
+                managers = [each.original for each in super().make_resource_managers(config)._managers.values()]
+                if self.node_id in case.without_table:
+                    managers.remove(self.table)
+                if case.has_second:
+                    managers.append(case.make_second(self.node_id))
+                    managers[-1].name = "second"
+                return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None)
+
+        self.patch(WorldWithStores, "node_class", Node)
+        super().setUp()
+
+    def make_second(self, node):
+        return Table(self.second[node])
+
+    def write_second(self):
+        self.outcome(self.driver(3).submit("second", b"row"))

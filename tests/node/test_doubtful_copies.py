@@ -1,0 +1,260 @@
+"""Every doubtful condition of a source, crossed with every kind of copy, in simulated clusters."""
+
+from __future__ import annotations
+
+import attrs
+
+from tests.node.database import Database
+from tests.node.dump_cases import TwoManagersCase
+from tests.node.test_snapshotter import Sum
+from txvbcast.cli.diagnostics.dump_checks import of_initial_rows
+from txvbcast.core.base.membership_table import NEW_DISK
+from txvbcast.node.databases.new_disks import JOIN_STALL_S
+from txvbcast.store.memory import Disk
+from txvbcast.wire.messages import ChangeMember, MemberChange
+
+#: The copy has the majority's rows, and nobody is warned. Any other cell has the words of the warning.
+QUIET = ""
+OMITTED, NEIGHBOUR = "removal of resource manager second", "second, which has no streams"
+COPIES = ("backup", "join", "lost_disk", "self_repair")
+TABLE = {
+    "difference": ("table differs", QUIET, QUIET, QUIET),
+    "outage": ("connection refused", QUIET, QUIET, QUIET),
+    "forgotten_manager": (OMITTED, OMITTED, OMITTED, OMITTED),
+    "changed_schema": (QUIET, QUIET, QUIET, QUIET),
+    "neighbour": (NEIGHBOUR, NEIGHBOUR, NEIGHBOUR, NEIGHBOUR),
+}
+
+
+class CopyCase(TwoManagersCase):
+    """Node 1 has the condition. It is the first source of a new disk, unless an outage ends its mastership."""
+
+    def check(self):
+        result = self.outcome(self.driver(1).check_corruption(5.0))["result"]
+        self.world.run(1.0)
+        return result
+
+    def restart_master(self):
+        self.restart(1)
+        self.until(lambda: self.driver(2).view.master == 1)
+
+    def difference(self):
+        self.databases[1].rows[0] = b"wrong"
+        self.assertEqual(self.check(), "undecided")
+
+    def outage(self):
+        self.stop_databases(1)
+        self.databases[2].held.add("read")  # a slow dump makes the new disk try the other members
+        self.databases[3].held.add("read")
+        for node in (2, 3):
+            self.world.clock.post(20.0, self.databases[node].release)
+
+    def forgotten_manager(self):
+        self.has_second = False
+        self.write_second()
+        self.restart_master()
+        self.has_second = True
+
+    def changed_schema(self):
+        for database in self.databases.values():
+            database.rows[:] = [row.upper() for row in database.rows]
+
+    def neighbour(self):
+        self.write_second()
+
+    def copy_by_backup(self):
+        """Load what a backup has, which is the node's snapshot and log, into empty databases."""
+        warning = self.back_up(1)
+        self.world.crash(1)
+        self.databases[1], self.second[1] = Database(), Database()
+        self.world.restart(1)
+        self.served(1)
+        self.assertNotIn("replaying the whole log", self.logged())
+        return 1, warning
+
+    def copy_by_join(self):
+        self.join()
+        return 4, self.served(4)
+
+    def copy_by_lost_disk(self):
+        self.second[3] = Database()
+        self.replace_disk(3)
+        return 3, self.served(3)
+
+    def copy_by_self_repair(self):
+        """Replace only the log store, as a repair does, while the database misses a transaction."""
+        self.world.crash(3)
+        self.until(lambda: self.driver(2).view.master in (1, 2) and 3 not in self.driver(2).view.table.normal)
+        self.write(2)
+        self.world.change_disk(3, Disk(f"{NEW_DISK}repaired"))
+        self.world.restart(3)
+        return 3, self.served(3)
+
+    def served(self, node):
+        """Wait until a node has caught up, and return the warnings of its sources."""
+        self.until(lambda: node in self.world.nodes and self.driver(node).view.is_normal)
+        self.until(lambda: self.driver(node).applied == self.driver(2).applied)
+        return "".join(line for line in self.logged().splitlines() if line.startswith("serving the new disk"))
+
+
+class TableTests(CopyCase):
+    """One test for each cell of :data:`TABLE`."""
+
+
+def _cell(condition, copy, expected):
+    def test(self):
+        self.write(1, 3)
+        self.settle()
+        getattr(self, condition)()
+        node, warning = getattr(self, f"copy_by_{copy}")()
+        self.assertRegex(warning, expected or "^$")
+        self.assertEqual(self.databases[node].rows, self.databases[2].rows)
+        self.assertEqual(self.second[node].rows, self.second[2].rows)
+
+    return test
+
+
+for _condition, _row in TABLE.items():
+    for _copy, _expected in zip(COPIES, _row, strict=True):
+        setattr(TableTests, f"test_{_copy}_after_{_condition}", _cell(_condition, _copy, _expected))
+
+
+class DifferenceTests(CopyCase):
+    has_second = False
+
+    def test_last_snapshot_serves_at_once_if_all_databases_differ(self):
+        self.databases[2].rows.append(b"stray")
+        self.difference()
+        self.join()
+        self.until(lambda: self.databases[4].rows == [b"initial"], 3.0)
+        self.assertIn("table differs", self.served(4))
+        self.assertEqual([self.dumps(node) for node in (1, 2, 3)], [1] * 3)
+
+    def test_differing_node_serves_once_no_healthy_member_is_left(self):
+        self.difference()
+        for node in (2, 3):
+            self.databases[node].held.add("read")
+        self.join()
+        self.world.run(20.0)
+        self.assertEqual((self.databases[4].rows, self.logged().count("leaving the new disk of node 4")), ([], 1))
+        self.stop_databases(2, 3)
+        self.until(lambda: self.databases[4].rows == [b"initial"], 3.0)
+
+    def test_member_without_the_database_is_no_better_source(self):
+        self.difference()
+        self.without_table = {2, 3}
+        for node in (2, 3):
+            self.restart(node)
+        self.join()
+        self.until(lambda: self.databases[4].rows == [b"initial"], 3.0)
+
+    def test_dumps_resume_after_a_check_has_found_the_database_equal(self):
+        self.difference()
+        self.assertEqual([self.driver(k).source_health.is_healthy() for k in (1, 2)], [False, True])
+        self.databases[1].rows[0] = b"initial"
+        self.assertEqual((self.check(), self.back_up(1), self.dumps(1)), ("ok", "", 2))
+
+    def test_difference_outlasts_a_restart_but_not_the_other_compared_members(self):
+        self.difference()
+        self.restart_master()
+        for node in (3, 2):
+            self.assertIn("table differs", self.back_up(1))
+            self.assertIsNone(self.outcome(self.world.change_member(1, ChangeMember(MemberChange.REMOVE, node))))
+            self.world.run(1.0)
+        self.assertEqual((self.back_up(1), self.dumps(1)), ("", 2))
+
+    def test_backup_warns_of_a_difference_that_is_found_during_its_dump(self):
+        self.databases[1].held.add("read")
+        wait = self.request(1)
+        self.until(lambda: wait.is_over() or self.databases[1].waiting)
+        self.difference()
+        self.databases[1].release()
+        self.until(wait.is_over)
+        self.assertIn("table differs", wait.warning())
+
+
+class OmittedManagerTests(CopyCase):
+    has_second = False
+
+    def add_and_forget(self, *nodes):
+        """Use a manager that no snapshot has, and restart some nodes without it."""
+        self.has_second, self.make_second = True, lambda node: Sum()
+        for node in (1, 2, 3):
+            self.restart(node)
+        self.outcome(self.driver(3).submit("second", b"1"))
+        self.has_second = False
+        for node in nodes:
+            self.restart(node)
+
+    def test_manager_that_only_the_log_has_prevents_a_dump(self):
+        self.add_and_forget(3)
+        self.assertIn(OMITTED, self.back_up())
+        self.assertEqual((self.dumps(), self.driver(3).source_health.is_healthy()), (1, False))
+
+    def test_backup_warns_if_a_first_snapshot_has_dropped_the_manager(self):
+        self.add_and_forget(1, 2, 3)
+        self.databases[3].columns = "more"
+        self.restart()
+        self.assertIn("lacks resource manager second", self.back_up())
+
+    def test_master_without_the_database_leaves_an_empty_one_to_another_member(self):
+        self.without_table = {1}
+        self.restart_master()
+        self.join()
+        self.assertEqual((self.served(4), self.databases[4].rows), ("", [b"initial"]))
+
+
+class ReplacedManagerTests(CopyCase):
+    """One restart removes ``second`` and adds the database, which no snapshot can therefore have."""
+
+    without_table = frozenset({1, 2, 3})
+
+    def replace(self):
+        self.has_second, self.without_table = False, ()
+        for node in (3, 2):
+            self.restart(node)
+        self.restart_master()
+        self.write(1)
+
+    def findings(self, node=1):
+        return [attrs.astuple(each) for each in of_initial_rows(self.driver(node).admin.status()["databases"])]
+
+    def join_and_wait(self, wait_s=15.0):
+        self.replace()
+        self.join()
+        self.world.run(wait_s)
+        self.write(1)
+        self.assertEqual((self.databases[4].calls, self.driver(4).view.is_normal), (["start"], False))
+
+    def test_empty_member_waits_for_a_snapshot_and_the_operator_is_told(self):
+        self.join_and_wait(JOIN_STALL_S + 10)
+        self.assertRegex(self.logged(), "new disk of node 4 .*initial rows of resource manager table.*load the same")
+        self.assertRegex(str(self.findings()), "warning.*new member.*load the same")
+        self.outcome(self.driver(3).rewrite_snapshot())
+        self.settle()
+        self.assertEqual(self.findings(3), [])
+
+    def test_member_proceeds_once_it_has_the_rows(self):
+        self.join_and_wait()
+        self.databases[4].rows.append(b"initial")
+        self.restart(4)
+        self.settle()
+
+    def test_member_proceeds_once_the_removed_manager_is_back(self):
+        self.join_and_wait()
+        self.has_second = True
+        self.restart(3)
+        self.settle()
+
+    def test_member_with_a_position_does_not_wait(self):
+        self.replace()
+        self.copy_by_self_repair()
+        self.settle()
+
+    def test_nobody_waits_if_the_database_began_empty(self):
+        for database in self.databases.values():
+            database.rows.clear()
+        self.replace()
+        self.join()
+        self.settle()
+        self.assertEqual(self.findings(), [])
