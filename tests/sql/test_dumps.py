@@ -243,7 +243,7 @@ class Dump(DumpCase):
 
     async def test_table_that_only_one_side_lists_is_left_alone(self):
         first = await self.start(self.seats(SOLD, "CREATE TABLE a AS SELECT 1 AS n"), replicating("a", "seats"))
-        second = await self.start(target := self.seats("CREATE TABLE b AS SELECT 2 AS n"), replicating("seats", "b"))
+        second = await self.start(target := self.seats("CREATE TABLE b AS SELECT 2 AS m"), replicating("seats", "b"))
         await second.restore(await first.snapshot(), 5)
         self.assertEqual(rows_of(target) + target.query("SELECT * FROM b"), [("a1", "old"), (2,)])
         self.assert_logged("skipping table 'a'")
