@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from tests.polling import until
 from tests.sql.servers import run
-from tests.sql.support import SOLD, SqlCase, checksum, for_dialects, replicating
+from tests.sql.support import SOLD, SqlCase, for_dialects, replicating
 from txvbcast.errors import StoreError
 from txvbcast.sql import views
 from txvbcast.sql.url import session_factory
+
+FILL, SWAP = "INSERT INTO rebuilt SELECT * FROM seats", "RENAME TABLE seats TO old, rebuilt TO seats"
 
 
 @for_dialects(globals())
@@ -69,15 +73,44 @@ class BlockingScan(SqlCase):
 
 @for_dialects(globals(), "mariadb")
 class SwappedTable(SqlCase):
-    async def test_table_that_is_replaced_before_a_periodic_scan_reads_it_keeps_its_checksum(self):
+    async def assert_swap_is_not_seen(self, open_view, read):
         self.patch(views, "PERIODIC_OPEN_TIMEOUT_S", views.OPEN_TIMEOUT_S)
         manager = await self.start(database := self.seats(SOLD, "CREATE TABLE rebuilt LIKE seats"))
-        expected, view = await checksum(manager), await manager.open_checksum(True)
-        database.query("INSERT INTO rebuilt SELECT * FROM seats")
-        swapping = deferToThread(database.query, "RENAME TABLE seats TO old, rebuilt TO seats")
-        states = "SELECT state FROM information_schema.processlist WHERE db = DATABASE()"
-        await until(lambda: swapping.called or ("Waiting for table metadata lock",) in database.query(states))
-        found = view.columns, await view.compute()
-        view.close()
+        with closing(await open_view(manager)) as view:
+            expected = await read(view)
+        with closing(await open_view(manager)) as view:
+            database.query(FILL)
+            swapping = deferToThread(database.query, SWAP)
+            states = "SELECT state FROM information_schema.processlist WHERE db = DATABASE()"
+            await until(lambda: swapping.called or ("Waiting for table metadata lock",) in database.query(states))
+            found = await read(view)
         await swapping
         self.assertEqual(found, expected)
+
+    async def test_table_that_is_replaced_before_a_periodic_scan_reads_it_keeps_its_checksum(self):
+        await self.assert_swap_is_not_seen(lambda manager: manager.open_checksum(True), views.View.compute)
+
+    async def test_table_that_is_replaced_before_a_requested_scan_reads_it_keeps_its_checksum(self):
+        await self.assert_swap_is_not_seen(lambda manager: manager.open_checksum(), views.View.compute)
+
+    async def test_table_that_is_replaced_before_a_dump_reads_it_keeps_its_rows(self):
+        async def read(view):
+            return [await view.read() for _ in range(3)]
+
+        await self.assert_swap_is_not_seen(lambda manager: manager.open_snapshot(), read)
+
+    def test_view_is_fixed_after_its_last_lock(self):
+        database = self.seats(SOLD, "CREATE TABLE rebuilt LIKE seats", "CREATE TABLE meals (n INT)")
+        with closing(session_factory(database.url)()) as session:
+            session.connect()
+            query = session.query
+
+            def swap_before_lock(sql):
+                if "`seats`" in sql:
+                    database.query(FILL, SWAP)
+                return query(sql)
+
+            self.patch(session, "query", swap_before_lock)
+            session.begin_view(["meals", "seats"])
+            self.assertEqual(database.query("DELETE FROM seats", "SELECT seat FROM old"), [("a1",)])
+            self.assertEqual(list(query("SELECT seat FROM seats")), [("a1",)])

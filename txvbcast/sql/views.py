@@ -67,10 +67,6 @@ class View:
         self._role = row.role(f"view {self._number}")
         session.claim(self._role)
         session.begin_view(database.tables)
-        # MariaDB locks a table at its first use, so a schema change could replace one that the scan has not reached.
-        # Other views do not yield to transactions, and so must not hold these locks for longer.
-        for name in database.tables if self.is_periodic else ():
-            session.query(f"SELECT 1 FROM {session.quote(name)} LIMIT 0")
         row.expect(session.query(row.select), position)
         self._tables = describe(session, database.tables)
         self._chunks = dump_format.write(session, position, self._tables)
