@@ -262,6 +262,20 @@ tests:
             exp_annotations:
               summary: 'txvbcast: a call of bank on 192.0.2.1:8412 has been pending for more than 30 s'
               action: 'look for a lock or an overload in the database; transactions on all nodes may be waiting'
+  - interval: 4m
+    input_series:
+      - {series: 'txvbcast_database_comparison_overdue{job="txvbcast",instance="192.0.2.1:8412",rm="bank",cause="absent"}', values: '1x40 0x52'}
+      - {series: 'txvbcast_database_comparison_overdue{job="txvbcast",instance="192.0.2.2:8412",rm="bank",cause="schema"}', values: '0x40 1x52'}
+      - {series: 'txvbcast_database_comparison_overdue{job="txvbcast",instance="192.0.2.1:8412",rm="shop",cause="schema"}', values: '1x80 0x12'}
+    alert_rule_test:
+      - {alertname: TxvbcastDatabaseNotCompared, eval_time: 5h}
+      - alertname: TxvbcastDatabaseNotCompared
+        eval_time: 6h1m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', rm: 'bank'}
+            exp_annotations:
+              summary: 'txvbcast: the comparison of the databases of bank is overdue; cause: schema'
+              action: 'run vbcast doctor to identify the nodes; see docs/operations/repair.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_snapshot_failing{job="txvbcast",instance="192.0.2.1:8412"}', values: '0 1x80'}

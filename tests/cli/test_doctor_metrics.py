@@ -39,6 +39,7 @@ CONDITIONS: dict[str, list[str]] = {
     ],
     "cluster_checks.of_settings": [UPGRADE, "missing_managers"],
     "cluster_checks._differing_setting": ["settings_differences"] * 4,
+    "data_checks._overdue": ["database_comparison_overdue"],
     "data_checks.of_incidents": ["database_incidents_total"],
     "link_checks.with_connection_errors": ["member_linked"],
     "doctor.of_status": [Exempt("The repair is over, and only its files remain. The event node_repaired counts it.")],

@@ -28,6 +28,7 @@ RARE = {
     "txvbcast_disk_full_in_seconds",
     "txvbcast_programs_connected",
     "txvbcast_database_available",
+    "txvbcast_database_comparison_overdue",
     "txvbcast_database_incidents_total",
     "txvbcast_database_pending_seconds",
     "txvbcast_action_failed",

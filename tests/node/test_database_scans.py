@@ -4,19 +4,29 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import attrs
 from msgspec import UNSET
 from twisted.logger import capturedLogs, formatEvent
 
-from tests.node.database import StreamingTable
+from tests.node.database import StreamingTable, Table
 from tests.node.test_database_cluster import DatabaseCase
-from txvbcast.cli.diagnostics.data_checks import of_corruption_check
+from txvbcast.cli.diagnostics.data_checks import of_corruption_check, of_data
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.base.inputs import ScanChanged
-from txvbcast.core.replication.database_results import DATABASES_MAX, _compared
+from txvbcast.core.replication import missed_scans
+from txvbcast.core.replication.database_results import DATABASES_MAX, DatabaseResults, _compared
 from txvbcast.node.databases import database_scans
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.limits import DATAGRAM_FILL_BYTES
-from txvbcast.wire.messages import DatabaseDifference, DatabaseResult, HeartbeatReply, SnapshotChecksum, Standing
+from txvbcast.wire.messages import (
+    ChangeMember,
+    DatabaseDifference,
+    DatabaseResult,
+    HeartbeatReply,
+    MemberChange,
+    SnapshotChecksum,
+    Standing,
+)
 
 NODES = 1, 2, 3
 ON_NODE_3 = "the database of resource manager table differs from the others on node 3"
@@ -127,6 +137,121 @@ class DifferenceTests(ScanCase):
 
     def send(self, node):
         self.driver(node).submit("table", b"%d" % next(self.numbers)).addErrback(lambda _: None)
+
+
+class OverdueTests(ScanCase):
+    def causes(self, nodes=NODES):
+        return [self.driver(node).view.database_results.comparison("table")["overdue"] for node in nodes]
+
+    def assert_stays(self, causes, seconds, nodes=NODES):
+        for _ in range(20 * seconds):
+            self.world.run(0.05)
+            self.assertEqual(self.causes(nodes), [causes] * len(nodes))
+
+    def assert_overdue(self, cause, text, nodes=NODES):
+        self.until(lambda: all(self.causes(nodes)), 10.0)
+        self.assert_stays([cause], 2, nodes)
+        for node in nodes:
+            findings = of_data(self.driver(node).status())
+            self.assertEqual({each.state for each in findings}, {"warning"})
+            self.assertIn(text, findings[-1].detail)
+
+    def set_interval(self, interval_s):
+        for node in NODES:
+            self.driver(node).reconfigure(attrs.evolve(self.driver(node).config, check_interval_s=interval_s))
+
+    def change_columns_of_node_3(self):
+        self.databases[3].columns = "other"
+        self.assert_overdue("schema", "differ from the others on node 3")
+
+    def test_other_columns_are_reported_on_each_node_until_a_check_is_complete(self):
+        seq = self.next_check()["seq"]
+        self.change_columns_of_node_3()
+        self.assert_overdue("schema", f"the last complete one was at seq {seq}")
+        self.databases[3].columns = self.databases[1].columns
+        self.outcome(self.driver(2).check_corruption(5.0))
+        self.assert_stays([], 2)
+        self.assertEqual([each.state for each in of_data(self.driver(2).status())], ["ok"])
+
+    def test_failing_scan_of_the_master_is_reported(self):
+        self.databases[1].failing = {"compute"}
+        self.assert_overdue("scan", "did not run on node 1")
+
+    def test_scans_that_fail_on_all_nodes_are_reported(self):
+        for database in self.databases.values():
+            database.failing = {"checksum"}
+        self.assert_overdue("scan", "node 1, node 2, node 3")
+
+    def test_failed_master_is_reported_until_it_returns(self):
+        self.world.crash(1)
+        self.assert_overdue("absent", "on node 1", (2, 3))
+        self.world.restart(1)
+        self.until(lambda: self.world.settled() and not any(self.causes()))
+        self.assert_stays([], 2)
+
+    def test_report_outlasts_a_restart_of_each_node_without_another_scan(self):
+        self.change_columns_of_node_3()
+        self.patch(DatabaseResults, "is_scan_due", False)
+        self.world.run(1.0)
+        for node in NODES:
+            self.world.crash(node)
+            self.world.restart(node)
+            self.until(self.world.settled)
+            self.assert_overdue("schema", "on node 3")
+
+    def test_master_that_gives_no_cause_hides_nothing(self):
+        self.patch(DatabaseResults, "_explain", lambda *_: None)
+        self.assert_stays([], 6)
+        self.databases[3].columns = "other"
+        self.assert_overdue("unknown", "no cause")
+
+    def test_rolling_change_with_a_check_after_each_step_is_not_reported(self):
+        self.next_check()
+        for node in NODES:
+            self.databases[node].columns = "more"
+            self.assert_stays([], 1)
+        self.assertEqual(self.status()["not_compared"], [])
+
+    def test_spacing_after_an_incomplete_scan_is_not_reported(self):
+        self.databases[3].columns = "other"
+        self.databases[3].held.add("compute")
+        self.assert_stays([], 6)
+        self.databases[3].release()
+        self.assert_stays([], 10)
+
+    def test_checks_on_demand_count_once_per_interval(self):
+        self.set_interval(10.0)
+        self.databases[3].columns = "other"
+        for expected in ([], ["schema"]):
+            for _ in range(7):
+                self.outcome(self.driver(1).check_corruption(5.0))
+                self.world.run(1.7)
+            self.assertEqual(self.causes(), [expected] * 3)
+
+    def test_nothing_is_overdue_without_periodic_checks(self):
+        self.change_columns_of_node_3()
+        self.set_interval(0.0)
+        self.assert_stays([], 1)
+
+    def test_nothing_is_overdue_once_only_one_member_has_the_database(self):
+        self.databases[1].failing = {"checksum"}
+        self.assert_overdue("scan", "on node 1")
+        for node in (3, 2):
+            self.outcome(self.driver(1).change_member(ChangeMember(MemberChange.REMOVE, node)))
+        self.assert_stays([], 5, (1,))
+
+    def test_scans_are_limited_and_those_beyond_the_log_are_ignored(self):
+        received = DatabaseResult(7, scan_seqs=tuple(range(1, 99)), incomplete=missed_scans.left_out(98, {}, NODES, ()))
+        self.assertEqual(missed_scans.merged(DatabaseResult(7), received, 9), DatabaseResult(7, scan_seqs=(6, 7, 8, 9)))
+
+
+class UnscannableTests(ScanCase):
+    table = Table
+
+    def test_manager_without_checksums_is_never_overdue(self):
+        self.world.run(6.0)
+        status = self.driver(1).status()
+        self.assertEqual((status["database_comparisons"], [each.state for each in of_data(status)]), ([], ["ok"]))
 
 
 class ScanTests(ScanCase):

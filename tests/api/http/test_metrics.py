@@ -125,6 +125,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
         expected = {each.name for each in METRICS if "absences" in each.name or "_action_" in each.name}
         expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
+        expected |= {"txvbcast_database_comparison_overdue"}
         expected |= {f"txvbcast_database_{name}" for name in ("available", "pending_seconds", "incidents_total")}
         expected |= {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining", "absent")}
         self.assertEqual(lacking, expected)
@@ -150,6 +151,11 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual([found["txvbcast_database_available", rm] for rm in (ODD, "slow")], [0, 1])
         self.assertEqual([found["txvbcast_database_pending_seconds", rm] for rm in (ODD, "slow")], [0, 7.5])
         self.assertEqual(found["txvbcast_database_incidents_total", "wal_removed", ODD], 2)
+
+    def test_overdue_comparison_is_reported_with_its_cause(self) -> None:
+        self.node.document["database_comparisons"] = [{"name": ODD, "overdue": ["schema", "absent"]}]
+        found, causes = self.samples(), ("schema", "scan", "absent", "unknown")
+        self.assertEqual([found["txvbcast_database_comparison_overdue", each, ODD] for each in causes], [1, 0, 1, 0])
 
     def test_other_lasting_warnings_of_the_doctor_are_reported(self) -> None:
         document = self.node.document

@@ -6,7 +6,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
-from txvbcast.wire.status import CorruptionCheckStatus, DatabaseStatus, Incident
+from txvbcast.wire.status import (
+    ComparisonStatus,
+    CorruptionCheckStatus,
+    DatabaseStatus,
+    Incident,
+    NodeStatus,
+    OverdueCause,
+)
 
 #: The description of each incident, and the advice.
 _INCIDENTS: Final[dict[Incident, tuple[str, str]]] = {
@@ -19,6 +26,29 @@ _INCIDENTS: Final[dict[Incident, tuple[str, str]]] = {
         "in the node's process, open this file only with apsw, and not with a second SQLite library such as sqlite3",
     ),
 }
+
+_OVERDUE_ADVICE: Final[dict[OverdueCause, str]] = {
+    "schema": "give all databases the same tables, columns and column types",
+    "scan": "check that each node has this manager, and search its log for 'out of the corruption check'",
+    "absent": "bring each member back, or remove it",
+    "unknown": "compare the schemas, and search the nodes' logs for 'out of the corruption check'",
+}
+
+
+def of_data(status: NodeStatus) -> list[Finding]:
+    """Report the latest corruption check. The data is not ok while the comparison of a database is overdue."""
+    findings = of_corruption_check(status["corruption_check"])
+    if overdue := [_overdue(each) for each in status["database_comparisons"] if each["overdue"]]:
+        return [each for each in findings if each.state != OK] + overdue
+    return findings
+
+
+def _overdue(comparison: ComparisonStatus) -> Finding:
+    seq = comparison["complete_seq"]
+    last = f"the last complete one was at seq {seq}" if seq else "no complete one is known"
+    detail = f"the comparison of the databases of {comparison['name']} is overdue ({last}): {comparison['reason']}"
+    steps = [advice for cause, advice in _OVERDUE_ADVICE.items() if cause in comparison["overdue"]]
+    return Finding(WARNING, "data", detail, "; ".join([*steps, "then run vbcast check-corruption"]))
 
 
 def of_corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:

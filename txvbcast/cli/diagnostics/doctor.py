@@ -13,7 +13,7 @@ from txvbcast.adapters.pause import Clocks
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.diagnostics.cluster_checks import of_cluster, of_settings
-from txvbcast.cli.diagnostics.data_checks import of_corruption_check, of_incidents
+from txvbcast.cli.diagnostics.data_checks import of_data, of_incidents
 from txvbcast.cli.diagnostics.dump_checks import of_initial_rows
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
@@ -130,7 +130,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
-    findings += of_corruption_check(status["corruption_check"])
+    findings += of_data(status)
     findings += _adapters(status["adapters"])
     findings += _hooks(status["hooks"])
     settings = list(of_settings(status))

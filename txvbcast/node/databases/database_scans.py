@@ -44,6 +44,7 @@ class DatabaseScans:
         self._timer: Timer | None = None  # set from the beginning of a scan until its end is reported
         self._took_s = self._measured_s = 0.0
         self._was_reading = False
+        self._names: tuple[str, ...] = ()
         self._rest_until_s = -math.inf
 
     def begin(self, seq: int, databases: Mapping[str, DatabaseCalls], is_periodic: bool) -> None:
@@ -53,7 +54,7 @@ class DatabaseScans:
         if not databases and not self.seq:
             return
         self.stop()
-        self.seq, self._took_s = seq, 0.0
+        self.seq, self._names, self._took_s = seq, tuple(databases), 0.0
         self._set_timer(0.0)
         self.latest = DatabaseChecksums(self._on_progress)
         self.latest.begin(databases, is_periodic)
@@ -89,7 +90,7 @@ class DatabaseScans:
             self.latest.give_up(f"its scan has not ended within {SCAN_S_MAX:.0f} s")
         if self.latest.is_pending:
             self._set_timer(TICK_S)
-            self._step(ScanChanged())
+            self._step(ScanChanged(seq=self.seq, names=self._names))
             return
         self._cancel_timer()
         self._rest_until_s = max(self._rest_until_s, now_s - self._took_s + self._took_s / TIME_FRACTION_MAX)
@@ -97,7 +98,7 @@ class DatabaseScans:
             (name, SnapshotChecksum(0, self.seq, crc32(columns.encode()), checksum))
             for name, (columns, checksum) in self.latest.results.items()
         )
-        self._step(ScanChanged(self._rest_until_s - now_s, sums))
+        self._step(ScanChanged(self._rest_until_s - now_s, sums, self.seq, self._names))
 
     def log_tables(self, names: Collection[str]) -> None:
         """Log the checksum of each table of these managers, once for each scan."""
