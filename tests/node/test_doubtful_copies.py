@@ -7,6 +7,7 @@ import attrs
 from tests.node.database import Database
 from tests.node.dump_cases import TwoManagersCase
 from tests.node.test_snapshotter import Sum
+from txvbcast.cli.diagnostics.cluster_checks import of_cluster
 from txvbcast.cli.diagnostics.dump_checks import of_initial_rows
 from txvbcast.core.base.membership_table import NEW_DISK
 from txvbcast.node.databases.new_disks import JOIN_STALL_S
@@ -33,6 +34,9 @@ class CopyCase(TwoManagersCase):
         result = self.outcome(self.driver(1).check_corruption(5.0))["result"]
         self.world.run(1.0)
         return result
+
+    def advice(self, node):
+        return "; ".join(each.advice for each in of_cluster(self.driver(node).admin.status()))
 
     def restart_master(self):
         self.restart(1)
@@ -137,6 +141,8 @@ class DifferenceTests(CopyCase):
         self.join()
         self.world.run(20.0)
         self.assertEqual((self.databases[4].rows, self.logged().count("leaving the new disk of node 4")), ([], 1))
+        self.assertRegex(self.logged(), "unanswered: .*repair this node")
+        self.assertIn("waits for a copy", self.advice(4))
         self.stop_databases(2, 3)
         self.until(lambda: self.databases[4].rows == [b"initial"], 3.0)
 
@@ -233,6 +239,14 @@ class ReplacedManagerTests(CopyCase):
         self.outcome(self.driver(3).rewrite_snapshot())
         self.settle()
         self.assertEqual(self.findings(3), [])
+
+    def test_doctor_of_the_waiting_member_blames_the_network_only_if_it_is_alone(self):
+        self.join_and_wait()
+        self.assertIn("waits for a copy", self.advice(4))
+        self.assertNotIn("firewall", self.advice(4))
+        for node in (1, 2, 3):
+            self.world.crash(node)
+        self.until(lambda: "firewall" in self.advice(4))
 
     def test_member_proceeds_once_it_has_the_rows(self):
         self.join_and_wait()

@@ -40,6 +40,16 @@ def unplanned_text(member: MemberStatus) -> str:
     return "database catching up" if member["linked"] else "not connected"
 
 
+def new_disk_advice(status: NodeStatus) -> str:
+    """Return the advice for a node that has heard from a master and waits for its databases; otherwise "".
+
+    Such a node names no master until it has adopted the log, but it has the master's watermark ``everywhere``.
+    """
+    if status["databases"] and not status["applied"] and (status["master"] or status["everywhere"]):
+        return "this node waits for a copy of the databases; if that lasts, run vbcast doctor on the other nodes"
+    return ""
+
+
 def own_advice(status: NodeStatus) -> str:
     """Return the advice for a node that its disk or database keeps absent, if it names no fault; otherwise "".
 
@@ -49,8 +59,8 @@ def own_advice(status: NodeStatus) -> str:
         return _FAULTS[DISK_FAULT][1]
     if any(each["outage"] for each in status["databases"]):
         return _START
-    if status["databases"] and not status["applied"] and status["master"]:
-        return "this node waits for a copy of the databases; if that lasts, run vbcast doctor against the master"
+    if advice := new_disk_advice(status):
+        return advice
     is_catching_up = any(each["unplanned"] and each["node_id"] == status["node_id"] for each in status["members"])
     return _WAIT if is_catching_up else ""
 
