@@ -33,7 +33,7 @@ class ClusterCase(SqlCase):
         self.addCleanup(claim.close)
         paths = write_cluster(Path(self.mktemp()), 3, ["127.0.0.1"], base_port, "sql", insecure=True)
         set_long_heartbeat_timeout(paths)
-        self.databases, self.halts = databases, []
+        self.databases, self.paths, self.halts = databases, paths, []
         self.nodes = [
             Service(load(path), [kind("seats", database.url)], on_halt=self.halts.append)
             for path, database in zip(paths, databases, strict=True)
@@ -114,3 +114,23 @@ class Cluster(ClusterCase):
             self.assertEqual([node.status()["databases"][0]["outage"] for node in self.nodes], [None] * 3)
         await self.send(1, statements(SOLD))
         await self.assert_converges(1)
+
+
+@for_dialects(globals(), "sqlite")
+@extended
+class Rebuild(ClusterCase):
+    async def test_rebuilt_node_gets_the_others_rows_instead_of_its_own_dump(self):
+        await self.form([self.seats(SOLD), self.seats(SOLD), self.seats("INSERT INTO seats VALUES ('z1', 'stray')")])
+        await self.send(1, b"a2 ann")
+        report = await self.nodes[0].driver.check_corruption(TIMEOUT_S)
+        self.assertEqual([each["result"] for each in report["nodes"]], ["ok", "ok", "undecided"])
+        await self.nodes[2].stopService()
+        config, database = load(self.paths[2]), self.databases[2]
+        Path(config.data_dir).rename(self.mktemp())
+        database.query("DELETE FROM seats", "DELETE FROM txvbcast_position")
+        self.nodes[2] = Service(config, [Seats("seats", database.url)], on_halt=self.halts.append)
+        self.nodes[2].startService()
+        await self.nodes[2].listening
+        await self.assert_converges(2)
+        report = await self.nodes[0].driver.check_corruption(TIMEOUT_S)
+        self.assertEqual((report["result"], report["not_compared"]), ("ok", []))
