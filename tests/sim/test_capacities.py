@@ -105,6 +105,7 @@ EXEMPT = {
     "It limits a report or a string, on which no check depends.": """
         core.absences.absence_stats PAIRS_MAX
         core.replication.database_results DATABASES_MAX
+        core.replication.missed_scans OVERDUE_SCANS
         kv.lessor KEYS_NAMED
         node.absence.absence_records ABSENCES_KEPT PAUSES_KEPT
         node.absence.pause_history STORED_PER_DAY_MAX
