@@ -43,9 +43,9 @@ def unplanned_text(member: MemberStatus) -> str:
 def new_disk_advice(status: NodeStatus) -> str:
     """Return the advice for a node that has heard from a master and waits for its databases; otherwise "".
 
-    Such a node names no master until it has adopted the log, but it has the master's watermark ``everywhere``.
+    It has applied at most the bootstrap entry. It may name no master, but has the master's watermark ``everywhere``.
     """
-    if status["databases"] and not status["applied"] and (status["master"] or status["everywhere"]):
+    if status["databases"] and status["applied"] <= 1 < status["everywhere"]:
         return "this node waits for a copy of the databases; if that lasts, run vbcast doctor on the other nodes"
     return ""
 
