@@ -15,7 +15,7 @@ from tests.cluster.test_upgrade import extract
 from tests.conformance.sample import SAMPLE
 from tests.released.trees import RELEASED_LEVEL, RELEASES, VERSION_0_1, VERSION_0_2, tree_of
 from tests.tiers import extended, sensitive, thorough
-from txvbcast.conformance.catalog import Case, all_cases
+from txvbcast.conformance.catalog import Case, all_cases, select
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.requirements import SECTIONS, load_requirements
 from txvbcast.conformance.results import Outcome
@@ -45,6 +45,8 @@ FAULTS_OF_0_1: dict[str, str] = {
         "it accepts a WITHDRAW from any member"
     ),
 }
+#: The case of an optional field, which versions up to 0.9.0 do not send.
+CHOSEN_MASTER = "test_absences.PatentTests.test_figure_5_chosen_master_is_reinstated_after_its_absence"
 
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")
@@ -83,6 +85,13 @@ class SampleTests(NodeCase):
     @extended
     def test_this_version_passes_the_sample(self) -> None:
         self.assert_all_pass(SAMPLE)
+
+    @extended
+    def test_case_of_the_chosen_master_passes_and_is_skipped_for_a_node_without_the_field(self) -> None:
+        cases = select([CHOSEN_MASTER])
+        self.assert_all_pass(cases)
+        run = run_release(RELEASES[-1], cases, jobs=1)
+        self.assertEqual(len(run.having(Outcome.SKIPPED)), 1, to_text(run))
 
     @extended
     def test_previous_release_passes_the_sample(self) -> None:
@@ -153,9 +162,9 @@ class ReleaseTests(unittest.SynchronousTestCase):
         self.check(RELEASES[-1], RELEASED_LEVEL, {})
 
     def check(self, commit: str, level: int, faults: dict[str, str]) -> None:
-        """Check that a release fails exactly these cases, and skips only those of later feature levels."""
+        """Check that a release fails exactly these cases, and skips only those of later features."""
         run = run_release(commit, all_cases(), jobs=2)
         self.assertEqual(run.target.level, level, to_text(run))
         self.assertEqual({result.case for result in run.having(Outcome.FAILED)}, set(faults), to_text(run))
-        for result in run.having(Outcome.SKIPPED):
+        for result in (each for each in run.having(Outcome.SKIPPED) if each.case != CHOSEN_MASTER):
             self.assertGreater(max(load_requirements()[name].level for name in result.requirements), level, result.case)

@@ -5,31 +5,11 @@ from __future__ import annotations
 import attrs
 import msgspec
 
-from tests.sim.test_starvation import STARVED, MeasuredCase
+from tests.sim.health_cases import SHORT, SLOW_DISK, STARVED, HealthCase
 from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core.base.inputs import Slowness
 from txvbcast.core.terms.mandate import Mandate
 from txvbcast.wire.messages import Handoff, HandoverWhy
-
-SHORT, SLOW_DISK = Slowness(cpu=True), Slowness(disk=True)
-
-
-class HealthCase(MeasuredCase):
-    def handovers(self):
-        events = (event for _, _, event in self.world.events if event.get("role") == "handing_over")
-        return [int(event["reason"].split(":")[0].split()[-1]) for event in events]
-
-    def reasons(self, node_id):
-        """Return the code of each of a node's decisions, with the member that it concerns if there is one."""
-        found = self.world.nodes[node_id].driver.status()["master_reasons"]
-        return {each["decision"]: f"{each['code']} {each['node_id'] or ''}".strip() for each in found}
-
-    def pause_twice(self, node_id):
-        for _ in range(2):
-            self.machines.change(node_id, process="frozen")
-            self.world.run(1)
-            self.machines.repair(node_id)
-            self.world.run(1)
 
 
 class SuccessorTests(HealthCase):

@@ -35,6 +35,7 @@ LATER_FIELDS = {
     "FlightId.nonce",
     "Forward.fenced",
     "ForwardFailed.code",
+    "Handoff.chosen",
     "Handoff.probation_ms",
     "Heartbeat.backlogged",
     "Heartbeat.databases",

@@ -79,10 +79,10 @@ class Member(Follower):
         self.lead(epoch)
         self.wait_stored()
 
-    def hand_over(self, *, sticky: bool = False, probation_ms: int = 0) -> int:
+    def hand_over(self, *, sticky: bool = False, probation_ms: int = 0, chosen: int = 0) -> int:
         """Stop being master and send Handoff to the node. Return the epoch that the node may start."""
         epoch = next_epoch(self.promised, self._setting.node_id)
-        self.send(m.Handoff(epoch, self.grant(epoch), sticky, probation_ms or UNSET))
+        self.send(m.Handoff(epoch, self.grant(epoch), sticky, probation_ms or UNSET, chosen or UNSET))
         return epoch
 
     # --- the master's messages -----------------------------------------------------------

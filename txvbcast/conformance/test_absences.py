@@ -47,6 +47,7 @@ from txvbcast.wire.messages import (
     Inactive,
     Label,
     Mode,
+    MoveMaster,
     Normal,
     Order,
     Probe,
@@ -55,6 +56,7 @@ from txvbcast.wire.messages import (
     QuorumCheckReply,
     Resumed,
     Standing,
+    Start,
     Unsafe,
     Vote,
 )
@@ -276,6 +278,43 @@ class PatentTests(ConformanceCase):
         failed = expect_standing(observer, absent.id, Standing.FAILED)
         observer.expect(Order, flight=lambda fid: fid is not None and fid >= flight.id, seq=AtLeast(failed.seq))
         client.expect(client_messages.Committed, batch=submit.batch)
+
+    @checks("HAND-12", "HAND-13")
+    def test_figure_5_chosen_master_is_reinstated_after_its_absence(self) -> None:
+        delay_s = 0.4
+        config = {"master.handback": True, "master.handback_delay": f"{delay_s * 1000:.0f}ms"}
+        observer, chosen = self.start_master(config=config).followers
+
+        # An operator chooses a master that does not have the lowest ID.
+        observer.send(MoveMaster(chosen.id))
+        moved = chosen.expect(Handoff)
+        if not moved.chosen:
+            self.skipTest("the node does not record an operator's choice")
+        self.assertEqual(moved.chosen, chosen.id)
+        chosen.lead(moved.epoch)
+        chosen.wait_stored()
+
+        # That master announces an absence, and the node replaces it.
+        chosen.order(chosen.standing_entry(chosen.id, Standing.INACTIVE, change_id=1, expected_ms=_LONG_MS))
+        chosen.wait_stored()
+        epoch = chosen.hand_over(chosen=chosen.id)
+        chosen.announce(_LONG_MS)
+        observer.expect(Start, epoch=epoch)
+        chosen.expect_none(Handoff, quiet_s=2 * delay_s)
+
+        # Once it is normal again, the node reinstates it.
+        resumed_s = time.monotonic()
+        chosen.resume()
+        chosen.expect(Handoff, chosen=chosen.id, sticky=False)
+        expect_not_before(chosen, resumed_s, delay_s)
+
+        # A node that has been reinstated stays master, and passes the choice on at its next absence.
+        cluster = self.start_follower(config=config)
+        lowest = cluster.master
+        lowest.expect(Start, epoch=lowest.hand_over(chosen=cluster.node_id))
+        lowest.expect_none(Handoff, quiet_s=3 * delay_s)
+        cluster.adapter.begin(expected_s=600)
+        lowest.expect(Handoff, chosen=cluster.node_id, sticky=False)
 
     @checks("ABS-6", "ABS-12", "ABS-15")
     def test_figure_6_master_keeps_what_an_inactive_member_misses_and_delivers_it_later(self) -> None:

@@ -82,8 +82,8 @@ class AdminNode(DataNode, Protocol):
     def latest_absences(self, count: int, /) -> list[dict[str, Any]]:
         """Return the last ``count`` completed absences, newest first."""
 
-    def move_master(self, to: int) -> Deferred[None]:
-        """Hand mastership over to node ``to``."""
+    def move_master(self, to: int, lasting: bool = True) -> Deferred[None]:
+        """Hand mastership over to node ``to``. If ``lasting``, that node is reinstated after its announced absences."""
 
     def check_corruption(self, timeout_s: float, /) -> Deferred[CorruptionCheckStatus]:
         """Run a corruption check now, which compares the checksums of all members' data."""

@@ -26,6 +26,7 @@ from txvbcast.config import (
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.bookings.options import BookingOptions
+from txvbcast.sim.faults.chosen_masters import REINSTATEMENT
 from txvbcast.sim.faults.injection import FAULTS
 from txvbcast.sim.faults.starved_masters import MOVING, STAYING
 from txvbcast.sim.faults.unhealthy_members import OCCASIONS
@@ -85,7 +86,7 @@ ROTATION = (
     *("reverts", "lossy", "lasting", "bookings", "evacuations"),
 )
 #: The situations of the ``starved`` runs. Each group has its turn, and within it each situation.
-SITUATIONS = (MOVING, STAYING, OCCASIONS)
+SITUATIONS = (MOVING, STAYING, (*OCCASIONS, REINSTATEMENT))
 
 
 @attrs.frozen
@@ -121,7 +122,7 @@ class Options:
     :ivar scarcity: the CPU quota, the bandwidth and the steady load.
     :ivar replayed: whether the lasting faults are replayed without announcements, to compare the gaps between commits.
     :ivar hold_max_s: the longest time for which absences suspend a lease.
-    :ivar starved: the situation of :mod:`.starved_masters` or :mod:`.unhealthy_members`
+    :ivar starved: the situation of :mod:`.starved_masters`, :mod:`.unhealthy_members` or :mod:`.chosen_masters`
         that takes the place of ``faults``, if any.
     :ivar bookings: the options of :mod:`~txvbcast.sim.bookings`, if its workload and faults are added to ``faults``.
     :ivar checkpoint_ms: the interval between the checkpoints of a lease, if it is shortened.

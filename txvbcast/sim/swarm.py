@@ -22,6 +22,7 @@ from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.faults.bad_reads import BadReads
+from txvbcast.sim.faults.chosen_masters import REINSTATEMENT, ChosenMasters
 from txvbcast.sim.faults.full_disks import FullDisks
 from txvbcast.sim.faults.injection import FaultInjector, disk_failed
 from txvbcast.sim.faults.lasting_faults import LastingFaults
@@ -210,6 +211,8 @@ class Swarm:
             )
         elif self.options.platforms:
             PlatformOperations(self._injector).run(self.options.seconds)
+        elif self.options.starved == REINSTATEMENT and not self.options.faults:
+            ChosenMasters(self.world, self._injector.random).run()
         elif self.options.starved and not self.options.faults:
             runner = UnhealthyMembers if self.options.starved in OCCASIONS else StarvedMasters
             runner(self.world, self._injector.random, self.options.starved).run()

@@ -62,4 +62,11 @@ WRONG = (
         old="staying & _responding(term, checks)",
         new="staying",
     ),
+    WrongNode(
+        name="hands_back_although_it_was_reinstated",
+        case="test_figure_5_chosen_master_is_reinstated_after_its_absence",
+        module="txvbcast.core.elections.handback",
+        old=" or term.mandate.chosen == me",
+        new="",
+    ),
 )

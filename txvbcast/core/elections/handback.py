@@ -1,4 +1,7 @@
-"""Return mastership to the voter with the lowest ID. Safety does not depend on this module."""
+"""Return mastership to the member that an operator has chosen, or else to the voter with the lowest ID.
+
+Safety does not depend on this module.
+"""
 
 from __future__ import annotations
 
@@ -50,21 +53,27 @@ class Handback:
             reason = self.health.against_handback(term, node_id).reason if is_due else Reason.HANDBACK_DELAY
         return Decision(reason, node_id)
 
+    def awaited(self, term: MasterTerm) -> int:
+        """Return the chosen member that this master is to reinstate, or 0."""
+        is_pending = self.context.config.master.handback and term.mandate.chosen != self.context.me
+        return term.mandate.chosen if is_pending else 0
+
     def _allowed(self, term: MasterTerm) -> Decision:
         """Return the member to which a handback is allowed, whatever its health."""
-        me = self.context.me
-        if min(self.context.others, default=inf) > me:
+        me, awaited = self.context.me, self.awaited(term)
+        if not awaited and min(self.context.others, default=inf) > me:
             return Decision(Reason.LOWEST_ID)
         if not self.context.config.master.handback:
             return Decision(Reason.DISABLED)
-        if term.mandate.sticky:
+        if term.mandate.sticky or term.mandate.chosen == me:
             return Decision(Reason.RELIEVED_STARVED if term.mandate.probation_ms else Reason.CHOSEN)
         if away := self._away(term):  # a handback is optional, and briefly stalls the cluster
             return Decision(Reason.MEMBER_ABSENT, min(away))
         if not term.opened or term.is_suspended:
             return Decision(Reason.MASTER_BUSY)
-        lowest = min(filter(self.election.can_take_over, self.context.others), default=me)
-        return Decision(None, lowest) if lowest < me else Decision(Reason.NO_SUCCESSOR)
+        preferred = [k for k in self.context.others if (k == awaited if awaited else k < me)]
+        to = min(filter(self.election.can_take_over, preferred), default=0)
+        return Decision(None, to) if to else Decision(Reason.NO_SUCCESSOR)
 
     def _away(self, term: MasterTerm) -> set[int]:
         """Return the members that are inactive or catching up, in the log or by an announcement."""

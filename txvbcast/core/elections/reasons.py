@@ -8,6 +8,9 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
+#: The addition to the reason against a handback, while the master is to reinstate another member.
+PENDING_RETURN = "; mastership is due to return to node {node}, which an operator chose"
+
 
 class Reason(enum.Enum):
     """A reason to leave mastership where it is. Its code is its name in lower case, and its value a format string."""

@@ -120,6 +120,8 @@ class Reconfiguration:
             self.context.send(peer, ChangeRefused(change, refused))
         elif change.what is MemberChange.REMOVE and change.member == self.context.me:
             self.context.reach(CoverageProbe.MASTER_TO_BE_REMOVED)
+            if term.mandate.chosen == change.member:
+                term.choose(0)  # otherwise the successor could hand back before the request is repeated
             self.election.plan_handover(self.election.successor(HandoverWhy.STOPPING), HandoverWhy.STOPPING)
         else:
             self._order(term, change, table[change.member])

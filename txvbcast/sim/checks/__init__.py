@@ -55,6 +55,7 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.absences import AbsenceCheck
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.bounds import EqualSnapshots, LimitCheck
+from txvbcast.sim.checks.choices import ChoiceCheck
 from txvbcast.sim.checks.confirmations import Confirmations
 from txvbcast.sim.checks.duties import Duties
 from txvbcast.sim.checks.facts import Observations
@@ -94,6 +95,7 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]
         Everywhere(facts),
         LimitCheck(facts),
         StarvationCheck(facts),
+        ChoiceCheck(facts),
         *((Confirmations(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
     watchers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())
