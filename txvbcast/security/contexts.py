@@ -19,6 +19,7 @@ from twisted.internet.interfaces import IOpenSSLClientConnectionCreator, IOpenSS
 from zope.interface import implementer
 
 from txvbcast.config.etcd import AddressPolicy, EtcdConfig
+from txvbcast.errors import ConfigError
 from txvbcast.security.certificate_forms import CANNOT_SIGN, NAMED_LIKE_ISSUER
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.etcd_chains import verify_client
@@ -102,7 +103,7 @@ class NodeTLS(_Connections):
         """Use these credentials for subsequent connections."""
         context = _context(credentials.authorities, credentials)
         mode = SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT
-        context.set_verify(mode, _verifier(credentials.principal.cluster_id, nodes_only=True))
+        _set_verify(context, mode, _verifier(credentials.principal.cluster_id, nodes_only=True))
         self._context = context
 
     def clientConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
@@ -145,7 +146,7 @@ class PortTLS(_Connections):
         elif etcd.client_authorities:
             verify = self._defer_etcd_forms if policy.verifies_as_etcd else _verify_chain
         required = SSL.VERIFY_FAIL_IF_NO_PEER_CERT if policy.anonymous == "refused" else 0
-        context.set_verify(SSL.VERIFY_PEER | required, verify)
+        _set_verify(context, SSL.VERIFY_PEER | required, verify)
         for authority in authorities:
             context.add_client_ca(authority)  # browsers then offer only certificates issued by these CAs
         if self._protocols:
@@ -233,7 +234,7 @@ class ClientTLS(_Connections):
         protocols: Sequence[bytes] = (),
     ) -> None:
         context = _context(authorities, credentials)
-        context.set_verify(SSL.VERIFY_PEER, _verifier(cluster_id, nodes_only=True))
+        _set_verify(context, SSL.VERIFY_PEER, _verifier(cluster_id, nodes_only=True))
         if protocols:
             context.set_alpn_protos(list(protocols))
         self._context = context
@@ -262,6 +263,20 @@ def _context(
             context.add_extra_chain_cert(intermediate)
         context.use_privatekey(own.key)
     return context
+
+
+def _set_verify(context: SSL.Context, mode: int, verify: Callable[..., bool]) -> None:
+    """Set the verify callback, which is the first callback of each context.
+
+    :raises ConfigError: the host forbids the memory in which cffi creates a callback.
+    """
+    try:
+        context.set_verify(mode, verify)
+    except MemoryError as error:
+        raise ConfigError(
+            "cannot set up TLS: pyOpenSSL's callbacks need memory that is both writable and executable; remove "
+            "MemoryDenyWriteExecute=yes from the systemd unit, or allow such memory in the host's security policy"
+        ) from error
 
 
 def _verify_chain(connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:
