@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import attrs
 from twisted.internet import reactor as default_reactor
@@ -133,6 +134,23 @@ class ManagerOrderTests(EmbeddedCase):
     def test_permissions_are_restored_before_any_data(self) -> None:
         service = Service(self.configs[0], [self.registers[0]], on_halt=self.fail)
         self.assertIs(service._components.managers[0], service._components.accounts)
+
+
+class MachineIdTests(EmbeddedCase):
+    async def test_status_names_a_change_at_run_time_and_after_restarts(self) -> None:
+        directory = Path(self.mktemp()).absolute()
+        directory.mkdir()
+        self.enterContext(mock.patch.dict(os.environ, RUNTIME_DIRECTORY=str(directory)))
+        (directory / "product_uuid").write_text("a")
+        change = "$RUNTIME_DIRECTORY/product_uuid was 'a' and is 'b'"
+        for at_start in (None, change, change):
+            self.services.append(service := Service(self.configs[0], on_halt=self.fail))
+            service.startService()
+            await service.listening
+            self.assertEqual(service.status()["machine_change"], at_start)
+            (directory / "product_uuid").write_text("b")
+            await self.until(lambda: self.services[-1].status()["machine_change"] == change)
+            await service.stopService()
 
 
 class SharedReactorTests(EmbeddedCase):

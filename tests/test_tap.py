@@ -29,6 +29,26 @@ from txvbcast.tap import Options
 
 TWISTD = "from twisted.scripts.twistd import run; run()"
 
+#: Python code that makes every lookup of a member hang, and sends SIGTERM during the first one.
+SILENT_DNS = """
+import os, signal, socket, threading
+signal.alarm(55)
+def getaddrinfo(host, *args, real=socket.getaddrinfo, **kwargs):
+    if str(host).endswith(".invalid"):
+        os.kill(os.getpid(), signal.SIGTERM)
+        threading.Event().wait()
+    return real(host, *args, **kwargs)
+socket.getaddrinfo = getaddrinfo
+"""
+#: Python code that removes the parameters of BLAKE2b, as FIPS mode is reported to do.
+FIPS = "import hashlib; hashlib.blake2b = lambda data: None\n"
+#: Python code that fails as cffi does without writable and executable memory. Not every kernel can forbid that.
+NO_CALLBACKS = """
+from OpenSSL import SSL
+def set_verify(*args): raise MemoryError("Cannot allocate write+execute memory for ffi.callback()")
+SSL.Context.set_verify = set_verify
+"""
+
 
 @extended
 class TwistdTests(unittest.TestCase):
@@ -42,11 +62,11 @@ class TwistdTests(unittest.TestCase):
         self.addCleanup(claim.close)
         (self.config,) = write_cluster(self.directory, 1, ["127.0.0.1"], base_port, "test", insecure=True)
 
-    async def twistd(self, *words: str) -> tuple[str, str, int]:
+    async def twistd(self, *words: str, prelude: str = "") -> tuple[str, str, int]:
         """Run twistd in the cluster's directory, and return its stdout, stderr and exit status."""
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         stdout, stderr, status = await getProcessOutputAndValue(
-            sys.executable, ["-c", TWISTD, *words], environment, str(self.directory)
+            sys.executable, ["-c", prelude + TWISTD, *words], environment, str(self.directory)
         )
         return stdout.decode(), stderr.decode(), status
 
@@ -91,6 +111,26 @@ class TwistdTests(unittest.TestCase):
             self.assertIn("stop the process that is using it (is this node already running?), or choose", stdout)
             self.assertNotIn("Traceback", stdout)
             self.assertEqual(status, 1)
+
+    def write_other(self, hosts: list[str], insecure: bool) -> str:
+        """Write another cluster, and return the configuration file of its first node."""
+        base_port, claim = claim_base_port(len(hosts))
+        self.addCleanup(claim.close)
+        paths = write_cluster(self.directory / "other", len(hosts), hosts, base_port, "test", insecure=insecure)
+        return str(paths[0].absolute())
+
+    async def test_process_exits_while_a_name_lookup_hangs(self) -> None:
+        config = self.write_other(["127.0.0.1", "two.invalid"], insecure=True)
+        stdout, _, status = await self.twistd("-n", "vbcast", "--config", config, prelude=SILENT_DNS)
+        self.assertIn("node 1 has stopped", stdout)
+        self.assertEqual(status, 0)
+
+    async def test_unmet_host_requirement_is_named_in_one_line(self) -> None:
+        config = self.write_other(["127.0.0.1"], insecure=False)
+        for prelude, name in ((NO_CALLBACKS, "MemoryDenyWriteExecute"), (FIPS, "FIPS mode")):
+            stdout, stderr, status = await self.twistd("-n", "vbcast", "--config", config, prelude=prelude)
+            self.assertNotIn("Traceback", stdout + stderr)
+            self.assertEqual((stdout.count(name), status), (1, 1))
 
     async def test_startup_objects_are_excluded_from_garbage_collection(self) -> None:
         program = (

@@ -140,6 +140,14 @@ class NodeTests(DoctorCase):
             self.change_status(generation=7, other_generations=[{"node_id": 5, "host": "h", "generation": generation}])
             await self.expect("warning", "generations", "node 5 at h", f"'vbcast reset' on each host of {older} node's")
 
+    async def test_rejected_duplicate_is_a_warning_with_its_address(self) -> None:
+        self.change_status(duplicates=[{"node_id": 3, "host": "192.0.2.4", "since_ms": 5000}])
+        await self.expect(WARNING, "duplicate of node 3", "at 192.0.2.4", "vbcast reset")
+
+    async def test_changed_machine_id_is_a_warning(self) -> None:
+        self.change_status(machine_change="/etc/machine-id was 'a' and is 'b'")
+        await self.expect(WARNING, "machine ID", "/etc/machine-id was 'a' and is 'b'", "persist across boots")
+
     async def test_missing_master_is_a_problem(self) -> None:
         self.node.master = None
         await self.expect(PROBLEM, "master", "cannot commit", "majority of the voters")

@@ -40,6 +40,8 @@ CONDITIONS: dict[str, list[str]] = {
     "cluster_checks.of_settings": [UPGRADE, "missing_managers"],
     "cluster_checks._differing_setting": ["settings_differences"] * 4,
     "data_checks.of_incidents": ["database_incidents_total"],
+    "identity_checks.of_duplicates": [Exempt("This lists past rejections; no node knows whether the copy remains.")],
+    "identity_checks.of_machine_id": ["member_disk_registered"],
     "link_checks.with_connection_errors": ["member_linked"],
     "doctor.of_status": [Exempt("The repair is over, and only its files remain. The event node_repaired counts it.")],
     "doctor._etcd_connections": ["clients etcd_connections_max"],

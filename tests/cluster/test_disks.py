@@ -20,6 +20,7 @@ from txvbcast.config import Address
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import CERTS
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
+from txvbcast.store.sqlite import draw_disk_id, inspect
 
 NEW = "a new disk"
 COPY = "a copied or rolled-back disk"
@@ -189,6 +190,34 @@ class CopiedDiskTests(DisksCase):
         self.assert_all_committed(load)
         for node_id in cluster.nodes:
             self.assertEqual(self.events(node_id, "node_failed", "node_catching_up", "node_disk", "master_changed"), [])
+
+    def check_exits(self, node: LocalNode, reason: str) -> None:
+        """Start a node, and check that it exits for ``reason``."""
+        node.log.write_text("")
+        node.start()
+        assert node.process is not None
+        self.assertEqual(node.process.wait(TIMEOUT_S), 1)
+        self.assertIn(reason, node.log.read_text())
+        node.stop()
+
+    def test_rejected_clone_stays_out_until_new_disk_but_a_rejected_original_returns(self) -> None:
+        cluster = self.start()
+        original = cluster[3]
+        clone = clone_of(original, cluster.directory / "clone", "127.0.0.2")
+        self.addCleanup(clone.stop)
+        self.check_exits(clone, "another process is running as node 3")
+        self.wait_until("node 1 lists the clone", lambda: bool((cluster[1].status() or {}).get("duplicates")))
+        original.stop()
+        self.check_exits(clone, "is a copy that was rejected as a duplicate")
+        draw_disk_id(clone.data_dir)
+        clone.log.write_text("")
+        clone.start()
+        self.wait_until("the clone is re-admitted", lambda: not inspect(clone.data_dir)["was"])
+        self.check_exits(original, "another process is running as node 3")
+        clone.stop()
+        original.log.write_text("")
+        self.restart(3)
+        self.wait_all_voters()
 
     @thorough
     def test_clone_and_original_are_each_readmitted_while_the_other_is_off(self) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from twisted.internet.task import Clock
+from twisted.trial import unittest
 
 from tests.net.samples import LOOPBACK, PAIR, FakeTransport, MemoryCase, NetCase, config, free_port, hello, members
 from txvbcast.config import Address
-from txvbcast.net import duplicate_nodes, link
+from txvbcast.net import duplicate_nodes, duplicate_reports, link
 from txvbcast.wire.codec import FrameDecoder, encode_frame
-from txvbcast.wire.messages import HelloRefused, Message, Read, StillThere
+from txvbcast.wire.messages import HelloRefused, Message, Read, RejectedDuplicate, StillThere
 
 REQUEST, RESPONSE = StillThere(answer=False), StillThere(answer=True)
 
@@ -38,6 +40,18 @@ class RealNetworkTests(NetCase):
         for network, notes in nodes.values():
             self.assertEqual((len(notes.link_events), notes.got, notes.superseded_by), (2, [], []))
             self.assertEqual(set(network.links().values()), {True})
+
+    async def test_every_member_lists_a_clone_that_only_its_original_has_met(self) -> None:
+        listed = members(3)
+        nodes = [(await self.network(config(n, listed), start=n))[0] for n in (1, 2)]
+        await self.until(lambda: nodes[0].links()[2])
+        _, clone = await self.network(config(1, listed, Address(LOOPBACK, free_port())), start=7)
+        await self.until(lambda: bool(clone.superseded_by))
+        nodes.append((await self.network(config(3, listed), start=3))[0])
+        for network in nodes:
+            while not network.duplicates():
+                await self.turn()
+            self.assertEqual([(each["node_id"], each["host"]) for each in network.duplicates()], [(1, LOOPBACK)])
 
     async def test_process_with_registered_disk_replaces_earlier_clone(self) -> None:
         listed = members(3)
@@ -110,6 +124,25 @@ class ListenerTests(MemoryCase):
         self.assertEqual(self.connect_process(2), [], "the newcomer is accepted before the old connection closes")
         self.lose(older)
         self.assertEqual([note[0] for note in self.notes.link_events], ["up", "down", "up"])
+
+    def test_response_from_before_a_process_connected_does_not_stop_it(self) -> None:
+        """A clone has caused a check. The original's machine is then reset, which leaves its link open."""
+        older, _ = self.up(2, start=1)
+        self.connect_process(2, "copy")
+        older.dataReceived(encode_frame(RESPONSE))
+        (refusal,) = self.connect_process(3)
+        self.assertNotIsInstance(refusal.rival_ms, int)
+        self.clock.advance(link.ANSWER_TIMEOUT_S)
+        self.assertEqual((self.connect_process(3), self.links.settings.duplicates.to_json()), ([], []))
+
+    def test_process_beyond_the_limit_of_rivals_needs_another_check(self) -> None:
+        older, _ = self.up(2, start=1)
+        for start in range(2, 3 + duplicate_nodes.RIVALS_MAX):
+            self.connect_process(start)
+        for is_stopped in (False, True):
+            older.dataReceived(encode_frame(RESPONSE))
+            self.assertEqual(isinstance(self.connect_process(2)[0].rival_ms, int), is_stopped)
+            self.assertEqual(bool(self.links.settings.duplicates.to_json()), is_stopped)
 
     def test_expired_response_is_ignored(self) -> None:
         older, transport = self.up(2, start=1)
@@ -241,3 +274,61 @@ class NewcomerTests(MemoryCase):
         accepted, _ = self.connect()
         self.report_duplicate(accepted, rival_s=1000)
         self.assertEqual(self.notes.superseded_by, [])
+
+
+class AddressReportTests(MemoryCase):
+    """Node 2 is linked with node 1, and a second process of node 1 reports its address."""
+
+    own_id = 2
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.notes.registered = {"disk1"}
+        self.older = self.clock.tcpClients[0][2].buildProtocol(None)
+        self.older.makeConnection(FakeTransport())
+        self.older.dataReceived(encode_frame(hello(1, PAIR, start=1)))
+
+    def report(self, was: str) -> tuple[object, int]:
+        """Return the rejection's ``rival_ms``, and the number of listed duplicates."""
+        accepted, transport = self.connect()
+        accepted.dataReceived(encode_frame(msgspec.structs.replace(hello(1, PAIR, start=2), disk_id="x", was=was)))
+        return sent(transport)[0].rival_ms, len(self.links.settings.duplicates.to_json())
+
+    def test_untrusted_process_is_stopped_only_after_the_linked_one_has_responded(self) -> None:
+        for _ in range(2):
+            self.assertEqual(self.report("disk1"), (msgspec.UNSET, 0))
+            self.clock.advance(link.ANSWER_TIMEOUT_S)
+        self.older.dataReceived(encode_frame(RESPONSE))
+        self.assertEqual(self.report("disk1"), (duplicate_nodes.ALWAYS_MS, 1))
+        self.assertIsNotNone(self.links.link_to(1))
+
+    def test_replaced_original_is_listed_but_not_stopped(self) -> None:
+        self.report("")
+        self.older.dataReceived(encode_frame(RESPONSE))
+        self.assertEqual(self.report(""), (msgspec.UNSET, 1))
+
+
+class ReportTests(unittest.SynchronousTestCase):
+    def setUp(self) -> None:
+        self.clock = Clock()
+        self.reports = duplicate_reports.DuplicateReports(self.clock.seconds)
+
+    def test_repeated_rejection_is_shared_only_after_a_while(self) -> None:
+        self.assertEqual([self.reports.rejected(3, "h") for _ in range(2)], [True, False])
+        self.clock.advance(duplicate_reports.REPEAT_S)
+        self.assertTrue(self.reports.rejected(3, "h"))
+
+    def test_latest_report_is_listed_and_not_passed_on(self) -> None:
+        self.reports.reported([RejectedDuplicate(3, "h", since_ms) for since_ms in (5000, 9000)])
+        self.assertEqual(self.reports.to_json(), [{"node_id": 3, "host": "h", "since_ms": 5000}])
+        self.assertEqual(self.reports.own(), ())
+
+    def test_lists_are_limited_and_expire(self) -> None:
+        node_ids = list(range(1, duplicate_reports.DUPLICATES_MAX + 2))
+        for node_id in node_ids:
+            self.reports.rejected(node_id, "h")
+            self.clock.advance(1)
+        self.assertEqual([each["node_id"] for each in self.reports.to_json()], node_ids[1:])
+        self.assertEqual([each.node_id for each in self.reports.own()], node_ids[1:])
+        self.clock.advance(duplicate_reports.DUPLICATE_EXPIRY_S)
+        self.assertEqual((self.reports.to_json(), self.reports.own()), ([], ()))

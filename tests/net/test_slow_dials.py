@@ -15,7 +15,7 @@ from tests.net.test_datagrams import FakeReactor
 from txvbcast.config import Address, HeartbeatConfig, MemberConfig, ProtocolConfig
 from txvbcast.net.link import HELLO_TIMEOUT_S
 from txvbcast.net.link_manager import LinkManager
-from txvbcast.net.self_probe import SelfProbe
+from txvbcast.net.self_probe import CONTACT_DELAY_S, SelfProbe
 from txvbcast.node.link_monitor import LinkSample
 from txvbcast.wire.codec import encode_frame
 
@@ -123,6 +123,15 @@ class SlowNetworkTests(DialCase):
         self.addCleanup(connection.connectionLost, Failure(ConnectionDone()))
         self.reactor.advance(4 * made.protocol.heartbeat.timeout_s)
         self.assertFalse(connection.transport.disconnecting)
+
+    def test_stop_during_a_lookup_contacts_no_further_member(self):
+        made = config(1, tuple(MemberConfig(k, f"n{k}", Address(f"n{k}.invalid", 1000)) for k in (1, 2, 3)))
+        self.start(made)
+        probe = SelfProbe(made, self.reactor, self.links)
+        probe.start()
+        self.reactor.advance(CONTACT_DELAY_S)
+        self.successResultOf(probe.stop())
+        self.assertEqual(len(self.dns.asked), 2)
 
     def test_redial_aborts_a_handshake_only_if_it_has_stopped_moving(self):
         self.start(config(2, PAIR))

@@ -51,6 +51,7 @@ LATER_FIELDS = {
     "Inactive.owner",
     "Label.since",
     "LogSummary.tentative",
+    "PeerSettings.duplicates",
     "Pong.applied",
     "ProbeReply.newer",
     "ProgramVote.retry",

@@ -132,6 +132,11 @@ class AdapterSupervisor:
         """Return the status of each started adapter as a JSON object."""
         return [self._status(each) for each in self._adapters if each in self._started]
 
+    def machine_change(self) -> str:
+        """Return the change of a machine ID that the ``pause`` adapter has seen, or an empty string."""
+        adapters = (each.adapter for each in self._adapters)
+        return next((each.machine_change for each in adapters if isinstance(each, pause.PauseAdapter)), "")
+
     def _status(self, loaded: LoadedAdapter) -> AdapterStatus:
         status = self._started[loaded].to_json()
         if isinstance(loaded.adapter, pause.PauseAdapter):

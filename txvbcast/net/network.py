@@ -28,7 +28,7 @@ from txvbcast.security.credentials import Credentials
 from txvbcast.security.files import encode_certificates
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, MemberLine, Message
-from txvbcast.wire.status import ConnectionErrorStatus, OtherGeneration, SettingsStatus
+from txvbcast.wire.status import ConnectionErrorStatus, DuplicateStatus, OtherGeneration, SettingsStatus
 
 #: The errors for an address or address family that this machine lacks. They are tolerated if another address of the
 #: same host name can be bound.
@@ -95,6 +95,7 @@ class Network:
         self._configured = self.members = configured(config)
         self._may_bootstrap_alone = len(config.members) == 1 and config.bootstrap_permit is None
         self._self_probe = SelfProbe(config, self._links.timeouts, self._links)
+        self._links.on_peer_down = self._self_probe.keep_contacting
 
     # --- lifecycle ---------------------------------------------------------------------
 
@@ -293,6 +294,10 @@ class Network:
     def other_generations(self) -> list[OtherGeneration]:
         """Return the running nodes that a restore or a forced quorum has separated from this one."""
         return self._links.diagnostics.generations.to_json()
+
+    def duplicates(self) -> list[DuplicateStatus]:
+        """Return the duplicate nodes that this node or another member has recently rejected."""
+        return self._links.settings.duplicates.to_json()
 
     def share_settings(self, settings: Mapping[str, str]) -> None:
         """Report this node's cluster-wide settings to the other members, now and on each new link."""

@@ -8,7 +8,8 @@ the equal node ID, and reports how long it has been linked. If that is longer th
 process stops.
 
 If members with higher IDs do not dial this node, it contacts them after a while. They may not know its new address, and
-learn it from its Hello. Or the node was removed while it was down, and receives a removal notice.
+learn it from its Hello. Or the node was removed while it was down, and receives a removal notice. The same applies
+after a lost link, because the members forget this node's address if a clone takes its place.
 """
 
 from __future__ import annotations
@@ -106,7 +107,12 @@ class SelfProbe:
     def start(self) -> None:
         """Start probing."""
         self._probing = Deferred.fromCoroutine(self._probe_own_address()).addCallbacks(self._done, _ignore_cancellation)
-        self._contacting = Deferred.fromCoroutine(self._contact_unlinked()).addErrback(_ignore_cancellation)
+        self.keep_contacting()
+
+    def keep_contacting(self) -> None:
+        """Contact the members that should dial this node, from :data:`CONTACT_DELAY_S` on until all links are up."""
+        if self._is_wanted and self._contacting.called:
+            self._contacting = Deferred.fromCoroutine(self._contact_unlinked()).addErrback(_ignore_cancellation)
 
     def stop(self) -> Deferred[None]:
         """Stop probing.
@@ -159,9 +165,11 @@ class SelfProbe:
     async def _contact_unlinked(self) -> None:
         """Repeatedly contact the members that should dial this node but do not."""
         await deferLater(self._reactor, CONTACT_DELAY_S)
-        while self._is_wanted and not all(self._links.links().values()):
+        while not all(self._links.links().values()):
             for peer, address in self._links.unlinked_above():
                 await self._contact(address, peer)
+                if not self._is_wanted:
+                    return
             await deferLater(self._reactor, PAUSE_S)
 
     async def _contact(self, address: Address, peer: int, if_unlisted: bool = False) -> None:

@@ -55,12 +55,20 @@ def status_details(
         "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.link_problems().items()],
         "connection_errors": network.connection_errors(),
         "other_generations": network.other_generations(),
+        "duplicates": network.duplicates(),
+        "machine_change": _machine_change(node) if isinstance(node, RunningNode) else None,
         "http": [{"node_id": peer, "address": address} for peer, (address, _) in pages.items() if address],
         "plain_programs": [] if api is None else api.listeners.plain_programs(),
         "security": _security(components, started, certificate_problems),
         "clients": {} if api is None else api.connection_counts(),
         "etcd_connections_max": None if api is None else api.etcd_connections_max,
     }
+
+
+def _machine_change(node: RunningNode) -> str | None:
+    """Describe a change of the machine ID that this process has found, or after which the disk is still untrusted."""
+    is_current = node.stored.untrusted_reason or node.driver.view.has_untrusted_disk
+    return node.components.adapters.machine_change() or (node.store.machine_change if is_current else "") or None
 
 
 def _security(components: Components, started: Started, problems: Iterable[str]) -> SecurityStatus:

@@ -9,12 +9,17 @@ from pathlib import Path
 import attrs
 
 from txvbcast.core.base.membership_table import next_disk_id, renamed
+from txvbcast.runtime.machine_id import difference
 from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.store.database import FORMAT_WITH_MEMBERS, Meta, read_meta, replace_meta, rewriting
 from txvbcast.store.directory import file_fingerprint, untrusted_reason
 from txvbcast.wire.messages import (
     NEW_DISK,
 )
+
+#: The key among the stored fingerprints that describes a changed machine ID, until the disk has been re-admitted. No
+#: current fingerprint has this key, so no version compares it.
+_MACHINE_CHANGE = "machine change"
 
 
 def identify(meta: Meta, file: Mapping[str, str], machine: Mapping[str, str]) -> tuple[Meta, str]:
@@ -27,8 +32,16 @@ def identify(meta: Meta, file: Mapping[str, str], machine: Mapping[str, str]) ->
     known = json.loads(meta.signs)
     reason = untrusted_reason(known, file, machine)
     if reason:
-        return _with_fresh_disk_id(meta, {**file, **machine}), reason
+        note = {_MACHINE_CHANGE: change} if (change := difference(known, machine)) else {}
+        return _with_fresh_disk_id(meta, {**file, **machine, **note}), reason
+    if not meta.was:
+        known.pop(_MACHINE_CHANGE, None)
     return attrs.evolve(_distinct_from_backups(meta), signs=json.dumps({**known, **file, **machine})), ""
+
+
+def machine_change(meta: Meta) -> str:
+    """Return the change of a machine ID for which :func:`identify` distrusts the disk, or an empty string."""
+    return str(json.loads(meta.signs).get(_MACHINE_CHANGE, ""))
 
 
 def draw_disk_id(path: Path, machine: Mapping[str, str]) -> Meta:

@@ -16,6 +16,7 @@ from txvbcast.cli.diagnostics.cluster_checks import of_cluster, of_settings
 from txvbcast.cli.diagnostics.data_checks import of_corruption_check, of_incidents
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
+from txvbcast.cli.diagnostics.identity_checks import of_duplicates, of_machine_id
 from txvbcast.cli.diagnostics.security_checks import (
     of_imported_certificates,
     of_plaintext_clients,
@@ -117,6 +118,8 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     identity = f"node {status['node_id']} ({status['name']})"
     findings = [Finding(OK, "node", f"{url} is {identity}")]
     findings += of_cluster(status)
+    findings += of_duplicates(status)
+    findings += of_machine_id(status)
     findings += of_security(status["security"])
     findings += of_plaintext_clients(status)
     findings += _etcd_connections(status)
