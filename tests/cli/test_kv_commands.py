@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from twisted.internet import reactor
+from twisted.internet.defer import Deferred, fail
 
 from tests import ROOT
 from tests.api.fake_node import Revisions
@@ -17,7 +18,7 @@ from tests.kv.contents import lease_times
 from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.kv import watch
-from txvbcast.errors import OutcomeUnknown
+from txvbcast.errors import NoQuorum, OutcomeUnknown
 from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.wire.kv import delete_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, RevokeLease, encode_command
@@ -326,7 +327,28 @@ class LockTests(KeyCase):
         (lease,) = lease_times(self.node.kv)
         self.node.submit("kv", encode_command(RevokeLease(lease)))
         self.assertEqual(await child.done, 5)
-        self.assertRegex(child.err, rb"the lock backup was lost while the command ran: lease \d+ not found")
+        by_renewal_or_read = rb"(lease \d+ not found|the key .* was deleted, or lease \d+ has expired or was revoked)"
+        self.assertRegex(child.err, rb"the lock backup was lost while the command ran: " + by_renewal_or_read)
+
+    async def test_deleted_key_terminates_the_command(self) -> None:
+        child = await self.hold("--ttl", "4s")
+        (key,) = self.keys()
+        self.node.submit("kv", delete_payload(key))
+        self.assertEqual(await child.done, 5)
+        self.assertIn(f"was lost while the command ran: the key '{key}' was deleted".encode(), child.err)
+
+    async def test_reads_of_the_key_that_fail_or_hang_are_no_loss(self) -> None:
+        child = await self.hold("--ttl", "4s")
+        reads = []
+
+        def read_barrier(timeout_s: float) -> Deferred[int]:
+            reads.append(timeout_s)
+            return fail(NoQuorum("cut off")) if len(reads) == 1 else Deferred()
+
+        self.patch(self.node, "read_barrier", read_barrier)
+        await until(lambda: len(reads) > 3)
+        await self.end(child)
+        self.assertEqual(child.err, b"")
 
     async def test_holder_that_cannot_renew_kills_a_command_that_ignores_sigterm(self) -> None:
         child = self.start("kv", "lock", "--ttl", "1s", "backup", "/bin/sh", "-c", "trap '' TERM; echo held; sleep 60")

@@ -82,6 +82,56 @@ class AsyncioClientTests(ClientCase):
         self.assertEqual(await self.run_on_loop(program), [])
         self.assertEqual((order, len(set(order))), (sorted(order), 6))
 
+    async def test_lead_outlasts_a_loss_and_ends_only_after_its_work(self) -> None:
+        await self.start()
+
+        async def program() -> None:
+            client, locks, may_end = await aio.connect(self.endpoint(1)), asyncio.Queue(), asyncio.Queue()
+
+            async def work(lock: Any) -> None:
+                locks.put_nowait(lock)
+                try:
+                    await asyncio.Future()
+                finally:
+                    await may_end.get()
+
+            self.assertEqual(await client.lead("l", lambda lock: asyncio.sleep(0, 7)), 7)
+            leading = asyncio.create_task(client.lead("l", work, runs_on="1"))
+            first = await locks.get()
+            await client.delete(first.key)
+            self.assertIn("was deleted", await first.when_lost())
+            may_end.put_nowait(None)
+            second = await locks.get()
+            for _ in range(3):
+                leading.cancel()
+                self.assertEqual([item.key for item in await client.items("l/")], [second.key])
+            may_end.put_nowait(None)
+            await asyncio.wait([leading])
+            self.assertEqual((leading.cancelled(), await client.items("l/")), (True, []))
+            leading = asyncio.create_task(client.lead("l", work, runs_on=1))
+            may_end.put_nowait(await locks.get())
+            await client.close()
+            with self.assertRaises(ClientClosed):
+                await leading
+
+        with self.assertLogs(aio.__name__):
+            await self.run_on_loop(program)
+
+    async def test_lead_releases_its_lock_when_asyncio_cancels_all_tasks(self) -> None:
+        await self.start()
+
+        async def lead(started: asyncio.Event) -> None:
+            async with await aio.connect(self.endpoint(1)) as client:
+                await client.lead("l", lambda lock: started.set() or asyncio.Future(), runs_on=1)
+
+        async def program() -> object:
+            leading = asyncio.create_task(lead(started := asyncio.Event()))
+            await started.wait()
+            return leading
+
+        self.assertTrue((await deferToThread(asyncio.run, program())).cancelled())
+        self.assertEqual(await (await self.client()).items("l/"), [])
+
     async def test_unreachable_error_names_the_address(self) -> None:
         async def program() -> str:
             try:

@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from txvbcast.client import recipes
 from txvbcast.client.keepalive import LeaseKeepAlive
 from txvbcast.client.kv_results import FoundKeys, KeyInfo
-from txvbcast.errors import Aborted, NoQuorum
+from txvbcast.errors import Aborted, Forbidden, NoQuorum, Overloaded
 from txvbcast.wire.client_messages import LeaseLeft
 
 
@@ -76,6 +76,41 @@ class RenewalTests(SynchronousTestCase):
         self.begin()
         self.until_lost(self.refusing, late_s=100.0)
         self.assertEqual(self.attempts, 2)
+
+
+class KeyCheckTests(SynchronousTestCase):
+    HELD = recipes.HeldLock(recipes.LockClaim("kv", "job", 7, 6, "me"), 5)
+
+    def setUp(self) -> None:
+        self.now_s = 0.0
+        self.schedule = LeaseKeepAlive(6, self.now_s)
+
+    def renew(self, takes_s: float = 0.0) -> recipes.Flow[None]:
+        """Renew the lease when that is due, and return the recipe, which is then waiting for its read."""
+        self.now_s += self.schedule.pause_s(self.now_s)
+        flow = recipes.renew("kv", 7, self.schedule, lambda: self.now_s, self.HELD)
+        next(flow)
+        self.now_s += takes_s
+        self.read = flow.send(LeaseLeft(1, 6, 6000))
+        return flow
+
+    def test_missing_key_is_a_loss_that_leaves_no_time(self) -> None:
+        self.assertRaises(StopIteration, self.renew().send, False)
+        self.assertIn("'job/7' was deleted", self.schedule.lost)
+        self.assertIsNone(self.schedule.stop_within_s(self.now_s))
+
+    def test_read_that_fails_at_its_timeout_is_no_loss_and_delays_no_renewal(self) -> None:
+        for number, error in enumerate((NoQuorum, Aborted, Forbidden, Overloaded), 2):
+            flow = self.renew(takes_s=0.5)
+            self.now_s += self.read.timeout_s
+            self.assertRaises(StopIteration, flow.throw, error("no"))
+            self.assertEqual((self.schedule.lost, self.now_s), ("", 2.0 * number))
+
+    def test_read_that_sees_the_holders_own_release_is_no_loss(self) -> None:
+        flow = self.renew()
+        self.schedule.is_released = True
+        self.assertRaises(StopIteration, flow.send, False)
+        self.assertEqual(self.schedule.lost, "")
 
 
 class AcquireTests(SynchronousTestCase):

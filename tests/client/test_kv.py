@@ -14,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
 from tests.kv.contents import lease_times
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, blocking_kv, recipes, steps
 from txvbcast.client.keepalive import check_ttl
@@ -195,6 +196,21 @@ class LeaseAndLockTests(ClientCase):
             await lock._lease.revoke()
             await self.until(lambda: bool(lock.lost))
             self.assertIn("has expired or was revoked", lock.lost)
+
+    async def test_blocking_holder_waits_for_the_deletion_of_its_key(self) -> None:
+        await self.start()
+        client = await self.blocking_client(1)
+
+        def hold() -> None:
+            with client.lock("l") as lock:
+                client.txn(then=[steps.put("leader", "me", lock.lease)])
+                self.assertEqual(lock.when_lost(0.01), "")
+            self.assertEqual((lock.when_lost(), client.get("leader")), ("", None))
+            with client.lock("l", ttl=9) as lock:
+                client.delete(lock.key)
+                self.assertIn("was deleted", lock.when_lost(WAIT_S))
+
+        await deferToThread(hold)
 
     async def test_waiter_fails_when_its_key_is_deleted(self) -> None:
         await self.start()

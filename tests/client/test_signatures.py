@@ -33,6 +33,7 @@ class SignatureTests(unittest.SynchronousTestCase):
         expected = public_api(reactor_client.Client, connection_callbacks)
         self.assertIn("submit", expected)
         self.assertEqual(public_api(aio.Client, connection_callbacks), expected)
+        del expected["lead"]  # a thread cannot be cancelled
         self.assertEqual(public_api(blocking.Client, {"run", "next_event", "unfollow"}), expected)
 
     def test_connect_functions_have_the_same_parameters(self) -> None:
@@ -42,6 +43,8 @@ class SignatureTests(unittest.SynchronousTestCase):
         self.assertEqual(parameters(aio.connect), parameters(blocking.connect, {"patience"}))
 
     def test_leases_locks_and_watches_have_the_same_methods(self) -> None:
-        self.assertEqual(public_api(blocking_kv.Lease), public_api(async_kv.Lease))
-        self.assertEqual(public_api(blocking_kv.Lock), public_api(async_kv.Lock))
+        for blocking_class, async_class in (blocking_kv.Lease, async_kv.Lease), (blocking_kv.Lock, async_kv.Lock):
+            expected = public_api(async_class)
+            expected["when_lost"].append("timeout: 'float | None' = None (positional or keyword)")
+            self.assertEqual(public_api(blocking_class), expected)
         self.assertEqual(public_api(blocking_kv.Watch, {"wait"}), public_api(async_kv.Watch))

@@ -42,11 +42,13 @@ class LeaseKeepAlive:
     third of the TTL for one more try.
 
     :ivar lost: the reason why the lease may have been lost, or an empty string if no loss has been detected.
+    :ivar is_released: set by a holder that ends the lease. A request that is still outstanding then shows no loss.
     """
 
     def __init__(self, ttl_s: float, now_s: float) -> None:
         self._ttl_s = ttl_s
         self.lost = ""
+        self.is_released = False
         self._give_up_s = now_s
         self._is_extended = False  # whether a pause has postponed giving up since the last renewal
         self.on_renewed(now_s)
@@ -62,7 +64,7 @@ class LeaseKeepAlive:
         """Return the timeout for a renewal that is sent now, or None if the lease has to be given up."""
         self._notice_pause(now_s)
         if now_s >= self._give_up_s:
-            self.lost = (
+            self._lose(
                 f"the lease could not be renewed within its TTL of {format_duration(self._ttl_s)}: {self._error}"
             )
             return None
@@ -84,9 +86,13 @@ class LeaseKeepAlive:
         self._error = "no renewal was sent in time"
 
     def on_gone(self, reason: str) -> None:
-        """Record that the cluster no longer has the lease."""
+        """Record that the cluster no longer has the lease, or the key of its lock."""
         self._renewed_s = None
-        self.lost = reason
+        self._lose(reason)
+
+    def _lose(self, reason: str) -> None:
+        if not (self.lost or self.is_released):
+            self.lost = reason
 
     def on_failed(self, asked_s: float, reason: str) -> None:
         """Record that a renewal sent at ``asked_s`` has failed, and schedule a retry."""

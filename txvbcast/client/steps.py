@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any, Protocol
+
 from txvbcast.wire import arguments
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv import checked_key
 from txvbcast.wire.kv_operations import NUMBER_MAX, Compare, DeleteRangeOp, PutOp, RangeOp, Relation, Target
+
+
+class AnyLease(Protocol):
+    """A lease of any of the clients."""
+
+    id: int
+    ttl: int
 
 
 def when(
@@ -16,7 +25,7 @@ def when(
     revision: int | None = None,
     create_revision: int | None = None,
     writes: int | None = None,
-    lease: int | None = None,
+    lease: int | AnyLease | None = None,
     value: bytes | str | None = None,
     relation: str = "=",
 ) -> Compare:
@@ -35,7 +44,7 @@ def when(
         Target.MODIFIED: revision,
         Target.CREATED: create_revision,
         Target.VERSION: writes,
-        Target.LEASE: lease,
+        Target.LEASE: None if lease is None else _lease_id(lease),
     }
     given: list[tuple[Target, int | bytes]] = [
         (target, _number(target.value, number)) for target, number in numbers.items() if number is not None
@@ -55,14 +64,14 @@ def when(
     return Compare(*key_range, given[0][0], Relation(relation), given[0][1])
 
 
-def put(key: str, value: bytes | str, lease: int = 0) -> PutOp:
+def put(key: str, value: bytes | str, lease: int | AnyLease = 0) -> PutOp:
     """Build an operation that sets a key.
 
-    :param lease: the ID of a lease whose expiry deletes the key, or 0 for none.
+    :param lease: a lease whose expiry deletes the key, or its ID, or 0 for none.
     :raises TypeError: an argument has the wrong type.
     :raises ValueError: the key or lease ID is invalid.
     """
-    return PutOp(_key(key), _bytes(value), _number("lease", lease))
+    return PutOp(_key(key), _bytes(value), _lease_id(lease))
 
 
 def get(key: str) -> RangeOp:
@@ -97,6 +106,11 @@ def delete_prefix(prefix: str) -> DeleteRangeOp:
     :raises TypeError: the prefix is not a str.
     """
     return DeleteRangeOp(*range_of_prefix(arguments.text("prefix", prefix).encode()))
+
+
+def _lease_id(lease: int | AnyLease) -> int:
+    lease_id: Any = getattr(lease, "id", lease)
+    return _number("lease", lease_id)
 
 
 def _key(key: str) -> bytes:

@@ -43,6 +43,7 @@ class LeasedLock:
         self._ttl_s = ttl_s
         self._on_lost: Callable[[float | None], None] = lambda within_s: None
         self._ended = threading.Event()
+        self._held: recipes.HeldLock | None = None
 
     @property
     def key(self) -> str:
@@ -51,7 +52,7 @@ class LeasedLock:
 
     @property
     def lost(self) -> str:
-        """The reason why the lease may have been lost, or an empty string while it is held."""
+        """The reason why the lock may have been lost, or an empty string while it is held."""
         return self._schedule.lost
 
     def __enter__(self) -> LeasedLock:
@@ -66,6 +67,7 @@ class LeasedLock:
         return self
 
     def __exit__(self, *raised: object) -> None:
+        self._schedule.is_released = True
         self._ended.set()
         if self.lost:
             return
@@ -87,14 +89,16 @@ class LeasedLock:
             return None if wait_s is None else began_s + wait_s - time.monotonic()
 
         try:
-            return recipes.run(recipes.acquire(self._claim, SHORT_S, left_s, lambda: self.lost), self._execute)
+            token = recipes.run(recipes.acquire(self._claim, SHORT_S, left_s, lambda: self.lost), self._execute)
         except LockNotFree as error:
             raise CommandError("aborted", error.reason, {"lock": self._name, "holder": error.holder}) from error
         except Aborted as error:
             raise CommandError("aborted", error.reason) from error
+        self._held = recipes.HeldLock(self._claim, token)
+        return token
 
     def when_lost(self, callback: Callable[[float | None], None]) -> None:
-        """Call ``callback`` from the renewal thread when the lease is lost, or immediately if it is already lost.
+        """Call ``callback`` from the renewal thread when the lock is lost, or immediately if it is already lost.
 
         Its argument is the time left to stop working, or None if the lease may have ended already.
         """
@@ -107,7 +111,8 @@ class LeasedLock:
 
     def _renew_periodically(self) -> None:
         while not self.lost and not self._ended.wait(self._schedule.pause_s(time.monotonic())):
-            recipes.run(recipes.renew(_RM, self._claim.lease, self._schedule, time.monotonic), self._execute)
+            renewal = recipes.renew(_RM, self._claim.lease, self._schedule, time.monotonic, self._held)
+            recipes.run(renewal, self._execute)
         self._report_loss()
 
     # --- the recipes' steps as HTTP requests -------------------------------------------------------
@@ -120,6 +125,8 @@ class LeasedLock:
                 return self._await_change(key, first, min(timeout_s, WATCH_S_MAX))
             case recipes.LockQueueStep():
                 return self._list_queue(step)
+            case recipes.LockCheckStep():
+                return self._is_held(step)
             case recipes.SleepStep():
                 return time.sleep(step.delay_s)
         raise TypeError(f"cannot execute {step} over HTTP")
@@ -144,6 +151,25 @@ class LeasedLock:
         except TimeoutError:
             self._nodes.skip(first)
             raise NoQuorum("no node responded in time") from None
+
+    def _is_held(self, step: recipes.LockCheckStep) -> bool:
+        """Read the lock's key on the node that has just renewed the lease, in a thread like a renewal."""
+        api, query = self._nodes.api, {"timeout_ms": to_ms(step.timeout_s)}
+        body = {"if": [{"key": step.held.claim.key, "create_revision": step.held.token}]}
+        outcome: Future[bool] = Future()
+
+        def send() -> None:
+            try:
+                response = api.send("POST", "/v1/kv", query, body, step.timeout_s, changes=False)
+                outcome.set_result(response.field("succeeded", bool))
+            except CommandError as failed:
+                outcome.set_exception(NoQuorum(failed.message))
+
+        threading.Thread(target=send, daemon=True).start()
+        try:
+            return outcome.result(step.timeout_s)
+        except TimeoutError:
+            raise NoQuorum("the node did not respond in time") from None
 
     def _await_change(self, key: str, first: int | None, timeout_s: float) -> None:
         """Wait until ``key`` may have changed, the lease is lost, or the time is up."""
