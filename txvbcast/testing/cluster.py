@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar, cast
 
 import attrs
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.errors import Committed, Unsafe
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
-from txvbcast.node.absence.policy import OPERATOR
+from txvbcast.node.absence.policy import OPERATOR, PLATFORM
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
@@ -63,6 +63,9 @@ class MemoryCluster(Generic[M]):
         factory = _factory(make_manager, _positive("nodes", nodes), directory)
         self.simulation = Simulation(factory, seed, nodes, config)
         self._absences: dict[int, Absence] = {}
+        self._start()
+
+    def _start(self) -> None:
         self.simulation.start()
         self.recover()
 
@@ -114,13 +117,13 @@ class MemoryCluster(Generic[M]):
         running = self._running(node)
         return running.driver.submit(running.observed.manager.name, payload, arguments.mode(mode), timeout, request_id)
 
-    def wait(self, deferred: Deferred[T]) -> T:
-        """Advance virtual time until ``deferred`` fires. Return its result, or raise its error.
+    def wait(self, deferred: Deferred[T] | Coroutine[Any, Any, T]) -> T:
+        """Advance virtual time until a Deferred fires or a coroutine ends. Return its result, or raise its error.
 
         :raises AssertionError: if it has not fired after two minutes, as when its node is paused.
         """
         results: list[Any] = []
-        deferred.addBoth(results.append)
+        ensureDeferred(deferred).addBoth(results.append)
         self._run_until("a response", lambda: bool(results))
         if isinstance(results[0], Failure):
             results[0].raiseException()
@@ -130,6 +133,25 @@ class MemoryCluster(Generic[M]):
         """Advance virtual time."""
         self.simulation.run(arguments.seconds("the time", seconds))
 
+    def announce(self, node: int, *, force: bool = False) -> None:
+        """Announce a node's absence, which lasts until :meth:`resume`. The node keeps running until :meth:`pause`.
+
+        :param force: announce it even if it is unsafe, like a platform whose pauses cannot be deferred.
+        :raises Unsafe: if the cluster cannot tolerate the absence.
+        """
+        running = self._running(node)
+        if node in self._absences:
+            raise ValueError(f"node {node} has already announced an absence; resume it first")
+        notice = Notice(
+            "snapshot", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True, policy=OPERATOR
+        )
+        if force:
+            notice = attrs.evolve(notice, holdable=False, refusable=False, policy=PLATFORM)
+        change = running.driver.absences.hold(notice)
+        if (reason := self.wait(change.go).unsafe) and not force:
+            raise Unsafe(reason)
+        self._absences[node] = change
+
     def pause(self, node: int, *, announce: bool = False) -> None:
         """Freeze a node until :meth:`resume`, as a hypervisor would.
 
@@ -138,21 +160,16 @@ class MemoryCluster(Generic[M]):
         """
         running = self._running(node)
         if announce:
-            notice = Notice(
-                "snapshot", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True, policy=OPERATOR
-            )
-            change = running.driver.absences.hold(notice)
-            if reason := self.wait(change.go).unsafe:
-                raise Unsafe(reason)
-            self._absences[node] = change
+            self.announce(node)
         running.freeze()
 
     def resume(self, node: int) -> None:
         """Let a paused node continue, and end its absence."""
         paused = self.simulation.node(node)
-        if not (paused.running and paused.frozen):
+        if paused.running and paused.frozen:
+            paused.thaw()
+        elif node not in self._absences:
             raise ValueError(f"node {node} is not paused")
-        paused.thaw()
         if node in self._absences:
             self._absences.pop(node).end("done")
 
@@ -185,9 +202,12 @@ class MemoryCluster(Generic[M]):
         for node_id, node in tuple(self.simulation.nodes.items()):
             if not node.running:
                 self.restart(node_id)
-            elif node.frozen:
+            elif node.frozen or node_id in self._absences:
                 self.resume(node_id)
-        self._run_until("the cluster to recover", self.simulation.quiet)
+        self._run_until("the cluster to recover", self._has_recovered)
+
+    def _has_recovered(self) -> bool:
+        return self.simulation.quiet()
 
     def _run_until(self, what: str, condition: Callable[[], bool]) -> None:
         self.simulation.run_until(condition, _WAIT_MAX_S, what, _POLL_S)
