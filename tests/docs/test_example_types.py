@@ -47,6 +47,7 @@ def examples() -> dict[str, str]:
     # adapter.py is left out, because it calls methods of zope interfaces, which needs the mypy-zope plugin.
     for name in ("client.py", "client_twisted.py", "counter.py", "watch_balloon.py", "web_node.tac"):
         found[f"example_{Path(name).stem}"] = (EXAMPLES / name).read_text()
+    found["example_scheduler"] = (EXAMPLES / "scheduler/scheduler.py").read_text()
     return found
 
 

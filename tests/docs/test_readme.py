@@ -34,6 +34,10 @@ class TextTests(unittest.SynchronousTestCase):
         quoted = [row[1:] for row in rows(README, "## What announcing gains")]
         self.assertEqual(quoted, [row[2:4] for row in rows(PERFORMANCE, "## Stock clients")])
 
+    def test_gain_of_stepping_down_is_the_smallest_on_the_performance_page(self) -> None:
+        steps_down, _, silent = (row[1].split() for row in rows(PERFORMANCE, "## Leader election"))
+        self.assertIn(f"from {silent[0]} s to {steps_down[2]} s", README)
+
     def test_catch_up_times_match_the_performance_page(self) -> None:
         (row,) = [row for row in rows(PERFORMANCE, "## Realistic networks and disks") if "freeze" in row[0]]
         self.assertIn(f"catches up in {row[1]}, against etcd's {row[2]}", " ".join(README.split()))
@@ -81,7 +85,7 @@ class CommandTests(unittest.TestCase):
     def test_commands_and_code_run_unchanged_in_an_empty_directory(self) -> None:
         """The nodes run in their own network namespace, where the README's ports are free."""
         _in_a_clone, install, *commands = blocks(README)
-        (program,) = blocks(README, "python")
+        _lead, program = blocks(README, "python")
         self.publish()
         self.execute("bash", "-ec", install)
         (self.folder / "embed.py").write_text(program)

@@ -79,7 +79,7 @@ class RecipeTests(unittest.TestCase):
         self.assertEqual(process.wait(WAIT_S), 0, self.output.read_text())
 
     def test_readme_commits(self):
-        (program,) = blocks((ROOT / "README.md").read_text(), "python")
+        _lead, program = blocks((ROOT / "README.md").read_text(), "python")
         process = self.launch(program.replace("solo/node1.yaml", str(self.config)))
         self.assertEqual(process.wait(WAIT_S), 0, self.output.read_text())
         self.assertIn("committed as entry", self.output.read_text())
