@@ -32,7 +32,7 @@ class Scheduler:
                         await self.run(client, lock, key.removeprefix("jobs/"), value)
             await following  # raises its error
         finally:
-            following.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+            following.addErrback(lambda error: error.trap(CancelledError)).cancel()
 
     async def run(self, client: Client, lock: Lock, job: str, value: bytes) -> None:
         """Record a run. The condition fences out a leader that does not know yet that it was replaced."""

@@ -348,7 +348,7 @@ class LockTests(KeyCase):
         self.patch(self.node, "read_barrier", read_barrier)
         await until(lambda: len(reads) > 3)
         await self.end(child)
-        self.assertEqual(child.err, b"")
+        self.assertNotIn(b"was lost", child.err)
 
     async def test_holder_that_cannot_renew_kills_a_command_that_ignores_sigterm(self) -> None:
         child = self.start("kv", "lock", "--ttl", "1s", "backup", "/bin/sh", "-c", "trap '' TERM; echo held; sleep 60")

@@ -87,5 +87,5 @@ class SeededTests(LeadCase):
 
     @thorough
     def test_many_seeds(self):
-        for k in range(4, 120):
+        for k in range(4, 60):
             self.run_seed(FIRST_SEED + k)

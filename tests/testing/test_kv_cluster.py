@@ -39,6 +39,19 @@ class KeyValueClusterTests(SynchronousTestCase):
         self.cluster.resume(3)
         self.assertEqual((len(ticks), self.cluster.wait(change).keys[0].value), (2, b"v"))
 
+    def test_overdue_timer_can_send_on_a_connection_that_closed_during_the_pause(self):
+        self.cluster.announce(3)
+        self.cluster.advance(1)
+        self.local.clock.callLater(1, self.local.events)
+        self.cluster.pause(3)
+        self.cluster.crash(used := self.local.node_id)
+        self.cluster.advance(2)
+        seen = []
+        self.local.clock.callLater(0, lambda: seen.append(self.local.node_id))
+        self.cluster.advance(1)
+        self.cluster.recover()
+        self.assertEqual(seen, [used], "input must wait for the overdue timers")
+
     def test_timers_can_be_moved_and_cancelled(self):
         fired = []
         late, early, never = (self.local.clock.callLater(2, fired.append, name) for name in ("late", "early", "never"))

@@ -24,7 +24,7 @@ RECONNECT_DELAY_S: Final = 2.0
 
 
 class LeaderService(Service):
-    """A service that connects a client, and calls its :meth:`~txvbcast.client.Client.lead` method.
+    """A service that connects a client, and calls its ``lead`` method.
 
     It may start before the cluster does, as beside an embedded node. ``name``, ``ttl`` and ``runs_on`` are the
     arguments of ``lead``.

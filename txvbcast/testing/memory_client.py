@@ -74,7 +74,8 @@ class ClientProcess:
         """Call ``deliver`` as soon as the connection passes traffic."""
         if link in self._waiting:
             self._waiting[link].append(deliver)
-            self._flush(link)
+            if len(self._waiting[link]) == 1:  # a send must not deliver earlier input in the middle of a client's step
+                self._flush(link)
         else:
             self.hang_up(link)  # the node may have accepted it only now
 
