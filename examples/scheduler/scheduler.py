@@ -30,9 +30,10 @@ class Scheduler:
                 for key, value in list(jobs.items()):
                     with suppress(*TEMPORARY):  # the job is due again soon
                         await self.run(client, lock, key.removeprefix("jobs/"), value)
-            await following  # raises its error
         finally:
-            following.addErrback(lambda error: error.trap(CancelledError)).cancel()
+            following.cancel()
+            with suppress(CancelledError):
+                await following  # raises its error, if it has failed
 
     async def run(self, client: Client, lock: Lock, job: str, value: bytes) -> None:
         """Record a run. The condition fences out a leader that does not know yet that it was replaced."""
