@@ -53,9 +53,11 @@ class AbsenceTests(LeadCase):
             self.cluster.announce(node, force=True)
         (leader,) = self.working_after(3)
         calls = sum(len(program.locks) for program in self.programs)
+        revision = self.cluster.wait(self.operator.txn()).revision
         leader.leading.cancel()
         self.assertEqual((len(self.working_after(10)), len(self.queue())), (1, 1))
         self.assertEqual(sum(len(program.locks) for program in self.programs), calls + 1)
+        self.assertEqual(self.cluster.wait(self.operator.txn()).revision, revision + 2, "only one program may rejoin")
         self.failureResultOf(leader.leading, CancelledError)
 
     def test_lock_is_not_handed_to_a_waiter_that_was_paused_before_it_could_leave(self):
