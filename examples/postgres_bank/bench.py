@@ -53,14 +53,14 @@ class SqlBank(SqlManager):
             raise Veto(outcome)
 
 
-def use_sql_bank(nodes: list[Node], directory: Path) -> None:
-    """Replace the manager of nodes that have not started with :class:`SqlBank`, whose plugin goes to ``directory``."""
+def use_sql_bank(nodes: list[Node], directory: Path, kind: type[SqlBank] = SqlBank, module: str = "bench") -> None:
+    """Replace the manager of nodes that have not started with ``kind``, whose plugin goes to ``directory``."""
     plugins = directory / "twisted" / "plugins"
     plugins.mkdir(parents=True)
-    (plugins / "sql_bank_plugin.py").write_text("from bench import SqlBank\n")
+    (plugins / "sql_bank_plugin.py").write_text(f"from {module} import {kind.__name__}\n")
     for node in nodes:
         url = f"postgresql://?{urlencode(conninfo_to_dict(node.database.dsn))}"
-        bank = {"name": "bank", "plugin": SqlBank.plugin, "options": {"url": url}}
+        bank = {"name": "bank", "plugin": kind.plugin, "options": {"url": url}}
         node.config.write_text(node.config.read_text().rpartition("resource_managers:")[0])
         node.configure(resource_managers=[{"name": "kv", "plugin": "kv"}, bank])
         node.launcher = ["env", f"PYTHONPATH={EXAMPLE}{os.pathsep}{directory}", *node.launcher]

@@ -14,6 +14,7 @@ class Seats(SqlManager):
 
     plugin = "sql-seats"
     tables = ("seats",)
+    group_commit = True
 
     def keys(self, payload: bytes) -> list[int]:
         return parse(payload)[2]

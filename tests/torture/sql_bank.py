@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from enum import StrEnum
 
 from tests.sql.endless import ENDLESS
@@ -17,6 +18,8 @@ SCHEMA = (
 BALLAST = b"ballast"
 #: A payload whose query does not end.
 ENDLESS_VOTE = b"endless"
+#: The environment variable that turns group commit on in the nodes that a torture starts.
+GROUP_COMMIT = "TORTURE_GROUP_COMMIT"
 
 
 class Variant(StrEnum):
@@ -46,6 +49,7 @@ class SqlBank(SqlManager):
 
     plugin = "sql-bank"
     tables = ("accounts", "transfers", "ballast")
+    group_commit = GROUP_COMMIT in os.environ
 
     def keys(self, payload: bytes) -> list[int]:
         words = payload.decode().split()

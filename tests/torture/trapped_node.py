@@ -27,6 +27,7 @@ from examples.postgres_bank.sandbox.cluster import EXAMPLE
 from tests.postgres_bank.statements import intercepted
 from tests.torture.sql_bank import SqlBank
 from txvbcast.sql.database import Database
+from txvbcast.sql.group_database import GroupDatabase
 from txvbcast.sql.mariadb import MariadbSession
 from txvbcast.sql.postgresql import PostgresqlSession
 from txvbcast.sql.restore import Restore
@@ -36,8 +37,11 @@ from txvbcast.sql.sqlite import SqliteSession
 _TRACED = {
     SqlBank: ("apply", "abort"),
     Database: ("rehearse", "commit", "store"),
+    GroupDatabase: ("rehearse_in_group", "commit_group"),
     Restore: ("load",),
 }
+#: A group has the same phases as a single transaction.
+_PHASES = {"rehearse_in_group": "rehearse", "commit_group": "commit"}
 
 
 def _trace_calls(hook: Callable[[str], None]) -> None:
@@ -46,7 +50,7 @@ def _trace_calls(hook: Callable[[str], None]) -> None:
     def traced(method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any) -> Any:
             outer = getattr(thread, "calls", ())
-            thread.calls = *outer, method.__name__
+            thread.calls = tuple(dict.fromkeys((*outer, _PHASES.get(method.__name__, method.__name__))))
             try:
                 hook(f"before {'/'.join(thread.calls)}")
                 result = method(*arguments)

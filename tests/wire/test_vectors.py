@@ -34,6 +34,7 @@ LATER_FIELDS = {
     "Failed.code",
     "FlightId.nonce",
     "Forward.fenced",
+    "Forward.queued_ms",
     "ForwardFailed.code",
     "Handoff.probation_ms",
     "Heartbeat.backlogged",

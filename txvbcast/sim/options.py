@@ -61,6 +61,8 @@ SCARCE_PASSING_SHARE = 0.1
 #: The fraction of runs with passing faults in which a manager applies in slices, and in which one has a database.
 SLICES_SHARE = 0.2
 DATABASES_SHARE = 0.4
+#: The fraction of booking runs with group commit.
+GROUP_COMMIT_SHARE = 0.25
 #: The fraction of runs with passing faults in which disks fill up, reads fail, and an operator is at work.
 FULL_DISKS_SHARE = 0.4
 BAD_READS_SHARE = 0.4
@@ -203,6 +205,8 @@ class Options:
         turn, slot = divmod(seed, len(ROTATION))
         match kind := "passing" if soak else ROTATION[slot]:
             case "bookings" if may_book:
+                # The checks expect no abort because a database has too many calls.
+                limits = {path: each for path, each in limits.items() if not path.endswith("database_calls.CALLS_MAX")}
                 return attrs.evolve(options._draw_bookings(Random(f"booking mode {seed}")), limits=limits)
             case "lossy":
                 return options.with_lossy_disks()
@@ -301,7 +305,8 @@ class Options:
         if random.random() < 0.7:  # most votes should end before the next fault
             conditions = Conditions(delay_max_s=random.choice([0.001, 0.005]))
             options = attrs.evolve(options, conditions=conditions, disk_s=(0.0002, 0.002), window=WINDOW_ENTRIES)
-        return options.with_bookings(BookingOptions.draw(random))
+        bookings = BookingOptions.draw(random)
+        return options.with_bookings(bookings.with_group_commit() if random.random() < GROUP_COMMIT_SHARE else bookings)
 
     def with_bookings(self, bookings: BookingOptions) -> Options:
         """Return a copy of these options with rivals for seats, and with little other load.

@@ -225,6 +225,15 @@ class Guard:
             self.close_view(view)
         return b"none" if self._time.error else dump
 
+    def checksum(self) -> object:
+        """Return the checksum of an SQL manager's rows."""
+        self._await_database("open_checksum")
+        view = self.call("open_checksum")
+        try:
+            return view and _unwrap(self._time.wait(view.compute(), *self._limit("the view's compute")))
+        finally:
+            self.close_view(view)
+
     def read_view(self, view: Any, chunks: int | None = None) -> bytes:
         """Read that many chunks from the manager's view, or all that remain."""
         dump = bytearray()
@@ -346,7 +355,7 @@ class _Proxy:
         return dir(self._guard.manager)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
+        if name.startswith("_") or name == "txvbcast_groups":  # groups have a stage of their own
             raise AttributeError(name)
         found = getattr(self._guard.manager, name)
         if name in _REPLACED and callable(found):

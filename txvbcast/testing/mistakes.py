@@ -9,7 +9,7 @@ class ManagerMistake(AssertionError):
     """A mistake that ``check_manager`` has found. The message describes it, and gives the evidence and the seed.
 
     :ivar kind: ``methods``, ``commit``, ``result``, ``determinism``, ``prepare``, ``abort``, ``restart``,
-        ``snapshot``, ``hang``, ``reservation``, ``recommit``, ``conflict`` or ``view``.
+        ``snapshot``, ``hang``, ``reservation``, ``recommit``, ``conflict``, ``view`` or ``group``.
     :ivar seed: the seed that shows the mistake.
     """
 
@@ -33,6 +33,7 @@ _MISTAKES: Final = {
     "recommit": "cannot commit a transaction after its abort(), as a node requires after installing a snapshot",
     "conflict": "votes yes on transactions that conflict, so both can commit",
     "view": "has a snapshot view that shows later commits, which a restored node then applies twice",
+    "group": "depends on state that lasts for a database transaction, so group_commit would make the nodes differ",
 }
 
 

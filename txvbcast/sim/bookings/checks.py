@@ -57,12 +57,14 @@ class BookingCheck(Watcher):
     :ivar requests: all requests, by buyer.
     :ivar owners: the buyer of each sold seat.
     :ivar on_vote: called with a node's ID when its copy of a manager is asked for a seat.
+    :ivar early_commits: the number of transactions that copies have committed in an earlier one's group.
     """
 
     def __init__(self, ages: SessionAges) -> None:
         self.requests: dict[int, BookingRequest] = {}
         self.owners: dict[int, int] = {}
         self.on_vote: Callable[[int], None] = lambda node_id: None
+        self.early_commits = 0
         self._ages = ages
 
     def prepared(self, node_id: int, booking: Booking, tx: Tx) -> None:

@@ -16,6 +16,7 @@ from txvbcast.errors import Committed
 from txvbcast.sim.base.clock import NodeClock
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.bookings.checks import BookingCheck
+from txvbcast.sim.bookings.groups import GroupedBookings
 from txvbcast.sim.bookings.history import PAYMENTS, SEATS
 from txvbcast.sim.bookings.managers import BookingManager, ExternalSeats, SeatStore
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
@@ -73,6 +74,8 @@ class ManagerCopies(Watcher):
 
     def _make_managers(self) -> list[Any]:
         options, payments = self._options, BookingManager(PAYMENTS, self._check)
+        if options.group_commit:
+            return [GroupedBookings(name, self._check, self._random) for name in (PAYMENTS, SEATS)]
         if options.hosting is Hosting.IN_PROCESS:
             return [payments, BookingManager(SEATS, self._check)]
         if options.hosting is Hosting.KV_STORE:

@@ -30,6 +30,8 @@ class BookingManager:
     :ivar reserved: the prepared transactions, by flight and index.
     """
 
+    retried_seats = RETRIED_SEATS
+
     def __init__(self, name: str, check: BookingCheck) -> None:
         self.name = name
         self.required_mode = "2pc" if name == SEATS else "broadcast"
@@ -61,7 +63,7 @@ class BookingManager:
         for other in (*self.applied, *self.reserved.values()) if booking.seat else ():
             if other.seat == booking.seat:
                 is_reserved = other in self.reserved.values()
-                return Refused(taken_by(other.buyer), retry=is_reserved and booking.seat % RETRIED_SEATS == 0)
+                return Refused(taken_by(other.buyer), retry=is_reserved and booking.seat % self.retried_seats == 0)
         self.reserved[tx.flight, tx.index] = booking
         return True
 

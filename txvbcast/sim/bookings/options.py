@@ -32,6 +32,7 @@ class BookingOptions:
     :ivar work_bytes: the size of one response to an instance.
     :ivar keep_bytes: the outbox at which an instance uploads a snapshot.
     :ivar payment_rate: the number of payments per second. They never conflict, and fill the deduplication table.
+    :ivar group_commit: whether the managers of :mod:`~txvbcast.sim.bookings.groups` replace those in the process.
     """
 
     hosting: Hosting = Hosting.IN_PROCESS
@@ -45,6 +46,7 @@ class BookingOptions:
     dedup_sessions: int = DEDUP_LIMITS.sessions
     dedup_results: int = DEDUP_LIMITS.results
     dedup_bytes: int = DEDUP_LIMITS.result_bytes
+    group_commit: bool = False
 
     @classmethod
     def draw(cls, random: Random) -> BookingOptions:
@@ -67,6 +69,11 @@ class BookingOptions:
             dedup_results=sessions * random.choice([2, 4]),
             dedup_bytes=random.choice([100, DEDUP_LIMITS.result_bytes]),
         )
+
+    def with_group_commit(self) -> BookingOptions:
+        """Return a copy with group commit, and with enough load and delay for queues and groups to form."""
+        busy = attrs.evolve(self, payment_rate=8.0, seat_vote_s=0.03 if self.seat_vote_s else 0.005)
+        return attrs.evolve(busy, hosting=Hosting.IN_PROCESS, group_commit=True)
 
     @property
     def dedup_limits(self) -> DedupLimits:
