@@ -47,7 +47,9 @@ def compare(
         links = [
             [stack.enter_context(psycopg.connect(each.dsn, autocommit=True)) for each in servers] for _ in range(count)
         ]
-        return take_turns(clusters, [*systems, [partial(submit_xa, each) for each in links]], accounts, rounds, seconds)
+        systems.append([partial(submit_xa, each) for each in links])
+        take_turns(clusters, systems, 10_000, 1, seconds / 2)  # clients open further connections, and servers plan
+        return take_turns(clusters, systems, accounts, rounds, seconds)
 
 
 def replay(nodes: list[Node], count: int) -> Round:

@@ -145,6 +145,13 @@ class RunTests(unittest.SynchronousTestCase):
             answers = {type(each.attempts[-1].answer) for each in requests if each.seat and not each.settles}
             self.assertEqual(answers, {Committed, Aborted})
 
+    def test_ordinary_seeds_run_rival_queues_and_groups(self):
+        seed = next(seed for seed in range(70) if (drawn := Options.draw(seed).bookings) and drawn.group_commit)
+        swarm = Swarm(seed, Options.draw(seed))
+        swarm.run()
+        self.assertGreater(swarm.bookings.check.early_commits, 0)
+        self.assertTrue(any(node.driver.replica.coordinator.has_rival_queues for node in swarm.world.alive))
+
     def test_callers_receive_both_answers_to_settlements_through_nodes_and_clients(self):
         swarm = Swarm(1, bookings("paused", "one_announces", payment_rate=20.0))
         swarm.run()

@@ -114,3 +114,24 @@ class Cluster(ClusterCase):
             self.assertEqual([node.status()["databases"][0]["outage"] for node in self.nodes], [None] * 3)
         await self.send(1, statements(SOLD))
         await self.assert_converges(1)
+
+
+class GroupedStatements(Statements):
+    group_commit = True
+
+
+@for_dialects(globals(), "postgresql")
+@extended
+class GroupCommit(ClusterCase):
+    async def test_masters_missing_column_fails_no_other_nodes_clients(self):
+        await self.form([self.seats(PRICE) for _ in range(3)], GroupedStatements)
+        master = self.nodes[0].driver.view.master
+        others, note = sorted({1, 2, 3} - {master}), "ALTER TABLE seats ADD COLUMN note INT"
+        for node_id in others:
+            await deferToThread(self.databases[node_id - 1].query, note)
+        await self.send(master, statements(SOLD))
+        await gatherResults([self.send(others[k % 2], statements("UPDATE seats SET price = 1")) for k in range(8)])
+        noted = [statements(f"INSERT INTO seats (seat, owner, note) VALUES ('b{k}', 'bob', 1)") for k in range(8)]
+        await gatherResults([self.send(others[k % 2], payload) for k, payload in enumerate(noted)])
+        await deferToThread(self.databases[master - 1].query, note)
+        await self.assert_converges(9)

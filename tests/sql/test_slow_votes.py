@@ -28,6 +28,8 @@ NEVER = 10**6
 class SlowCase(SqlCase):
     """The limits are out of reach until a test lowers one, so that a busy machine changes nothing."""
 
+    group_commit = False
+
     async def start_voter(self, *schema):
         self.calls, self.proceed = [], threading.Event()
         self.addCleanup(self.proceed.set)
@@ -36,7 +38,9 @@ class SlowCase(SqlCase):
         self.patch(call_timer, "OPTIONAL_TICKS", NEVER)
         self.patch(supervisor, "PROMPT_TICKS", NEVER)
         self.database = self.seats(*schema)
-        self.manager = await self.start(self.database, applying(self.apply))
+        kind = applying(self.apply)
+        kind.group_commit = self.group_commit
+        self.manager = await self.start(self.database, kind)
         self.context = self.manager.context
         self.context.other_voters = lambda: {2, 3}
 
@@ -258,3 +262,8 @@ class CallTimerTests(unittest.SynchronousTestCase):
         later = self.queue()
         self.timer.on_done()
         self.assertEqual((self.is_slow_after(self.LIMIT - 1), later.is_cancelled), (False, False))
+
+
+@for_dialects(globals(), "postgresql")
+class GroupedCancel(Cancel):
+    group_commit = True
