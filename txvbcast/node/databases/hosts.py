@@ -23,6 +23,10 @@ class NodeManagers(Protocol):
         """The managers that appear in the log, but are missing on this node."""
 
     @property
+    def ignored(self) -> tuple[str, ...]:
+        """The managers that appear in the log or the snapshot, but are missing on this node."""
+
+    @property
     def ignored_data(self) -> Mapping[str, int]:
         """The missing managers whose data the snapshot holds, each with the seq of that data."""
 
@@ -63,3 +67,19 @@ class WaitingEntries(Protocol):
     """A view of :class:`~txvbcast.node.apply.backlog.ApplyBacklog`."""
 
     user_change_seq: int
+
+
+class SnapshotWriter(Protocol):
+    """A view of :class:`~txvbcast.node.snapshots.snapshotter.Snapshotter`."""
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a snapshot is being written, so that no other one can begin."""
+
+    @property
+    def awaits_retry(self) -> bool:
+        """Whether the pause after a failed snapshot is in progress."""
+
+    @property
+    def written_bytes(self) -> int:
+        """The number of bytes that snapshots and merges have written."""
