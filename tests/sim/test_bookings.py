@@ -147,7 +147,7 @@ class RunTests(unittest.SynchronousTestCase):
 
     def test_ordinary_seeds_run_rival_queues_and_groups(self):
         seed = next(seed for seed in range(70) if (drawn := Options.draw(seed).bookings) and drawn.group_commit)
-        swarm = Swarm(seed, Options.draw(seed))
+        swarm = Swarm(seed, attrs.evolve(Options.draw(seed), final_restart=False))
         swarm.run()
         self.assertGreater(swarm.bookings.check.early_commits, 0)
         self.assertTrue(any(node.driver.replica.coordinator.has_rival_queues for node in swarm.world.alive))

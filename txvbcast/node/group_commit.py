@@ -12,7 +12,7 @@ from txvbcast.node.manager_kinds import GroupCommitter
 from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.messages import Flight, Forward, Label, Refusal
+from txvbcast.wire.messages import Flight, Forward, Label, Refusal, Standing
 
 Groups = Mapping[str, GroupCommitter]
 
@@ -75,8 +75,9 @@ class AwaitedRows:
         self._timer: Timer | None = None
 
     def add(self, result: ReplyForwarded) -> None:
-        """Report a result now or later."""
-        if result.seq <= self._applied() or self._view.is_away:
+        """Report a result now or later. It need not wait if this node was already absent at its entry."""
+        me = self._view.dispatched_table[self._view.node_id]
+        if result.seq <= self._applied() or (me.standing is not Standing.NORMAL and me.since < result.seq):
             self._reply(result)
         elif self._clock.seconds() >= place_of(result.tx_slice).deadline_s:
             self._expire(result)

@@ -95,6 +95,11 @@ LIMITS: Final = {
     "node.snapshots.snapshot_transfer.CHUNK_BYTES": (2000, 10_000),
     "node.snapshots.snapshot_transfer.SYNC_BYTES": (1, 10_000),
     "node.submissions.RESULTS_BYTES_MAX": (30, 200),
+    # A new entry goes last, so that each seed keeps its other values.
+    "core.transactions.rival_queues.CALM_FLIGHTS": (1, 2),
+    "core.transactions.rival_queues.CANDIDATES_MAX": (4, 8),
+    "core.transactions.rival_queues.CLAIMS_MAX": (1, 2),
+    "node.managers.resource_managers.PASSED_MAX": (1, 2),
 }
 #: A run shrinks one of these fractions of the capacities.
 SHARES: Final = (0.0, 0.3, 0.6, 0.9)
