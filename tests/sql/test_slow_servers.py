@@ -136,3 +136,20 @@ def loop_disk():
             yield Path(directory)
         finally:
             subprocess.run(["umount", "-l", directory], check=True)
+
+
+@for_dialects(globals(), "postgresql")
+@thorough
+class SlowMaster(ClusterCase):
+    async def test_slow_server_of_the_master_fails_no_forwarded_transaction(self):
+        await self.form([self.seats(*SLOW_SCHEMA) for _ in range(3)], type("Grouped", (Seats,), {"group_commit": True}))
+        master = self.nodes[0].driver.view.master
+        others, slow = sorted({1, 2, 3} - {master}), self.databases[master - 1]
+        for node_id in others:
+            self.nodes[node_id - 1].driver.replica.coordinator.rivals.contended["seats"] = 100
+        slow.query(SLOW_DOWN)
+        self.addCleanup(slow.query, SPEED_UP)
+        self.patch(supervisor, "SLOW_TICKS", LIMIT_TICKS)
+        await gatherResults([self.send(others[k % 2], b"b%d bob" % k) for k in range(8)])
+        slow.query(SPEED_UP)
+        await self.assert_converges(8)
