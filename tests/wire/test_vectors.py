@@ -37,6 +37,7 @@ LATER_FIELDS = {
     "Fetch.empty_databases",
     "FlightId.nonce",
     "Forward.fenced",
+    "Forward.queued_ms",
     "ForwardFailed.code",
     "Handoff.chosen",
     "Handoff.probation_ms",
