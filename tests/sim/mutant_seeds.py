@@ -14,7 +14,7 @@ from pathlib import Path
 
 import attrs
 
-from tests.sim.mutants import MUTANTS, PROFILES, SCORED
+from tests.sim.mutants import MUTANTS, PROFILES, SUBTLE
 from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
 
@@ -25,7 +25,7 @@ HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds 
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
 MAIN = (
-    *SCORED,
+    *SUBTLE,
     # the log, elections and disks
     "one_is_enough",
     "entry_skipped",
@@ -56,7 +56,7 @@ MAIN = (
     "dispatched_counts_as_applied",
     "database_is_not_restored",
     # the choice of the master, and the key-value store
-    *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SCORED),
+    *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SUBTLE),
     *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),
 )
 
