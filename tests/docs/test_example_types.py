@@ -1,4 +1,4 @@
-"""The Python examples pass ``mypy --strict`` as a reader would run it, without this project's settings and plugins."""
+"""The Python examples pass ``mypy --strict``."""
 
 from __future__ import annotations
 
@@ -56,6 +56,7 @@ class TypeTests(unittest.TestCase):
     timeout = 600
 
     def test_examples_pass_mypy_strict(self) -> None:
+        """Run mypy as a reader would, without this project's settings and plugins."""
         folder = Path(self.mktemp())
         folder.mkdir(parents=True)
         for name, source in {**examples(), "application": APPLICATION}.items():
@@ -70,3 +71,14 @@ class TypeTests(unittest.TestCase):
             text=True,
         )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def test_database_examples_pass_mypy_with_the_projects_settings(self) -> None:
+        # Both import the bank's sandbox, under different names. They need a run each, but can share the cache.
+        bank, seats = EXAMPLES / "postgres_bank", EXAMPLES / "sql_seats"
+        for arguments in (
+            (*bank.glob("*.py"), bank / "bank", bank / "sandbox"),
+            ("--explicit-package-bases", *seats.glob("*.py"), seats / "sandbox"),
+        ):
+            command = [sys.executable, "-m", "mypy", f"--cache-dir={ROOT}/.mypy_cache/databases", *arguments]
+            done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+            self.assertEqual(done.returncode, 0, done.stdout + done.stderr)

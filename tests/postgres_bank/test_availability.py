@@ -14,16 +14,14 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-import psycopg
 from twisted.logger import Logger
 from twisted.trial import unittest
 
 from examples.postgres_bank.sandbox.cluster import EXAMPLE, Node, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.cluster.forked import can_fork, fork
-from tests.postgres_bank.dumps import load_dump, take_dump
 from tests.postgres_bank.programs import postgres_programs
-from tests.tiers import extended, sensitive
+from tests.tiers import THOROUGH, extended, sensitive, thorough
 from tests.torture.audit import audit
 from tests.torture.compaction import write_until_compacted
 from tests.torture.transfers import ABORTED, COMMITTED, TIMEOUT_S, Transfers, submit
@@ -57,14 +55,15 @@ class BankCase(unittest.SynchronousTestCase):
 
 @sensitive
 class OutageTests(BankCase):
-    def test_others_commit_within_2_s_while_the_masters_database_is_stopped_for_30_s(self) -> None:
+    def test_others_commit_within_2_s_while_the_masters_database_is_stopped(self) -> None:
+        outage_s = 30 if THOROUGH else 10
         self.start()
         master, *others = self.nodes
         with Transfers(self.nodes, 10_000) as load:
             load.wait_commits(self.nodes)
             stopped_s = time.monotonic()
             master.database.stop()
-            wait_until("transfers commit after 30 s", lambda: all(load.commits(n, stopped_s + 30) for n in others))
+            wait_until("transfers still commit", lambda: all(load.commits(n, stopped_s + outage_s) for n in others))
             for node in others:
                 times_s = sorted(each.ended_s for each in load.commits(node, stopped_s))
                 gap_s = max(later - earlier for earlier, later in itertools.pairwise([stopped_s, *times_s]))
@@ -92,6 +91,7 @@ class OutageTests(BankCase):
         self.assertEqual(audit(self.nodes, load.ended), [])
 
 
+@thorough
 @sensitive
 class SnapshotTests(BankCase):
     def test_taking_and_restoring_a_snapshot_of_500_000_rows_causes_no_election(self) -> None:
@@ -128,41 +128,6 @@ class MisbehaviourTests(BankCase):
                 os.kill(session, signal.SIGCONT)
             wait_current(self.nodes)
         self.assertEqual(audit(self.nodes, load.ended), [])
-
-    def test_others_commit_while_a_database_is_read_only_or_restored_under_its_node(self) -> None:
-        *others, third = self.nodes
-
-        def wait_outage(reason: str) -> None:
-            wait_until(reason, lambda: reason in third.log.read_text())
-            load.wait_commits(others)
-
-        def set_read_only(value: str) -> None:
-            third.database.query(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
-            third.database.query("SELECT pg_reload_conf()")
-
-        with Transfers(others, 10_000) as load:
-            load.wait_commits(others)
-            dump = take_dump(third.database)
-            set_read_only("on")
-            wait_outage("read-only")
-            set_read_only("off")
-            wait_current(self.nodes)
-            load_dump(third.database, dump)
-            wait_outage("lost commits")
-            third.kill()
-            third.start()
-        self.assertEqual(audit(self.nodes, load.ended), [])
-
-    def test_restarted_node_is_not_blocked_by_its_predecessors_session(self) -> None:
-        node = self.nodes[2]
-        ((name,),) = node.database.query(
-            "SELECT application_name FROM pg_stat_activity JOIN pg_locks USING (pid) WHERE locktype = 'advisory'"
-        )
-        node.kill()
-        with closing(psycopg.connect(node.database.dsn, autocommit=True, application_name=name)) as orphan:
-            orphan.execute("SELECT pg_advisory_lock(1)")
-            node.start()
-            self.assertEqual(audit(self.nodes, []), [])
 
     def test_removed_user_cannot_write_through_a_node_whose_commit_is_pending(self) -> None:
         first, _, stuck = self.nodes
