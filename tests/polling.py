@@ -13,11 +13,11 @@ CPU_SHARE = 0.02
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.01, 0.05
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object], interval_min_s: float = INTERVAL_MIN_S) -> None:
     """Wait for a condition, and poll a costly one less often. The test's timeout limits the wait."""
     while True:
         began_s = time.thread_time()
         if condition():
             return
         interval_s = (time.thread_time() - began_s) / CPU_SHARE
-        await deferLater(reactor, min(max(interval_s, INTERVAL_MIN_S), INTERVAL_MAX_S))
+        await deferLater(reactor, min(max(interval_s, interval_min_s), INTERVAL_MAX_S))

@@ -17,8 +17,8 @@ from twisted.internet.threads import deferToThread
 from twisted.internet.utils import getProcessOutputAndValue
 
 from tests.adapters.recording_sink import adapter_context
+from tests.embedded_case import EmbeddedCase, reactor
 from tests.patience import WAIT_S
-from tests.test_service import EmbeddedCase, reactor
 from tests.tiers import extended
 from txvbcast import Unsafe
 from txvbcast.adapters import BUILT_IN

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from twisted.internet.defer import Deferred
 
+from tests.embedded_case import RecordingObserver, reactor
 from tests.test_repair import RepairCase, flip_payload
-from tests.test_service import RecordingObserver, reactor
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.store import backups, database, database_open
 from txvbcast.store.backups import Backups

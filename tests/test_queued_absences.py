@@ -9,8 +9,8 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.threads import deferToThread
 
+from tests.embedded_case import EmbeddedCase
 from tests.patience import WAIT_S
-from tests.test_service import EmbeddedCase
 from txvbcast import Unsafe
 
 

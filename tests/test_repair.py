@@ -14,8 +14,8 @@ from twisted.internet.task import deferLater
 from twisted.internet.utils import getProcessOutput
 
 from tests import ROOT
+from tests.embedded_case import EmbeddedCase, RecordingObserver, Register, reactor
 from tests.store.test_corrupt_files import contents
-from tests.test_service import EmbeddedCase, RecordingObserver, Register, reactor
 from tests.tiers import extended
 from txvbcast import Service, assembly
 from txvbcast.config import Config

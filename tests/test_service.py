@@ -6,27 +6,23 @@ import datetime
 import json
 import os
 import sys
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import attrs
 from twisted.internet import reactor as default_reactor
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import TCP4ClientEndpoint
 from twisted.internet.protocol import Factory
 from twisted.internet.utils import getProcessOutputAndValue
 from twisted.logger import capturedLogs
-from twisted.trial import unittest
-from zope.interface import implementer
 
 from tests import ROOT
-from tests.api.native.test_protocol import Client
-from tests.cluster.forked import is_settled_on_lowest
+from tests.api.native.native_case import Client
 from tests.cluster.running import set_long_heartbeat_timeout
+from tests.embedded_case import EmbeddedCase, RecordingObserver, Register
 from tests.patience import WAIT_S
-from tests.polling import until
-from txvbcast import Aborted, IObserver, IResourceManager, NoQuorum, Refused, Service, Tx, Unsafe
+from txvbcast import Aborted, NoQuorum, Service, Unsafe
 from txvbcast.config import Config, HookConfig, SecurityConfig
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
@@ -50,81 +46,6 @@ from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 
 reactor: Any = default_reactor
-
-
-@implementer(IResourceManager)
-class Register:
-    """A resource manager that stores the last payload, and refuses the payload ``no``."""
-
-    name = "register"
-    applied_seq = 0
-
-    def __init__(self) -> None:
-        self.held = b""
-
-    def prepare(self, tx: Tx) -> bool | Refused:
-        return Refused("it says no") if tx.payload == b"no" else True
-
-    def commit(self, tx: Tx) -> bytes:
-        """Store the payload, and return the previous one."""
-        before, self.held = self.held, tx.payload
-        return before
-
-    def abort(self, tx: Tx) -> None: ...
-
-    def snapshot(self) -> bytes:
-        return self.held
-
-    def restore(self, state: bytes, seq: int) -> None:
-        self.held = state
-
-
-@implementer(IObserver)
-class RecordingObserver:
-    """An observer that records the kind and node ID of each event."""
-
-    def __init__(self) -> None:
-        self.events: list[tuple[object, object]] = []
-
-    def observe(self, event: Mapping[str, object]) -> None:
-        self.events.append((event["kind"], event["node_id"]))
-
-
-class EmbeddedCase(unittest.TestCase):
-    """A cluster of services."""
-
-    timeout = 60
-
-    def setUp(self) -> None:
-        directory = Path(self.mktemp())
-        base_port, claim = claim_base_port(3)
-        self.addCleanup(claim.close)
-        paths = write_cluster(directory, 3, ["127.0.0.1"], base_port, "embedded", insecure=True)
-        set_long_heartbeat_timeout(paths)
-        self.configs = [attrs.evolve(load(path), vms=(f"vm{k}",)) for k, path in enumerate(paths, 1)]
-        self.registers = [Register() for _ in self.configs]
-        self.services: list[Service] = []
-
-    async def start(self) -> None:
-        """Start every node, and wait until all are normal."""
-        for config, register in zip(self.configs, self.registers, strict=True):
-            service = Service(config, [register], on_halt=self.fail)
-            self.services.append(service)
-            service.startService()
-        await gatherResults([service.listening for service in self.services])
-        await self.until(self.settled)
-
-    async def tearDown(self) -> None:
-        """Stop every running node."""
-        await gatherResults([service.stopService() for service in self.services if service.running])
-
-    async def until(self, condition: Any) -> None:
-        """Wait for a condition; the test's own timeout limits the wait."""
-        await until(condition)
-
-    def settled(self) -> bool:
-        """Return whether every node sees all members as normal, and node 1 serves clients as master."""
-        return is_settled_on_lowest([service.status() for service in self.services])
 
 
 class ManagerOrderTests(EmbeddedCase):

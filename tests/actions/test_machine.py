@@ -14,8 +14,8 @@ from twisted.logger import capturedLogs
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cli.test_commands import until
 from tests.node.test_hooks import is_gone
+from tests.polling import until
 from txvbcast.actions.machine import LocalMachine
 from txvbcast.node.processes.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.store import corrupt_files

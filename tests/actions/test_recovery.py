@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.cluster.embedded import until
 from txvbcast.admin_client.exit_codes import ExitCode
 

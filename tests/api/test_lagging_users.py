@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 
 from tests.api.etcd.test_auth import Ours
 from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
-from tests.api.native.test_protocol import FACTS, HELLO, submit
+from tests.api.native.native_case import FACTS, HELLO, submit
 from txvbcast.api.grpc.dispatch import as_call_error
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator, Paused
 from txvbcast.api.native.registry import ClientConnections

@@ -10,9 +10,9 @@ from twisted.internet.task import Clock
 
 from tests.api.etcd.test_auth import Ours
 from tests.api.fake_node import FakeNode
-from tests.api.http.test_app import until
 from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
-from tests.api.native.test_protocol import FACTS, HELLO
+from tests.api.native.native_case import FACTS, HELLO
+from tests.polling import until
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.proto import messages as pb
 from txvbcast.api.grpc.calls import CallError, Code

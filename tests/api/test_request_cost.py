@@ -11,11 +11,12 @@ from typing import Any
 
 import txvbcast
 from tests.api.etcd.test_services import ServicesCase
+from tests.api.grpc.http1_case import Http1Case, parse_responses
 from tests.api.grpc.in_memory_port import PUT, RANGE, TXN
-from tests.api.grpc.test_gateway import Http1Case, parse_responses
-from tests.api.http.test_app import HttpCase, until
-from tests.api.native.test_protocol import ClientCase, submit
+from tests.api.http.http_case import HttpCase
+from tests.api.native.native_case import ClientCase, submit
 from tests.api.test_response_budget import LARGE, stored_node
+from tests.polling import until
 from txvbcast.api.etcd.proto.messages import RangeRequest
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.calls import CallError

@@ -13,7 +13,7 @@ from wsproto import ConnectionType, WSConnection, events
 from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc.in_memory_port import WATCH
 from tests.api.http.test_kv_watch import seqs
-from tests.api.native.test_protocol import FACTS, HELLO
+from tests.api.native.native_case import FACTS, HELLO
 from tests.api.test_response_budget import Socket, stored_node
 from txvbcast.api.etcd import server
 from txvbcast.api.etcd.proto.messages import WatchRequest

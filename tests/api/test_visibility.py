@@ -10,10 +10,10 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
 from tests.api.dashboard.test_dashboard import parse_events
-from tests.api.http.test_app import until
 from tests.api.http.test_metrics import real_status
 from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
-from tests.api.native.test_protocol import FACTS, HELLO, submit
+from tests.api.native.native_case import FACTS, HELLO, submit
+from tests.polling import until
 from txvbcast.api.dashboard import live
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.lease import LeaseService

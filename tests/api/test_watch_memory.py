@@ -10,10 +10,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyChannel
 
 from tests.api.etcd.stored import StoredClient, StoredSide
+from tests.api.grpc.http1_case import parse_responses, request
 from tests.api.grpc.in_memory_port import WATCH
-from tests.api.grpc.test_gateway import parse_responses, request
 from tests.api.http.test_kv_watch import seqs
-from tests.api.native.test_protocol import FACTS, HELLO
+from tests.api.native.native_case import FACTS, HELLO
 from tests.api.test_response_budget import LARGE, Socket, fill, stored_node
 from txvbcast.api.etcd import server, watch
 from txvbcast.api.etcd.proto.messages import WatchRequest

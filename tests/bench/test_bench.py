@@ -30,8 +30,9 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.api.fake_node import FakeNode
-from tests.cli.test_commands import CliCase, until
+from tests.cli.cli_case import CliCase
 from tests.cluster.running import tolerate_stalls
+from tests.polling import until
 from tests.tiers import exclusive, extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.http.app import HttpApi

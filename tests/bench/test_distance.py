@@ -10,7 +10,7 @@ from pathlib import Path
 from click.testing import CliRunner
 from twisted.trial import unittest
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.tiers import exclusive, extended, thorough
 from tests.tools import tool
 from txvbcast.admin_client.exit_codes import ExitCode

@@ -14,7 +14,7 @@ import attrs
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.cluster.running import tolerate_stalls
 from tests.tiers import exclusive, extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode

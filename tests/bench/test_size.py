@@ -7,7 +7,7 @@ import json
 import attrs
 from twisted.trial import unittest
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.tiers import exclusive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.size import Phase, StoreSize, exit_code_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.tiers import exclusive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import local_nodes

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests.blackbox import machine
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.tiers import exclusive, thorough
 from tests.tools import tool
 from txvbcast.admin_client.exit_codes import ExitCode

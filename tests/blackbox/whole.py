@@ -50,7 +50,7 @@ from tests.blackbox.workloads.progress import Progress, await_commits
 from tests.blackbox.workloads.renewals import Renewals
 from tests.blackbox.workloads.watches import Watches
 from tests.blackbox.workloads.withdrawals import Withdrawals
-from tests.cluster.test_upgrade import unpack_earlier
+from tests.released.trees import unpack_earlier
 from txvbcast.sim.checks import history_check, linearizability
 
 #: The workloads that run beside :class:`Progress`, which also runs during an upgrade.

@@ -7,7 +7,7 @@ from typing import Any
 
 from twisted.internet.threads import deferToThread
 
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api

@@ -17,8 +17,9 @@ import msgspec
 from twisted.internet import reactor
 from twisted.trial.unittest import SkipTest
 
-from tests.cli.test_commands import CliCase, until
+from tests.cli.cli_case import CliCase
 from tests.node.test_backup_format import packed, pieces, run, title
+from tests.polling import until
 from tests.store.samples import entries
 from tests.tiers import extended
 from txvbcast.cli.hosts.manager_databases import AFTER_RESTORE

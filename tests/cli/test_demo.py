@@ -23,11 +23,12 @@ from twisted.internet import reactor
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cli.test_commands import Child, until
+from tests.cli.cli_case import Child
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls
 from tests.net.samples import free_port
 from tests.patience import WAIT_S
+from tests.polling import until
 from tests.tiers import extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import msgspec
 from twisted.trial import unittest
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.store.samples import absence

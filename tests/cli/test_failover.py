@@ -9,7 +9,8 @@ from twisted.internet import reactor
 from twisted.internet.threads import deferToThread
 
 from tests.api.fake_node import FakeNode
-from tests.cli.test_commands import CliCase, until
+from tests.cli.cli_case import CliCase
+from tests.polling import until
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.connection import failover
 from txvbcast.errors import NoQuorum

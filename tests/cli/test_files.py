@@ -11,7 +11,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from txvbcast.cli.atomic_file import data_file
 
 

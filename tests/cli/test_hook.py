@@ -17,8 +17,9 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
-from tests.cli.test_commands import CliCase, until
+from tests.cli.cli_case import CliCase
 from tests.patience import WAIT_S
+from tests.polling import until
 from txvbcast.cli.absences import hook
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR

@@ -10,7 +10,7 @@ from twisted.internet.defer import succeed
 from twisted.internet.threads import deferToThread
 from twisted.logger import capturedLogs, formatEvent
 
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.tiers import extended
 from txvbcast.net import listening
 from txvbcast.service import tcp_ports

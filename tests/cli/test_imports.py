@@ -10,7 +10,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.patience import WAIT_S
 
 PROGRAM = """\

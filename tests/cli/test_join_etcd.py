@@ -14,7 +14,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.dbfile.samples import database, sealed
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.cli.test_takeover import YAML_FILE, EtcdFiles
 from tests.cluster.embedded import until
 from tests.cluster.running import LONG_TIMEOUT_S

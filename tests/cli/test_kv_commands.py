@@ -12,8 +12,9 @@ from twisted.internet import reactor
 
 from tests import ROOT
 from tests.api.fake_node import Revisions
-from tests.cli.test_commands import Child, CliCase, until
+from tests.cli.cli_case import Child, CliCase
 from tests.kv.contents import lease_times
+from tests.polling import until
 from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.kv import watch

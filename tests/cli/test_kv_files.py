@@ -15,9 +15,10 @@ from unittest import mock
 from twisted.internet import reactor
 from twisted.internet.task import deferLater
 
-from tests.cli.test_commands import CliCase, until
+from tests.cli.cli_case import CliCase
+from tests.embedded_case import EmbeddedCase
 from tests.patience import WAIT_S
-from tests.test_service import EmbeddedCase
+from tests.polling import until
 from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.listeners.http_channel import ApiChannel

@@ -7,7 +7,7 @@ import socket
 
 from twisted.internet.defer import Deferred
 
-from tests.cli.test_join import JoinCase, contents
+from tests.cli.join_case import JoinCase, contents
 from tests.cluster.embedded import until
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import ExitCode

@@ -11,7 +11,7 @@ import attrs
 from cryptography import x509
 from twisted.internet.threads import deferToThread
 
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.cluster.embedded import until
 from tests.security.samples import DAY
 from tests.tiers import extended

@@ -14,7 +14,8 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.api.fake_node import FakeNode
-from tests.cli.test_commands import Child, CliCase, until
+from tests.cli.cli_case import Child, CliCase
+from tests.polling import until
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.api.http.app import HttpApi

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.dbfile.samples import database, put, sealed
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.net.samples import free_port
 from tests.security.etcd_ca import NO_SIGNING, EtcdCa
 from txvbcast.admin_client.exit_codes import CommandError

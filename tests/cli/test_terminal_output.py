@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from txvbcast.cli.output import raw
 
 VALUE = "é\x1b]0;title\x07\r\x9b\u202e\x7f\tone\ntwo"

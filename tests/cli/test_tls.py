@@ -10,7 +10,7 @@ from unittest import mock
 import click
 from twisted.internet import reactor
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
 from tests.security.certified import PASSWORD, TOKEN, Users, directory, program, shown
 from tests.security.samples import CLUSTER
 from txvbcast.admin_client.http_client import Api

@@ -8,9 +8,9 @@ from typing import Any
 
 from twisted.internet.threads import deferToThread
 
-from tests.cli.test_commands import CliCase
+from tests.cli.cli_case import CliCase
+from tests.embedded_case import EmbeddedCase
 from tests.patience import WAIT_S
-from tests.test_service import EmbeddedCase
 from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api

@@ -12,7 +12,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.threads import deferToThread
 
 from tests.client.asyncio_loop import LoopThread
-from tests.client.test_client import ClientCase
+from tests.client.client_case import ClientCase
 from txvbcast.client import ClientClosed, Unreachable, aio
 from txvbcast.errors import Aborted
 

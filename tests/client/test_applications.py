@@ -16,8 +16,8 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from tests import ROOT
+from tests.client.client_case import ClientCase, FakeNodeCase
 from tests.client.forking_program import KEYS
-from tests.client.test_client import ClientCase, FakeNodeCase
 from tests.client.test_session import SessionCase
 from tests.patience import WAIT_S
 from tests.tiers import extended

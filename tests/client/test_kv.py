@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.client.test_client import ClientCase
+from tests.client.client_case import ClientCase
 from tests.kv.contents import lease_times
 from tests.tiers import extended
 from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, blocking_kv, recipes, steps

@@ -5,7 +5,7 @@ from functools import partial
 from twisted.internet.defer import fail
 from twisted.internet.threads import deferToThread
 
-from tests.client.test_client import ClientCase
+from tests.client.client_case import ClientCase
 from tests.client.test_session import SessionCase
 from tests.patience import WAIT_S
 from tests.tiers import extended

@@ -11,7 +11,7 @@ import attrs
 from twisted.internet.threads import deferToThread
 
 from tests.client.asyncio_loop import LoopThread
-from tests.client.test_client import ClientCase
+from tests.client.client_case import ClientCase
 from tests.security.certified import NOW, TOKEN, Users, certified, directory, program
 from tests.tiers import extended
 from txvbcast.api.listeners.authentication import Authenticator

@@ -13,7 +13,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.threads import deferToThread
 
-from tests.client.test_client import ClientCase
+from tests.client.client_case import ClientCase
 from tests.client.test_single_node import SingleNodeCase
 from tests.patience import WAIT_S
 from tests.tiers import extended

@@ -12,19 +12,18 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from click.testing import CliRunner
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
+from tests.cli.invocation import vbcast
 from tests.cluster.embedded import reactor
 from tests.cluster.forked import POLL_INTERVAL_S, is_settled_on_lowest
 from tests.cluster.running import LONG_TIMEOUT_S
 from tests.docs.pages import DOCS, blocks
 from tests.patience import WAIT_S
 from txvbcast import Service
-from txvbcast.cli.main import root
 from txvbcast.client import Credentials, connect
 from txvbcast.config import Config
 from txvbcast.config.file import load
@@ -157,8 +156,7 @@ class AccountsCase(unittest.TestCase):
     async def vbcast(self, *words: object) -> str:
         """Run a command that must succeed, against the first running node, and return its stdout."""
         node = ["--node", self.running[0].config.listen.http] if self.running else []
-        result = await deferToThread(CliRunner().invoke, root, list(map(str, (*node, *words))))
-        self.assertEqual(result.exit_code, 0, (words, result.output, result.exception))
+        result = await deferToThread(vbcast, *node, *words)
         self.stderr = result.stderr
         return str(result.stdout)
 

@@ -7,18 +7,17 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from click.testing import CliRunner
 from twisted.internet import reactor as default_reactor
 from twisted.internet.defer import gatherResults
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
+from tests.cli.invocation import vbcast
 from tests.cluster.forked import is_settled_on_lowest
 from tests.cluster.running import set_long_heartbeat_timeout
+from tests.embedded_case import Register
 from tests.polling import until
-from tests.test_service import Register
 from txvbcast import Service
-from txvbcast.cli.main import root
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
@@ -95,8 +94,7 @@ class EmbeddedClusterCase(unittest.TestCase):
 
     async def output(self, *words: object) -> str:
         """Run a ``vbcast`` command that must succeed, and return its stdout."""
-        result = await deferToThread(CliRunner().invoke, root, list(map(str, words)))
-        self.assertEqual(result.exit_code, 0, (words, result.output, result.exception))
+        result = await deferToThread(vbcast, *words)
         return str(result.stdout)
 
     async def vbcast(self, *words: object) -> Any:

@@ -14,8 +14,8 @@ from tests.cluster.embedded import stop
 from tests.cluster.running import ProgramNode, tolerate_stalls
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_round_trip import RoundTripCase
-from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
 from tests.patience import WAIT_S
+from tests.released.trees import WITH_MEMBERS, unpack_earlier
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.store.verify import verify

@@ -14,6 +14,7 @@ from typing import Any
 from click.testing import CliRunner
 from twisted.trial import unittest
 
+from tests.cli.invocation import vbcast
 from tests.cluster import frequent_snapshots_node
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import ProgramNode, load_on, tolerate_stalls
@@ -55,10 +56,7 @@ class BackupsCase(unittest.TestCase):
 
     def vbcast(self, *words: object) -> dict[str, Any]:
         """Run a ``vbcast --json`` command that must succeed, and return its result."""
-        result = CliRunner().invoke(root, ["--json", *map(str, words)])
-        self.assertEqual(result.exit_code, ExitCode.DONE, (words, result.output, result.exception))
-        document: dict[str, Any] = json.loads(result.stdout)
-        return document
+        return json.loads(vbcast("--json", *words).stdout)
 
     def keys(self, cluster: LocalCluster, node_id: int) -> dict[str, tuple[str, int]]:
         """Return the value and the version of each of a node's keys."""

@@ -24,8 +24,8 @@ from tests import ROOT
 from tests.cluster.client_programs import ClientProgram, haproxy
 from tests.cluster.test_mixed_checksums import VERSION_0_2
 from tests.cluster.test_stock_clients import StockClientCase
-from tests.cluster.test_upgrade import unpack_earlier
 from tests.net.samples import free_port
+from tests.released.trees import unpack_earlier
 from tests.tiers import exclusive, extended, thorough
 from tests.tools import tool
 from txvbcast.bench import baselines

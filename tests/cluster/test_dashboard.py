@@ -6,20 +6,19 @@ import contextlib
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from click.testing import CliRunner
 from selenium import webdriver
 from selenium.common.exceptions import StaleElementReferenceException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import Select
 from twisted.trial import unittest
 
+from tests.cli.invocation import vbcast
 from tests.cluster import dashboard_screenshot
 from tests.cluster.browser import chromium
 from tests.cluster.running import ClusterCase
 from tests.patience import WAIT_S
 from tests.tiers import extended, thorough
 from txvbcast.admin_client import http_client
-from txvbcast.cli.main import root
 
 NAME = "<script>document.title='harm'</script>"
 PASSWORD = "correct horse"
@@ -139,8 +138,7 @@ class TlsClusterTests(DashboardCase):
     def vbcast(self, *words: str) -> None:
         self.patch(http_client, "GRACE_S", WAIT_S)  # hashing a password takes seconds on a busy machine
         where = self.cluster[1].api.url.removeprefix("https://")
-        result = CliRunner().invoke(root, ["--node", where, *words], input=f"{PASSWORD}\n")
-        self.assertEqual(result.exit_code, 0, result.output)
+        vbcast("--node", where, *words, input=f"{PASSWORD}\n")
 
     def test_read_only_user_logs_in_once_has_no_actions_and_fails_over(self) -> None:
         self.start()

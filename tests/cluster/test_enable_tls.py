@@ -7,7 +7,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
-from tests.cluster.test_upgrade import UpgradeCase
+from tests.cluster.upgrade_case import UpgradeCase
 from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.access.cert import cert

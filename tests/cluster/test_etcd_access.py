@@ -18,7 +18,7 @@ import grpc
 import yaml
 from twisted.internet.threads import deferToThread
 
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.cluster.embedded import until
 from tests.cluster.running import LONG_TIMEOUT_S
 from tests.net.samples import free_port

@@ -15,7 +15,7 @@ import attrs
 
 from tests.cluster.running import ROOT, ClusterCase, tolerate_stalls
 from tests.cluster.test_backup_versions import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15, run_earlier
-from tests.cluster.test_upgrade import unpack_earlier
+from tests.released.trees import unpack_earlier
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.client import blocking

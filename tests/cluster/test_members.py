@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from click.testing import CliRunner
 from twisted.trial import unittest
 
+from tests.cli.invocation import vbcast
 from tests.cluster import frequent_snapshots_node
 from tests.cluster.forked import ForkedCluster, ForkedNode
 from tests.cluster.running import WAIT_S, ProgramNode, common_master, load_on, tolerate_stalls, wait_for_lowest_master
@@ -51,8 +52,7 @@ class MembersCase(unittest.TestCase):
 
     def vbcast(self, *words: object, code: int = ExitCode.DONE) -> dict[str, Any]:
         """Run a ``vbcast --json`` command, check its exit code, and return its result."""
-        result = CliRunner().invoke(root, ["--json", *map(str, words)])
-        self.assertEqual(result.exit_code, code, (words, result.output, result.exception))
+        result = vbcast("--json", *words, code=code)
         document: dict[str, Any] = json.loads(result.stdout or result.stderr)
         return document
 

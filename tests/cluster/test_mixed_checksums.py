@@ -8,7 +8,7 @@ from twisted.trial import unittest
 
 from tests.cluster import frequent_snapshots_node, site_table_node
 from tests.cluster.running import ROOT, ProgramNode, tolerate_stalls, wait_for_lowest_master
-from tests.cluster.test_upgrade import unpack_earlier
+from tests.released.trees import unpack_earlier
 from tests.tiers import extended, thorough
 from txvbcast.config import STATE_BYTES
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster

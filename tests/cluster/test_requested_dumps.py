@@ -13,7 +13,7 @@ from tests.cluster import gated_dumps_node
 from tests.cluster.running import ROOT, ProgramNode, tolerate_stalls
 from tests.cluster.test_backup_versions import LEVEL_15, run_earlier
 from tests.cluster.test_backups import BackupsCase
-from tests.cluster.test_upgrade import unpack_earlier
+from tests.released.trees import unpack_earlier
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
 from txvbcast.node.databases.dump_waits import JOIN_STALL_S

@@ -11,9 +11,9 @@ import attrs
 from tests import ROOT
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_backup_versions import LEVEL_15, run_earlier
-from tests.cluster.test_upgrade import unpack_earlier
 from tests.docs.pages import DOCS, blocks
 from tests.patience import WAIT_S
+from tests.released.trees import unpack_earlier
 from tests.tiers import extended
 from txvbcast.client import BadRequest, blocking
 from txvbcast.config.file import load

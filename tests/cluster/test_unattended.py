@@ -8,13 +8,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from click.testing import CliRunner
 from twisted.trial import unittest
 
+from tests.cli.invocation import vbcast
 from tests.cluster.running import LONG_TIMEOUT_S, common_master
 from tests.tiers import sensitive, thorough
 from txvbcast.admin_client.http_client import Api
-from txvbcast.cli.main import root
 from txvbcast.client import blocking
 from txvbcast.deploy.local_cluster import LocalNode, claim_base_port
 from txvbcast.security.client_credentials import ClientCredentials
@@ -46,9 +45,7 @@ class UnattendedTests(unittest.TestCase):
             self.on(k, "cert", "renew")
 
     def vbcast(self, *words: object) -> str:
-        result = CliRunner().invoke(root, ["--node", f"127.0.0.1:{self.port + 2}", *map(str, words)])
-        self.assertEqual(result.exit_code, 0, result.output)
-        return result.stdout
+        return vbcast("--node", f"127.0.0.1:{self.port + 2}", *words).stdout
 
     def on(self, k: int, *words: object) -> None:
         self.vbcast(*words, "--home", self.folder / f"h{k}")

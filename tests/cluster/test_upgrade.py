@@ -2,99 +2,28 @@
 
 from __future__ import annotations
 
-import compileall
-import fcntl
-import io
 import json
 import re
 import shutil
-import subprocess
-import sys
-import tempfile
-import zipfile
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
 import attrs
-from twisted.trial import unittest
 
 from tests.cluster.load import put
-from tests.cluster.running import ROOT, ClusterCase
+from tests.cluster.running import ClusterCase
+from tests.cluster.upgrade_case import UpgradeCase
+from tests.released.trees import WITH_MEMBERS, unpack_earlier
 from tests.tiers import THOROUGH, extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
-from txvbcast.store.sqlite import dump, inspect
-from txvbcast.wire.messages import LEVEL, UNSET
+from txvbcast.store.sqlite import inspect
+from txvbcast.wire.messages import LEVEL
 
-#: The last commit that supports only feature level 1.
-EARLIER = "639538e"
-#: A commit with feature level 4, at which members can change but users cannot.
-WITH_MEMBERS = "0688527"
 #: The release that has feature level 7.
 WITHOUT_CHAIN = "af7ca40"
-#: The packages of an earlier version that neither its nodes nor its commands import. They are a quarter of its code.
-_UNUSED = re.compile(r"/tree/txvbcast/(sim|bench|conformance|testing)/")
-
-
-def unpack_earlier(directory: Path, commit: str = EARLIER, *more: str) -> None:
-    """Put the compiled modules of an earlier version, and ``more`` paths, from the Git history into ``directory``."""
-    shutil.copytree(_compiled(commit), directory, dirs_exist_ok=True)
-    if more:
-        extract(directory, commit, *more)
-
-
-def _compiled(commit: str) -> Path:
-    """Return a cached tree with the modules of ``commit``, which every node would otherwise compile at its start."""
-    tree = ROOT / "__pycache__" / f"{commit}.{sys.implementation.cache_tag}"
-    tree.parent.mkdir(exist_ok=True)
-    with open(f"{tree}.lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # several jobs need the same version at once
-        if not tree.exists():
-            with tempfile.TemporaryDirectory(dir=tree.parent) as scratch:
-                new = Path(scratch, "tree")
-                extract(new, commit, "txvbcast", "twisted")
-                compileall.compile_dir(new, rx=_UNUSED, quiet=1)
-                new.rename(tree)
-    return tree
-
-
-def extract(directory: Path, commit: str, *paths: str) -> None:
-    """Put these paths of a commit into ``directory``."""
-    command = ("git", "archive", "--format=zip", commit, *paths)
-    packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
-    if packed.returncode != 0:
-        raise unittest.SkipTest(f"commit {commit} is not available: {packed.stderr.decode().strip()}")
-    with zipfile.ZipFile(io.BytesIO(packed.stdout)) as archive:
-        archive.extractall(directory)
-
-
-class UpgradeCase(ClusterCase):
-    """Base class for tests of a cluster that the earlier version has bootstrapped.
-
-    :ivar earlier: the nodes, run with the earlier version.
-    :ivar new: the same nodes, run with this version.
-    """
-
-    closed = False
-
-    def start_earlier(self) -> None:
-        """Start a cluster with the earlier version."""
-        code = Path(self.mktemp()).absolute()
-        unpack_earlier(code)
-        self.earlier = dict(self.make(program=code).nodes)
-        self.new = {node_id: attrs.evolve(node, program=None) for node_id, node in self.earlier.items()}
-        self.run_cluster()
-
-    def wait_risen(self) -> None:
-        """Wait until the cluster is at this version's feature level."""
-        self.wait_until("every member has the new level", lambda: self.levels() == [LEVEL] * 3)
-
-    def levels(self) -> list[int]:
-        """Return the feature levels in the latest membership entry, or an empty list if there is no such entry."""
-        found = [entry.members.rows for entry in dump(self.cluster[1].data_dir) if entry.members is not UNSET]
-        return [row.level for row in found[-1]] if found else []
 
 
 @extended

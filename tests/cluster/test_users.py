@@ -10,15 +10,13 @@ import sys
 from typing import Any
 from unittest import mock
 
-from click.testing import CliRunner
-
+from tests.cli.invocation import vbcast
 from tests.cluster.running import ClusterCase
 from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api
-from txvbcast.cli.main import root
 from txvbcast.client import Credentials
 from txvbcast.deploy.init_files import CERTS
 
@@ -45,8 +43,7 @@ class UsersTests(ClusterCase):
 
     def vbcast(self, node_id: int, *words: str, code: int = ExitCode.DONE, stdin: str = "") -> Any:
         """Run a ``vbcast --json`` command against a node, check its exit code, and return its result."""
-        result = CliRunner().invoke(root, ["--node", self.address(node_id), "--json", *words], input=stdin)
-        self.assertEqual(result.exit_code, code, (words, result.output, result.exception))
+        result = vbcast("--node", self.address(node_id), "--json", *words, code=code, input=stdin)
         return json.loads(result.stdout)
 
     def type_password(self, name: str) -> str:

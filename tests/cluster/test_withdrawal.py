@@ -9,15 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from click.testing import CliRunner
-
+from tests.cli.invocation import vbcast
 from tests.cluster.open_access import PORTS, Gateway, OpenAccess, Secret, Viewer
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_backup_versions import LEVEL_10, run_earlier
-from tests.cluster.test_upgrade import unpack_earlier
+from tests.released.trees import unpack_earlier
 from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
-from txvbcast.cli.main import root
 from txvbcast.config import ListenConfig
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import CERTS
@@ -55,9 +53,7 @@ class WithdrawalCase(ClusterCase):
             self.send("GET", "/v1/revocations", node_id=node_id)
 
     def vbcast(self, *words: object, code: int = ExitCode.DONE) -> str:
-        result = CliRunner().invoke(root, [*map(str, words)], env={"VBCAST_NODE": str(self.listen(1).http)})
-        self.assertEqual(result.exit_code, code, (words, result.output, result.exception))
-        return result.output
+        return vbcast(*words, code=code, env={"VBCAST_NODE": str(self.listen(1).http)}).output
 
     def accepts(self, node_id: int, secret: Secret) -> bool:
         return secret.ask(self.listen(node_id), "GET", "/v1/status")[0] == 200

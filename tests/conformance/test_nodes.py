@@ -11,9 +11,8 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cluster.test_upgrade import extract
 from tests.conformance.sample import SAMPLE
-from tests.released.trees import RELEASED_LEVEL, RELEASES, VERSION_0_1, VERSION_0_2, tree_of
+from tests.released.trees import RELEASED_LEVEL, RELEASES, VERSION_0_1, VERSION_0_2, extract, tree_of
 from tests.tiers import extended, sensitive, thorough
 from txvbcast.conformance.catalog import Case, all_cases
 from txvbcast.conformance.report import to_text

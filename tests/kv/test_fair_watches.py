@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.fake_node import FakeNode
-from tests.api.native.test_protocol import FACTS, HELLO, submit
+from tests.api.native.native_case import FACTS, HELLO, submit
 from tests.kv.test_many_watches import GAP, Sink
 from tests.turns import most_per_turn, turn
 from txvbcast.api.native.registry import ClientConnections

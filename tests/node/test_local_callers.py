@@ -7,7 +7,7 @@ from typing import Any
 
 from twisted.internet.defer import maybeDeferred
 
-from tests.test_service import EmbeddedCase
+from tests.embedded_case import EmbeddedCase
 from txvbcast.service import Service
 from txvbcast.wire.messages import Label, Mode
 

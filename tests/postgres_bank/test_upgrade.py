@@ -10,9 +10,8 @@ from twisted.trial import unittest
 
 from examples.postgres_bank.sandbox.cluster import EXAMPLE, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
-from tests.cluster.test_upgrade import unpack_earlier
 from tests.postgres_bank.programs import postgres_programs
-from tests.released.trees import VERSION_0_7
+from tests.released.trees import VERSION_0_7, unpack_earlier
 from tests.tiers import extended
 from tests.torture.audit import audit
 from tests.torture.transfers import Transfers

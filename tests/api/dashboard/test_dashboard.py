@@ -14,9 +14,10 @@ from twisted.internet.task import Clock
 from twisted.internet.threads import deferToThread
 
 from tests.api.fake_node import FakeNode
-from tests.api.http.test_app import HttpCase, Raw, until
+from tests.api.http.http_case import HttpCase, Raw
 from tests.api.http.test_users import UsersCase, allow
 from tests.cluster.browser import chromium
+from tests.polling import until
 from tests.tiers import extended
 from txvbcast.api.dashboard import live, timeline
 from txvbcast.api.dashboard.recent_events import RecentEvents

@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc import in_memory_port
+from tests.api.grpc.http1_case import request
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, WATCH, Side, deleted, put
-from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd.drain import HOLD_S_MAX, RENEW_POLLS, SETTLE_POLLS, TOGETHER_POLLS
 from txvbcast.api.etcd.fingerprints import Client, fingerprint, loopback_scope
 from txvbcast.api.etcd.proto.messages import (

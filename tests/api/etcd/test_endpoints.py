@@ -9,8 +9,8 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.api.grpc.http1_case import parse_responses, request
 from tests.api.grpc.in_memory_port import Client, Side
-from tests.api.grpc.test_gateway import parse_responses, request
 from txvbcast.api.etcd.server import documents
 from txvbcast.core.base.states import OwnState
 from txvbcast.errors import Forbidden

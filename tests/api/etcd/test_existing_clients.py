@@ -23,7 +23,7 @@ from twisted.trial import unittest
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, Request, TextMessage
 
-from tests.cli.test_join import JoinCase
+from tests.cli.join_case import JoinCase
 from tests.cluster.embedded import until
 from tests.patience import WAIT_S
 from tests.security.etcd_ca import NO_SIGNING, EtcdCa, addresses

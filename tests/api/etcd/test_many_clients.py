@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.test_drain import MovingClient
 from tests.api.etcd.test_watch_delivery import DeliveryCase, put
+from tests.api.grpc.http1_case import parse_responses, request
 from tests.api.grpc.in_memory_port import WATCH, Side
-from tests.api.grpc.test_gateway import parse_responses, request
 from tests.turns import most_per_turn, turn
 from txvbcast.api.etcd import require_leader, watch
 from txvbcast.api.grpc import deadlines

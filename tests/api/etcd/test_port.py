@@ -12,8 +12,8 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import Request
 
 from tests.api.grpc import in_memory_port
+from tests.api.grpc.http1_case import request
 from tests.api.grpc.in_memory_port import Client, Side, deleted, put, read
-from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd import admission, rpcs
 from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.etcd.proto.messages import (

@@ -6,8 +6,8 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.api.grpc.http1_case import request
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, RANGE, TXN, WATCH, Client, Side, put, read
-from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd.proto.messages import DeleteRangeRequest, LeaseKeepAliveRequest, RequestOp, TxnRequest
 from txvbcast.api.grpc.calls import Code, Method
 from txvbcast.api.grpc.dispatch import STOPPED

@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from wsproto import ConnectionType, WSConnection, events
 from wsproto.connection import Connection
 
+from tests.api.grpc.http1_case import request
 from tests.api.grpc.in_memory_port import Side
-from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd.proto.messages import WatchResponse
 from txvbcast.api.grpc.gateway_websocket import MESSAGE_BYTES_MAX, text_frame_header
 from txvbcast.api.listeners import send_queue

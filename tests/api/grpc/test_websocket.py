@@ -11,8 +11,8 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from wsproto import ConnectionType, WSConnection, events
 
+from tests.api.grpc.http1_case import request
 from tests.api.grpc.in_memory_port import Side, deleted
-from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd.proto.messages import DeleteRangeResponse, KeyValue, WatchResponse
 from txvbcast.api.grpc.calls import ChunkedResponse
 from txvbcast.api.grpc.gateway_websocket import MESSAGE_BYTES_MAX

@@ -11,7 +11,8 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectionDone
 
-from tests.api.http.test_app import HttpCase, until
+from tests.api.http.http_case import HttpCase
+from tests.polling import until
 from txvbcast.api.http import backup
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits

@@ -9,7 +9,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from tests.api.fake_node import Revisions
-from tests.api.http.test_app import HttpCase
+from tests.api.http.http_case import HttpCase
 from txvbcast.errors import Committed
 from txvbcast.kv import history, reader, service
 

@@ -10,8 +10,9 @@ from twisted.trial import unittest
 from twisted.web.test.requesthelper import DummyChannel
 
 from tests.api.fake_node import FakeNode, Revisions
-from tests.api.http.test_app import HttpCase, Raw, until
+from tests.api.http.http_case import HttpCase, Raw
 from tests.kv.snapshots import install_snapshot
+from tests.polling import until
 from txvbcast.api.http import kv_watch
 from txvbcast.api.http.kv_watch import KeyWatch
 from txvbcast.api.http.site import ApiRequest

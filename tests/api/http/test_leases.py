@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.api.http.test_app import HttpCase
+from tests.api.http.http_case import HttpCase
 from tests.api.http.test_kv_txn import KeyCase
 from tests.kv.contents import lease_times
 from txvbcast.kv import service

@@ -6,7 +6,7 @@ import msgspec
 from twisted.internet.task import Clock
 
 from tests.api.fake_node import FakeNode
-from tests.api.native.test_protocol import HELLO, Client, ClientCase
+from tests.api.native.native_case import HELLO, Client, ClientCase
 from tests.kv.contents import evaluated
 from tests.kv.snapshots import install_snapshot
 from txvbcast.api.native import kv
