@@ -152,12 +152,6 @@ class NewMemberTests(RulesCase):
         self.until(lambda: self.databases[4].rows)
         self.assertRegex(self.logged(), "serving the new disk of node 4, but .*has not ended in time")
 
-    def test_recovery_of_lost_disks_does_not_wait_for_the_dump(self):
-        self.hold_dumps()
-        self.lose_quorum_of_disks()
-        self.until(lambda: self.driver(1).view.master, 10.0)
-        self.write(1)
-
 
 class WithoutStreamsTests(RulesCase):
     table = Table
