@@ -11,6 +11,8 @@ from twisted.trial import unittest
 from tests.node.test_driver import ScriptedCase
 from txvbcast.core.base.effects import Notify
 from txvbcast.events import Event
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.sim.world import World
 
@@ -47,6 +49,61 @@ class WordingTests(ScriptedCase):
             ),
         ):
             self.assertEqual(describe(event), (summary, ""))
+
+
+class FailureTests(unittest.SynchronousTestCase):
+    """Node 3 fails during or after its absence 3.1.1."""
+
+    def setUp(self) -> None:
+        self.world = World(1, 3)
+        self.settle()
+        self.logged = self.enterContext(capturedLogs())
+        self.absence = self.begin_absence()
+
+    def settle(self) -> None:
+        self.world.run(2.0)
+        self.world.run_until(self.world.quiet, 30.0, "everything is settled")
+
+    def begin_absence(self) -> Any:
+        notice = Notice("freeze", {}, "test", True, 10.0, expected_s=2.0, policy=OPERATOR)
+        absence = self.world.nodes[3].driver.absences.hold(notice)
+        self.world.run(1.0)
+        return absence
+
+    def end_absence(self) -> None:
+        self.world.nodes[3].driver.absences.end(self.absence.change_id, "done")
+        self.settle()
+
+    def lines(self) -> list[Any]:
+        return [line for line in self.logged if "absence" in line and line.get("event", {}).get("node_id") == 3]
+
+    def failures(self) -> set[tuple[str, str]]:
+        self.world.run(10.0)
+        return {(line["absence"], line["reason"]) for line in self.lines() if line["kind"] == "node_failed"}
+
+    def test_failure_during_an_absence_has_its_id(self) -> None:
+        self.end_absence()
+        self.begin_absence()
+        self.world.crash(3)
+        self.assertEqual(self.failures(), {("3.1.2", "the announced absence is overdue")})
+
+    def test_later_pause_and_its_end_lack_the_id_on_every_node(self) -> None:
+        self.end_absence()
+        count = len(self.lines())
+        self.assertEqual({line["absence"] for line in self.lines()}, {"3.1.1"})
+        self.world.freeze(3)
+        self.assertEqual(self.failures(), {("", "missed the heartbeat timeout")})
+        self.world.thaw(3)
+        self.settle()
+        self.assertNotIn("3.1.1", {line["absence"] for line in self.lines()[count:]})
+
+    def test_later_exit_is_no_missed_heartbeat_and_lacks_the_id_also_on_a_restarted_node(self) -> None:
+        self.end_absence()
+        self.world.crash(2)
+        self.world.restart(2)
+        self.settle()
+        self.world.crash(3)
+        self.assertEqual(self.failures(), {("", "has exited or is unreachable")})
 
 
 class LevelTests(unittest.SynchronousTestCase):

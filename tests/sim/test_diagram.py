@@ -111,7 +111,7 @@ class TraceTests(unittest.SynchronousTestCase):
         for text in (
             "2 is frozen", "2 resumes", "3 is killed", "3 starts incarnation 2", "0 isolated at node 1",
             "0 partition: 1 | 2, 3", "0 every node can reach every other",
-            "1 sees node 3 failed: missed the heartbeat timeout",
+            "1 sees node 3 failed: has exited or is unreachable",
             "2 a client submits a<b>&\x00=1 (2pc)", "2 the client of a<b>&\x00=1 receives committed",
         ):  # fmt: skip
             self.assertIn(text, texts)

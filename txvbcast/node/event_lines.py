@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+import attrs
 from twisted.logger import LogLevel
 
 from txvbcast.core.base import epochs
@@ -52,15 +54,49 @@ def _line(event: Event, is_absent: bool, is_new: bool) -> LogLine:
     return LOG_LINES[event["kind"]]
 
 
-def correlation_fields(event: Event, view: ReplicaView) -> dict[str, str]:
-    """Return the log fields that identify the absence or election that an event belongs to."""
-    if event["kind"] in ("mastership", "master_changed"):
-        return {"epoch": epochs.text(event.get("epoch", view.promised))}
-    if event["kind"] in ("quorum_lost", "quorum_regained"):
-        return {"epoch": epochs.text(view.promised)}
-    if event["kind"] in ("node_inactive", "node_catching_up", "node_normal", "node_failed", "own_standing"):
-        return {"absence": view.absence_of(event["node_id"])}
-    return {"absence": view.absence_of(event["member"])} if event["kind"] == "lease_held" else {}
+class CorrelationIds:
+    """Finds the absence or election that each of a node's events belongs to.
+
+    The core keeps the ID of a member's latest absence after its end, when later events no longer belong to it.
+    """
+
+    def __init__(self) -> None:
+        # This node's own state and its standing in the log become normal separately, in either order.
+        self._own = _LoggedAbsence()
+        self._members: defaultdict[int, _LoggedAbsence] = defaultdict(_LoggedAbsence)
+
+    def fields_of(self, event: Event, view: ReplicaView) -> dict[str, str]:
+        """Return the log fields with an event's IDs. Call this once for every event, in order."""
+        node_id = event["node_id"]
+        if event["kind"] in ("mastership", "master_changed"):
+            return {"epoch": epochs.text(event.get("epoch", view.promised))}
+        if event["kind"] in ("quorum_lost", "quorum_regained"):
+            return {"epoch": epochs.text(view.promised)}
+        if event["kind"] == "own_standing":
+            return {"absence": self._own.on_change(view.absence_of(node_id), event.get("state", ""))}
+        if event["kind"] in ("node_inactive", "node_catching_up", "node_normal"):
+            standing = event["kind"].removeprefix("node_")  # the progress of a snapshot transfer has no such field
+            return {"absence": self._members[node_id].on_change(view.absence_of(node_id), standing)}
+        if event["kind"] == "node_failed":
+            return {"absence": self._members[node_id].current}
+        if event["kind"] == "member_removed":
+            self._members.pop(node_id, None)
+        return {"absence": view.absence_of(event["member"])} if event["kind"] == "lease_held" else {}
+
+
+@attrs.define
+class _LoggedAbsence:
+    """The IDs of one member's current absence and of its last finished one, as far as this process has logged them."""
+
+    current: str = ""
+    finished: str = ""
+
+    def on_change(self, latest: str, state: str) -> str:
+        """Return the ID with which to log the member's new state, given the ID of its latest absence."""
+        if latest == self.finished and state not in ("leaving", "inactive"):
+            return ""
+        self.current, self.finished = ("", latest) if state == "normal" else (latest, "")
+        return latest
 
 
 class EventLevels:
