@@ -179,6 +179,13 @@ class TxnTests(KeyCase):
         code, printed, _ = await self.run_here("--json", "kv", "txn", "-", stdin=text)
         self.assertEqual((code, json.loads(printed)["results"][0]["value"]), (1, "n1"))
 
+    async def test_byte_order_mark_is_ignored_only_at_the_start_of_the_file(self) -> None:
+        path = Path(self.mktemp())
+        path.write_text('{"then": [{"put": "a", "value": "\ufeffb"}, {"get": "a"}]}\r\n', "utf-8-sig")
+        for name in str(path), "-":
+            document = await self.to_json("kv", "txn", name, stdin=path.read_bytes())
+            self.assertEqual(document["results"][1]["value"], "\ufeffb")
+
     async def test_settle_exits_as_the_transaction_has_done(self) -> None:
         text = json.dumps({"if": [{"key": "lock", "version": 0}], "then": [{"put": "lock", "value": ""}]}).encode()
         for name, expected in ("first", 0), ("second", 1):
