@@ -163,6 +163,12 @@ class NodeTests(DoctorCase):
         self.change_status(quorum={"voters": [1, 3], "needed": 2, "ok": True})
         await self.expect(WARNING, "quorum", "2 of 2 voters are needed: the cluster cannot tolerate another failure")
 
+    async def test_absent_members_are_mentioned_only_if_there_are_any(self) -> None:
+        members = self.node.status()["members"]
+        for count, voters, advice in (1, [1], "take regular"), (2, [1, 2], "take regular"), (2, [1], "bring back"):
+            self.change_status(members=members[:count], quorum={"voters": voters, "needed": len(voters), "ok": True})
+            await self.expect(WARNING, "quorum", advice)
+
     async def test_sole_voter_of_three_members_is_a_warning(self) -> None:
         self.change_status(quorum={"voters": [3], "needed": 1, "ok": True})
         await self.expect(WARNING, "quorum", "node 3 is the only voter of 3 members", "--keep-vote")
@@ -741,6 +747,11 @@ class RealNodeTests(unittest.SynchronousTestCase):
 
 
 class VersionTests(DoctorCase):
+    async def test_versions_are_listed_in_the_order_of_their_release(self) -> None:
+        members = [{**each, "version": "0.9.0"} for each in self.node.status()["members"]]
+        self.change_status(version="0.10.0", members=members)
+        await self.expect(WARNING, "versions", "0.9.0 on nodes 2, 3; 0.10.0 on node 1")
+
     async def test_mixed_versions_are_a_warning_that_names_the_nodes(self) -> None:
         members = [{**each, "version": "0.5.0"} for each in self.node.status()["members"]]
         self.change_status(version="0.5.0", level=12, members=members)
