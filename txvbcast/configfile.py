@@ -1,1 +1,3 @@
-from txvbcast.config.file import *  # noqa: F403 - its earlier place
+"""An alias of ``txvbcast.config.file``, for programs that import it under this earlier name."""
+
+from txvbcast.config.file import *  # noqa: F403
