@@ -71,11 +71,11 @@ class TroubleshootingTests(unittest.SynchronousTestCase):
 
 
 class LogTests(unittest.SynchronousTestCase):
-    """``docs/operations/monitoring.md``."""
+    """``docs/reference/monitoring.md``."""
 
     def test_component_table_matches_the_configuration(self) -> None:
         """The table lists exactly the components that ``log.levels`` accepts."""
-        table = rows((DOCS / "operations/monitoring.md").read_text(), "### Log components")
+        table = rows((DOCS / "reference/monitoring.md").read_text(), "## Log components")
         self.assertEqual(tuple(row[0] for row in table), tuple(LOG_PARTS))
 
 

@@ -35,7 +35,7 @@ class ExitCode(enum.IntEnum):
     UNKNOWN = 4
     #: The run of an action committed, but failed on some host.
     FAILED = 5
-    #: The command took effect, but its output could not be written.
+    #: The output or a file could not be written. A change to the cluster may have taken effect.
     OUTPUT_FAILED = 74
     INTERRUPTED = 130
     #: The reader closed the output pipe, as ``head`` does. Shells report this code for SIGPIPE.
