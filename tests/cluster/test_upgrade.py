@@ -14,16 +14,25 @@ import attrs
 from tests.cluster.load import put
 from tests.cluster.running import ClusterCase
 from tests.cluster.upgrade_case import UpgradeCase
-from tests.released.trees import WITH_MEMBERS, unpack_earlier
+from tests.released.trees import (
+    VERSION_0_1,
+    VERSION_0_2,
+    VERSION_0_3,
+    VERSION_0_4,
+    VERSION_0_5,
+    VERSION_0_6,
+    VERSION_0_7,
+    VERSION_0_8,
+    VERSION_0_9,
+    WITH_MEMBERS,
+    unpack_earlier,
+)
 from tests.tiers import THOROUGH, extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
 from txvbcast.store.sqlite import inspect
 from txvbcast.wire.messages import LEVEL
-
-#: The release that has feature level 7.
-WITHOUT_CHAIN = "af7ca40"
 
 
 @extended
@@ -99,8 +108,8 @@ class UpgradeFromLevel7Tests(ClusterCase):
     """A cluster that takes frequent snapshots is upgraded from feature level 7."""
 
     closed = False
-    commit = WITHOUT_CHAIN
-    #: Whether a node is also downgraded, and two are restarted at the end. CI does that only for recent releases.
+    commit = VERSION_0_1
+    #: Whether a node is also downgraded, and two are restarted at the end.
     is_full = THOROUGH
     #: Whether the whole cluster finally returns to the earlier version, which must have the same feature level.
     rolls_back = False
@@ -146,45 +155,55 @@ class UpgradeFromLevel7Tests(ClusterCase):
 class UpgradeFromLevel10Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.2.0."""
 
-    commit = "c62ac7f"
+    commit = VERSION_0_2
 
 
 class UpgradeFromLevel11Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.3.0."""
 
-    commit = "fa85c8e"
+    commit = VERSION_0_3
 
 
 class UpgradeFromLevel12Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.4.0."""
 
-    commit = "0e9a45a"
+    commit = VERSION_0_4
 
 
 class UpgradeFromLevel13Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.5.0."""
 
-    commit = "7ed7ac2"
+    commit = VERSION_0_5
 
 
 class UpgradeFromLevel14Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.6.0."""
 
-    commit = "b08e205a"
+    commit = VERSION_0_6
 
 
 class UpgradeFromLevel15Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.7.0."""
 
-    commit = "15053c41"
-    is_full = True
+    commit = VERSION_0_7
+
+
+class UpgradeFromLevel16Tests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.8.0."""
+
+    commit = VERSION_0_8
+    rolls_back = THOROUGH
 
 
 class UpgradeAndRollbackTests(UpgradeFromLevel7Tests):
-    """The same upgrade from version 0.8.0, to which all nodes then return."""
+    """The same upgrade from version 0.9.0, to which all nodes then return."""
 
-    commit = "92cae276"
+    commit = VERSION_0_9
     rolls_back = True
+
+    def check_cluster(self) -> None:
+        super().check_cluster()
+        self.assertEqual([node.status()["version"] for node in self.cluster.nodes.values()], ["0.9.0"] * 3)
 
 
 @extended

@@ -19,6 +19,7 @@ from tests.released.trees import (
     VERSION_0_6,
     VERSION_0_7,
     VERSION_0_8,
+    VERSION_0_9,
     tree_of,
 )
 from tests.tiers import extended, thorough
@@ -95,8 +96,14 @@ class ReleasedClientTests(ClusterCase):
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 
+    @thorough
     def test_command_of_version_0_8_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_8)
+        self.check_hook()
+        self.assertEqual(self.result("check-corruption")["result"], "ok")
+
+    def test_command_of_version_0_9_uses_and_operates_the_cluster(self):
+        self.check_command(VERSION_0_9)
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 

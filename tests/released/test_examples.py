@@ -21,6 +21,7 @@ from tests.released.trees import (
     VERSION_0_6,
     VERSION_0_7,
     VERSION_0_8,
+    VERSION_0_9,
     tree_of,
 )
 from tests.tiers import extended, thorough
@@ -112,8 +113,13 @@ class OwnLibrary07Tests(OwnLibrary01Tests):
     commit = VERSION_0_7
 
 
+@thorough
 class OwnLibrary08Tests(OwnLibrary01Tests):
     commit = VERSION_0_8
+
+
+class OwnLibrary09Tests(OwnLibrary01Tests):
+    commit = VERSION_0_9
 
 
 class Counter01Tests(Version01, test_votes.CounterExampleTests):
