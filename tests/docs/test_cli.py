@@ -99,7 +99,7 @@ def command_reference() -> str:
         GENERATED,
         "",
         "This page has the help of every command, except the individual benchmarks, which have `--help` too. See",
-        "also the [exit codes](../operations/running.md#exit-codes).",
+        "also the [exit codes](processes.md#exit-codes).",
         "",
         "## Common options",
         "",

@@ -21,7 +21,8 @@ class HookTests(unittest.SynchronousTestCase):
 
     def test_documented_limits_match_the_code(self) -> None:
         """The page states the current value of each limit."""
-        page = " ".join((DOCS / "operations/hooks.md").read_text().split())
+        text = (DOCS / "operations/hooks.md").read_text() + (DOCS / "reference/processes.md").read_text()
+        page = " ".join(text.split())
         for phrase in (
             f"up to {HOOKS_MAX} hooks.",
             f"Up to {hooks.WAITING_MAX} events are queued",
@@ -84,5 +85,5 @@ class RunningTests(unittest.TestCase):
 
     def test_exit_code_table_matches_the_command_line(self) -> None:
         """The table lists exactly the exit codes of ``vbcast``."""
-        table = rows((DOCS / "operations/running.md").read_text(), "## Exit codes")
+        table = rows((DOCS / "reference/processes.md").read_text(), "## Exit codes")
         self.assertEqual([int(row[0]) for row in table], [code.value for code in ExitCode])
