@@ -14,8 +14,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from tests.cluster.running import endpoint, environment_of_clients, set_heartbeat, wait_for_lowest_master
-from tests.cluster.test_upgrade import unpack_earlier
 from tests.patience import WAIT_S
+from tests.released.trees import unpack_earlier
 from txvbcast.deploy.local_cluster import LocalCluster, signals_as_interrupt
 
 FREEZE_S = 9
