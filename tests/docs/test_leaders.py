@@ -39,3 +39,14 @@ class ExampleTests(SynchronousTestCase):
             client = cluster.client()
             cluster.wait(run_example(page, f"def {name}")[name](client))
             self.assertTrue(cluster.wait(anext(client.watch(key, since=0))).keys[0].lease)
+
+    def test_work_beside_an_embedded_node_outlasts_a_failed_write(self):
+        """Its error would end the process, and so the node, just when the cluster lacks a quorum."""
+        _, tac, _ = blocks((DOCS / "development/leaders.md").read_text(), "python")
+        exec(tac.partition("\napplication =")[0], names := {})
+        cluster = KeyValueCluster()
+        client = cluster.client(1)
+        lock = cluster.wait(client.lock("scheduler").__aenter__())
+        cluster.partition(1)
+        cluster.wait(names["work"](client, lock))
+        self.assertTrue(lock.lost)
