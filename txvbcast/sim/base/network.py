@@ -78,7 +78,7 @@ class Host(Protocol):
 
     @property
     def is_listening(self) -> bool:
-        """Whether the host accepts and opens links."""
+        """Whether the host accepts and opens links, and receives datagrams."""
 
     def identity(self) -> Identity:
         """Return the identity that this host presents on a new link."""
@@ -506,7 +506,7 @@ class SimNetwork:
 
     def _datagram(self, sent_s: float, to: int, data: bytes) -> None:
         host = self.hosts.get(to)
-        if host is not None and host.running and not host.loses_packets:
+        if host is not None and host.is_listening and not host.loses_packets:
             host.deliver_datagram(self._read_datagram, sent_s, host, data)
 
     def _read_datagram(self, sent_s: float, host: Host, data: bytes) -> None:
