@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 #: It joins a short recursion with itself, because MariaDB limits a long one, and PostgreSQL would fill its disk.
+#: The outer joins fix the order, so that PostgreSQL stores no partial result, which would fill its disk.
 ENDLESS = (
     "WITH RECURSIVE endless(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM endless WHERE n < 500) "
-    "SELECT max(a.n + b.n + c.n + d.n) FROM endless a, endless b, endless c, endless d"
+    "SELECT max(a.n + b.n + c.n + d.n) FROM endless a LEFT JOIN endless b ON a.n + b.n > 0 "
+    "LEFT JOIN endless c ON a.n + b.n + c.n > 0 LEFT JOIN endless d ON a.n + b.n + c.n + d.n > 0"
 )
 
 
