@@ -7,6 +7,7 @@ from itertools import pairwise
 import attrs
 from msgspec import UNSET
 from twisted.logger import capturedLogs, formatEvent
+from twisted.trial.unittest import SynchronousTestCase
 
 from tests.node.database import StreamingTable, Table
 from tests.node.test_database_cluster import DatabaseCase
@@ -118,6 +119,16 @@ class DifferenceTests(ScanCase):
         self.assertIs(_compared(known, sums, [1, 2, 3]).difference, UNSET)
         self.assertEqual(_compared(known, sums, [1, 2]).difference.differing, ())
 
+    def test_check_during_an_outage_keeps_the_verdict_until_the_member_returns(self):
+        self.diverge()
+        self.world.crash(2)
+        for _ in range(2):
+            self.assert_reported((1, 3))
+        self.databases[1].rows.append(b"other")
+        self.assert_reported((1, 3))
+        self.world.restart(2)
+        self.until(lambda: "differs between node 1, node 2, node 3" in self.status()["reason"])
+
     def test_writes_pauses_restarts_and_changed_columns_cause_no_difference(self):
         with capturedLogs() as events:
             for node in NODES:
@@ -137,6 +148,36 @@ class DifferenceTests(ScanCase):
 
     def send(self, node):
         self.driver(node).submit("table", b"%d" % next(self.numbers)).addErrback(lambda _: None)
+
+
+class TieTests(SynchronousTestCase):
+    """An earlier check has blamed node 1 alone."""
+
+    def blamed(self, checksums, members=NODES, compared=NODES, places=()):
+        known = DatabaseResult(7, 5, DatabaseDifference(5, len(compared), compared, (1,)))
+        sums = {node: SnapshotChecksum(0, 9, dict(places).get(node, 1), each) for node, each in checksums.items()}
+        return _compared(known, sums, list(members)).difference.differing
+
+    def test_intact_nodes_that_still_agree_are_not_blamed(self):
+        five = 1, 2, 3, 4, 5
+        self.assertEqual(self.blamed({1: 10, 2: 20}), (1,))
+        self.assertEqual(self.blamed({1: 10, 2: 20, 3: 20}, five, five), (1,))
+
+    def test_intact_nodes_that_disagree_are_blamed(self):
+        self.assertEqual(self.blamed({2: 20, 3: 30}), NODES)
+
+    def test_member_with_other_columns_counts_as_missing(self):
+        self.assertEqual(self.blamed({1: 10, 2: 20, 3: 30}, places={3: 2}), (1,))
+
+    def test_tie_blames_both_once_the_missing_member_is_removed(self):
+        self.assertEqual(self.blamed({1: 10, 2: 20}, members=(1, 2)), (1, 2))
+
+    def test_new_member_is_blamed_only_if_it_differs_from_the_intact_node(self):
+        self.assertEqual(self.blamed({1: 10, 2: 20, 4: 20}, members=(1, 2, 3, 4)), (1,))
+        self.assertEqual(self.blamed({1: 10, 2: 20, 4: 10}, members=(1, 2, 3, 4)), (1, 4))
+
+    def test_majority_replaces_the_verdict(self):
+        self.assertEqual(self.blamed({1: 10, 2: 20, 4: 10, 5: 10}, members=(1, 2, 3, 4, 5)), (2,))
 
 
 class OverdueTests(ScanCase):
