@@ -99,6 +99,17 @@ class SwappedTable(SqlCase):
 
         await self.assert_swap_is_not_seen(lambda manager: manager.open_snapshot(), read)
 
+    def test_view_locks_its_tables_although_the_server_has_a_query_cache(self):
+        database = self.seats(SOLD, "CREATE TABLE rebuilt LIKE seats", "CREATE TABLE meals (n INT)")
+        self.addCleanup(database.query, "SET GLOBAL query_cache_size = 0", "SET GLOBAL query_cache_type = OFF")
+        database.query("SET GLOBAL query_cache_size = 1048576", "SET GLOBAL query_cache_type = ON")
+        for _ in range(2):  # the first view would fill the cache
+            with closing(session_factory(database.url)()) as session:
+                session.connect()
+                session.begin_view(["meals", "seats"])
+                with self.assertRaisesRegex(Exception, "Lock wait timeout"):
+                    database.query(f"SET STATEMENT lock_wait_timeout = 0 FOR {SWAP}")
+
     def test_view_is_fixed_after_its_last_lock(self):
         database = self.seats(SOLD, "CREATE TABLE rebuilt LIKE seats", "CREATE TABLE meals (n INT)")
         with closing(session_factory(database.url)()) as session:
