@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from twisted.logger import capturedLogs, formatEvent
+
 from tests.sql.support import SOLD, SqlCase, for_dialects, replicating, rows_of, statements
 
 OLD, NEW, ROW = "CREATE TABLE a (n INT)", "CREATE TABLE b (n INT)", "INSERT INTO a VALUES (1)"
@@ -40,8 +42,18 @@ class RenamedTable(SqlCase):
             self.assertEqual((manager.applied_seq, database.query("SELECT n FROM b")), (5, [(1,)]))
 
     async def test_database_that_was_emptied_without_its_position_fails(self):
-        dump = await self.dump(database := self.seats(OLD, ROW, NEW), "a")
-        await self.assert_fails((await self.start(database, replicating("b"))).restore(dump, 5), *ADVICE)
+        dump = await self.dump(database := self.seats(SOLD, OLD, ROW, NEW), "seats", "a")
+        database.query("DELETE FROM seats")
+        await self.assert_fails((await self.start(database, replicating("seats", "b"))).restore(dump, 5), *ADVICE)
+
+    async def test_manager_that_moves_to_an_empty_table_at_the_dumps_position_starts_with_a_warning(self):
+        for others in ((), ("seats",)):
+            dump = await self.dump(database := self.seats(SOLD, OLD, ROW, NEW), "a", *others)
+            manager = await self.start(database, replicating("b", *others))
+            with capturedLogs() as events:
+                await manager.restore(dump, 5)
+            self.assertEqual((manager.applied_seq, database.query("SELECT n FROM a")), (5, [(1,)]))
+            self.assertRegex("\n".join(map(formatEvent, events)), "table 'b' is empty.*table 'a'.*renamed")
 
     async def test_database_that_is_behind_the_dump_fails(self):
         source = await self.start(self.seats(OLD, ROW), replicating("a"))
