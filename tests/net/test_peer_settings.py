@@ -37,6 +37,15 @@ class LinkTests(MemoryCase):
         self.lose(link)
         self.assertEqual(self.links.settings.comparison.to_json()["compared"], [])
 
+    def test_resource_managers_are_known_only_of_peers_that_have_reported(self) -> None:
+        self.links.settings.share_settings({"resource_managers.own": "application"})
+        link, _ = self.connect()
+        link.dataReceived(encode_frame(hello(2, PAIR)))
+        self.assertEqual(self.links.settings.managers_of_peers(), {})
+        link.dataReceived(encode_frame(message({"resource_managers.a.b": "application", "actions.c": ""})))
+        self.assertEqual(self.links.settings.managers_of_peers(), {2: ["a.b"]})
+        self.lose(link)
+
 
 class DoctorTests(unittest.SynchronousTestCase):
     USUAL = compared_settings(parse(LEAST, "node1.yaml"), ["kv"])

@@ -126,13 +126,37 @@ for _condition, _row in TABLE.items():
 class DifferenceTests(CopyCase):
     has_second = False
 
-    def test_last_snapshot_serves_at_once_if_all_databases_differ(self):
+    def test_new_dump_serves_with_a_warning_if_all_three_databases_differ(self):
         self.databases[2].rows.append(b"stray")
         self.difference()
+        self.assertRegex(self.back_up(1), "^the database of resource manager table differs on node 1[^;]*$")
+        self.assertEqual(self.dumps(1), 2)
         self.join()
-        self.until(lambda: self.databases[4].rows == [b"initial"], 3.0)
+        self.until(lambda: self.databases[4].rows == [b"wrong"], 3.0)
         self.assertIn("table differs", self.served(4))
-        self.assertEqual([self.dumps(node) for node in (1, 2, 3)], [1] * 3)
+
+    def test_new_dump_serves_after_a_tie_of_four_databases(self):
+        self.join()
+        self.settle()
+        self.databases[2].rows[0] = b"wrong"
+        self.difference()
+        dumps = self.dumps(1)
+        self.assertIn("table differs", self.back_up(1))
+        self.assertEqual(self.dumps(1), dumps + 1)
+
+    def test_last_snapshot_serves_if_only_two_databases_were_compared(self):
+        self.world.crash(3)
+        self.difference()
+        self.assertIn("takes no dump while its database differs", self.back_up(1))
+        self.assertEqual(self.dumps(1), 1)
+
+    def test_check_during_an_outage_leaves_the_intact_node_as_the_source(self):
+        self.difference()
+        self.world.crash(3)
+        self.check()
+        self.outcome(self.driver(1).rewrite_snapshot())
+        self.assertEqual(self.copy_by_self_repair(), (3, ""))
+        self.assertEqual(self.databases[3].rows, self.databases[2].rows)
 
     def test_differing_node_serves_once_no_healthy_member_is_left(self):
         self.difference()
@@ -197,11 +221,28 @@ class OmittedManagerTests(CopyCase):
         self.assertIn(OMITTED, self.back_up())
         self.assertEqual((self.dumps(), self.driver(3).source_health.is_healthy()), (1, False))
 
-    def test_backup_warns_if_a_first_snapshot_has_dropped_the_manager(self):
+    def test_manager_that_every_node_omits_causes_a_warning_only_while_a_member_is_not_linked(self):
         self.add_and_forget(1, 2, 3)
         self.databases[3].columns = "more"
         self.restart()
+        self.assertEqual(self.back_up(), "")
+        self.world.crash(2)
+        self.until(lambda: 2 not in self.driver(3).view.links)
         self.assertIn("lacks resource manager second", self.back_up())
+
+    def test_backup_warns_of_a_manager_that_only_other_members_have_ever_run(self):
+        self.has_second = True
+        self.restart(2)
+        self.assertIn("lacks resource manager second", self.back_up())
+        self.restart(3)
+        self.assertEqual(self.back_up(), "")
+
+    def test_backup_that_still_has_an_omitted_manager_does_not_warn(self):
+        self.without_table = {3}
+        self.restart()
+        self.assertEqual(self.back_up(), "")
+        self.outcome(self.driver(3).rewrite_snapshot())
+        self.assertIn("lacks resource manager table", self.back_up())
 
     def test_master_without_the_database_leaves_an_empty_one_to_another_member(self):
         self.without_table = {1}

@@ -258,3 +258,6 @@ class ForgottenManagerTests(TwoManagersCase):
         self.assertEqual(self.back_up(), "")
         self.restart()
         self.assertEqual(self.back_up(), "")
+        self.world.crash(2)
+        self.until(lambda: 2 not in self.driver(3).view.links)
+        self.assertEqual(self.back_up(), "")

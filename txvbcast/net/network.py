@@ -315,6 +315,10 @@ class Network:
         """Return the value that each linked member reports for a cluster-wide setting, if it has one."""
         return self._links.settings.of_peers(key)
 
+    def peer_managers(self) -> dict[int, list[str]]:
+        """Return the names of the resource managers of each linked member that has reported its settings."""
+        return self._links.settings.managers_of_peers()
+
     def page_keys(self) -> dict[int, str]:
         """Return each peer's viewer token key, from its last Hello."""
         return self._links.page_keys()

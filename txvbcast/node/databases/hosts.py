@@ -19,6 +19,10 @@ class NodeManagers(Protocol):
     held_at_start: dict[str, int]
 
     @property
+    def names(self) -> tuple[str, ...]:
+        """The managers that this node runs."""
+
+    @property
     def lacking(self) -> tuple[str, ...]:
         """The managers that appear in the log, but are missing on this node."""
 

@@ -200,6 +200,10 @@ class ReplayNode:
         """Report no settings, which only nodes with databases need."""
         return {}
 
+    def peer_managers(self) -> dict[int, list[str]]:
+        """Report no resource managers, which only backups and new disks need."""
+        return {}
+
     def sample_link(self, peer: int) -> None:
         """Report no counters, so that the driver neither probes nor reopens a link."""
 
