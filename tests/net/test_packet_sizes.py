@@ -84,7 +84,7 @@ class DatagramTests(unittest.TestCase):
         groups = tuple(wire.ChecksumGroup(self.checksum, (k,)) for k in ids)
         lags = tuple(wire.Lag(k, most) for k in ids)
         fields = *[most] * 5, wire.Standing.CATCHING_UP, most, most, "x" * 16, True
-        self.assert_fits(wire.Heartbeat(*fields, self.checksum, groups, most, lags, most, True, ids, (), most))
+        self.assert_fits(wire.Heartbeat(*fields, self.checksum, groups, most, lags, most, True, ids, (), most, True))
 
     def test_heartbeat_reply_fits(self):
         most = self.most

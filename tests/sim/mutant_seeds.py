@@ -55,6 +55,8 @@ MAIN = (
     # the apply stage
     "dispatched_counts_as_applied",
     "database_is_not_restored",
+    "normal_before_database_has_applied",
+    "reachable_voter_confirms",
     # the choice of the master, and the key-value store
     *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SUBTLE),
     *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),

@@ -47,7 +47,8 @@ END_REQUESTS_MAX = 16
 OWNERS_MAX = 1000
 
 #: A confirmation waits at most this many heartbeat timeouts for all normal members to store the absence. By then the
-#: master has marked those without a working link failed, and the rest are only slow.
+#: master has marked those without a working link failed, and the rest are only slow. The wait for a quorum of the
+#: normal voters has no limit.
 STORED_TIMEOUTS = 6
 
 #: A job's announcement is repeated at most this often per estimate, because a member need not adopt it (ABS-18).
@@ -348,8 +349,10 @@ class ProxyAnnouncements:
         unsafe = unsafe_now(self.journal.committed_table)
         if not unsafe and (not self.master or self.peers[self.master].core.standing is Standing.INACTIVE):
             return  # the member may be needed for the handover
-        is_stored = self.ordering.everywhere >= self.journal.committed_table[announcement.member].since
-        if not unsafe and not is_stored and self.context.now_s < announcement.stored_by_s:
+        since = self.journal.committed_table[announcement.member].since
+        is_stored = self.ordering.everywhere >= since
+        may_skip_rest = self.context.now_s >= announcement.stored_by_s and self.ordering.confirmable >= since
+        if not (unsafe or is_stored or may_skip_rest):
             return
         announcement.answered = True
         self.context.out.append(ChangeAnswered(announcement.change_id, not unsafe, unsafe))

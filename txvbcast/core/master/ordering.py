@@ -128,3 +128,9 @@ class Ordering:
         """The fully replicated watermark, as this master has counted it or as this follower has received it."""
         term = self.mastership.term
         return term.everywhere if term is not None else self.follower.everywhere
+
+    @property
+    def confirmable(self) -> int:
+        """The seq up to which absences may be confirmed, as this master has counted it or as this follower knows it."""
+        term = self.mastership.term
+        return self.monitor.confirmable(term) if term is not None else self.follower.confirmable

@@ -61,6 +61,7 @@ class Follower:
     :ivar ordered: the last seq of the master's log, as far as known.
     :ivar committed: the master's commit watermark.
     :ivar everywhere: the master's fully replicated watermark.
+    :ivar confirmable: the seq up to which absences may be confirmed, according to the master's heartbeats.
     :ivar risen: whether ``everywhere`` has risen since the last ``Advanced`` signal.
     :ivar last_ack: the epoch and seq of the last STORED sent.
     :ivar beat: the number of the master's last heartbeat.
@@ -82,6 +83,7 @@ class Follower:
     ordered: int = 0
     committed: int = 0
     everywhere: int = 0
+    confirmable: int = 0
     risen: bool = False
     ahead: dict[int, Order] = attrs.field(factory=dict)
     transfer: Transfer | None = None
@@ -122,6 +124,7 @@ class Follower:
             self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_NEW_MASTER)
         self.epoch, self.master = epoch, epochs.master_of(epoch)
         self.ordered = self.committed = self.everywhere = self.beat = self.missed = self.delivered = 0
+        self.confirmable = 0
         self.risen = False
         self.ahead.clear()
         self.transit.cancel()
