@@ -144,6 +144,19 @@ class NodeTests(DoctorCase):
         self.change_status(duplicates=[{"node_id": 3, "host": "192.0.2.4", "since_ms": 5000}])
         await self.expect(WARNING, "duplicate of node 3", "at 192.0.2.4", "vbcast reset")
 
+    async def test_duplicate_that_may_be_the_member_now_is_not_to_be_reset(self) -> None:
+        status = self.node.status()
+        for host, peer in (("192.0.2.4", "192.0.2.4:1"), ("::ffff:192.0.2.4", "192.0.2.4:1"), ("192.0.2.4", "name:1")):
+            members = [{**each, "peer": peer} if each["node_id"] == 3 else each for each in status["members"]]
+            self.change_status(duplicates=[{"node_id": 3, "host": host, "since_ms": 5000}], members=members)
+            found = (await self.findings(0))["duplicate of node 3"]
+            self.assertIn(f"node 3 is now at {peer}", found.detail)
+            self.assertEqual(found.advice.partition("; see ")[0], "keep only one machine running as node 3")
+
+    async def test_duplicate_of_a_removed_member_has_no_current_address(self) -> None:
+        self.change_status(duplicates=[{"node_id": 9, "host": "192.0.2.4", "since_ms": 5000}])
+        await self.expect(WARNING, "duplicate of node 9", "node 9 is no longer a member")
+
     async def test_changed_machine_id_is_a_warning(self) -> None:
         self.change_status(machine_change="/etc/machine-id was 'a' and is 'b'")
         await self.expect(WARNING, "machine ID", "/etc/machine-id was 'a' and is 'b'", "persist across boots")

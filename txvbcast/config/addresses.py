@@ -161,6 +161,12 @@ def _unmapped(host: str) -> str:
     return str(ip.ipv4_mapped) if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped else host
 
 
+def ip_key(host: str) -> str:
+    """Return a normalized form of an IP address, so that one from a socket compares equal to a configured one."""
+    plain = _unmapped(host.partition("%")[0])
+    return str(_ip_address(plain) or plain)
+
+
 def address_key(address: config.Address) -> tuple[str, int]:
     """Return a normalized form of an address, so that equivalent addresses compare equal."""
     ip = _ip_address(address.host)
