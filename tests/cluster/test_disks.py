@@ -237,6 +237,45 @@ class CopiedDiskTests(DisksCase):
 
 
 @extended
+class ReplacedMachineTests(DisksCase):
+    def check_old_machine_waits(self, node_id: int) -> None:
+        """Replace a member's machine, and start the old one while the new one is down in an announced absence."""
+        cluster = self.start()
+        old, observer = cluster[node_id], cluster[2]
+        peer = load(old.config).listen.peer
+        new, moved = clone_of(old, cluster.directory / "new", peer.host), str(Address("127.0.0.2", peer.port))
+        new.config.write_text(new.config.read_text().replace(json.dumps(str(peer)), json.dumps(moved)))
+        old.stop()
+        draw_disk_id(new.data_dir)
+        cluster.nodes[node_id] = new
+        self.restart(node_id)
+        self.wait_all_voters()
+        body = {"kind": "snapshot", "expected_ms": 600_000, "wait_ms": 20_000}
+        self.assertTrue(new.api.send("POST", "/v1/inactive", body=body, wait_s=30.0).to_json()["confirmed"])
+        new.kill()
+        old.log.write_text("")
+        old.start()
+        self.addCleanup(old.stop)
+        reason = f"node {node_id} was replaced, and its current machine at {moved} has announced an absence"
+        self.wait_until("the old machine logs why it waits", lambda: reason in old.log.read_text())
+        observer.stop()
+        observer.log.write_text("")
+        self.restart(2)
+        self.wait_until("a restarted peer rejects it too", lambda: reason in observer.log.read_text())
+        self.wait_until("that peer has a master", lambda: bool((observer.status() or {}).get("master")))
+        self.assertEqual((observer.status() or {})["members"][node_id - 1]["peer"], moved)
+        old.stop()
+        self.restart(node_id)
+        self.wait_all_voters()
+
+    def test_old_machine_of_the_member_that_is_dialled_waits(self) -> None:
+        self.check_old_machine_waits(1)
+
+    def test_old_machine_of_the_member_that_dials_waits(self) -> None:
+        self.check_old_machine_waits(3)
+
+
+@extended
 class AllDisksTests(DisksCase):
     def test_bootstrap_waits_for_all_members_and_names_the_missing_one(self) -> None:
         cluster = self.make()

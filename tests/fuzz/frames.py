@@ -223,6 +223,9 @@ class RecordingReceiver:
     def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         return None
 
+    def former_disk_reason(self, peer: int, identity: Identity) -> str | None:
+        return None
+
     def conflict(self, peer: int, identity: Identity) -> str | None:
         return None
 

@@ -120,6 +120,7 @@ class RecordingReceiver:
     :ivar own: this node's identity.
     :ivar rejection_reasons: the reasons for rejecting peers, by their feature level.
     :ivar removal_notices: the removal notices, by node ID.
+    :ivar former_disks: the reasons why replaced machines must wait, by disk ID.
     :ivar registered: the IDs of the registered disks.
     """
 
@@ -135,6 +136,7 @@ class RecordingReceiver:
         self.own = own
         self.rejection_reasons: dict[int, str] = {}
         self.removal_notices: dict[int, str] = {}
+        self.former_disks: dict[str, str] = {}
         self.registered: set[str] = set()
         self.conflicts: dict[int, str] = {}
         self.diverged: list[tuple[int, str, str]] = []
@@ -176,6 +178,9 @@ class RecordingReceiver:
 
     def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         return self.rejection_reasons.get(identity.level)
+
+    def former_disk_reason(self, peer: int, identity: Identity) -> str | None:
+        return self.former_disks.get(identity.disk_id)
 
     def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         return identity.disk_id in self.registered

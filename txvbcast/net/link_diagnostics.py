@@ -135,7 +135,7 @@ class LinkDiagnostics:
         self._log_problem(link.peer_name, reason)
         known = link.dialled or link.claimed_id
         is_stranger = not link.peer and known in self._linked  # the member itself is on another connection
-        if known in self._book.listed and not is_stranger:
+        if known in self._book.listed and not (is_stranger or link.was_former_disk):
             self._rejections.refused(known, reason)
         if link.peer:
             self._refused.add(link.peer)

@@ -85,6 +85,7 @@ class Network:
             timeouts=timeouts,
         )
         self._sender = self._links.sender
+        self._links.hosts_of = self._datagrams.hosts_of
         self._links.on_new_members = self.set_members
         self._links.on_peer_up = lambda: self.on_members_changed()
         self._links.diagnostics.is_absent = is_absent

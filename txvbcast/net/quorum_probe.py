@@ -136,6 +136,10 @@ class QuorumProbe:
         """Accept every peer of this cluster."""
         return None
 
+    def former_disk_reason(self, peer: int, identity: Identity) -> str | None:
+        """Return None: without a log, no disk is known to be replaced."""
+        return None
+
     def conflict(self, peer: int, identity: Identity) -> str | None:
         """Return None: an empty log conflicts with no other."""
         return None

@@ -20,6 +20,7 @@ from txvbcast.core.base.journal import INCARNATION_BITS, Journal
 from txvbcast.core.base.membership_table import MembershipTable, is_same_disk, next_disk_id, renamed
 from txvbcast.core.disks.addresses import own_addresses
 from txvbcast.core.disks.election_quorum import ElectionQuorum, Grantor
+from txvbcast.core.disks.former_disks import FormerDisks
 from txvbcast.core.disks.known_disks import KnownDisks, lost_progress
 from txvbcast.core.disks.newer_logs import NewerLogs
 from txvbcast.wire.messages import (
@@ -60,6 +61,7 @@ class DiskRegistry:
     untrusted: dict[str, str] = attrs.field(factory=dict)
     small_jump: bool | None = None
     newer: NewerLogs = attrs.Factory(lambda self: NewerLogs(self.context, self.journal), takes_self=True)
+    former: FormerDisks = attrs.Factory(lambda self: FormerDisks(self.context, self.journal), takes_self=True)
     renamed_s: float = -inf
     defers_to: frozenset[int] = frozenset()
     _names: int = 0

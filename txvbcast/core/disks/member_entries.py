@@ -45,6 +45,8 @@ def admission_entry(disks: DiskRegistry, member: Member) -> MembersEntry | None:
     if identity.disk_id in disks.untrusted or _is_admitting(disks):
         # The member will reconnect with a new disk ID, or must wait until the previously admitted one is a voter.
         return None
+    if disks.former.rejection_reason(member.node_id, identity):
+        return None  # the link is older than this node's knowledge of the absence, and the next tick closes it
     disks.context.reach(CoverageProbe.COPIED_DISK_ADMITTED if identity.was else CoverageProbe.NEW_DISK_ADMITTED)
     kind = "a copied or rolled-back disk" if identity.was else "a new disk"
     row = new_incarnation_row(disks, member, identity, voter=False)
