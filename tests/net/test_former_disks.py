@@ -63,6 +63,11 @@ class EvidenceTests(MemoryCase):
         hosts = ("127.0.0.4", "127.0.0.4", "127.0.0.5")
         self.assertEqual([self.is_other_host(host) for host in hosts], [False, False, True])
 
+    def test_receiver_knows_the_evidence_when_it_decides(self) -> None:
+        self.links.hosts_of = lambda peer: ("127.0.0.2",)
+        self.patch(self.notes, "former_disk_reason", lambda peer, identity: REASON if identity.is_other_host else None)
+        self.assertTrue(self.up(2)[0].was_former_disk)
+
     def test_host_name_that_does_not_resolve_is_no_evidence(self) -> None:
         self.assertFalse(self.is_other_host("127.0.0.4"))
 

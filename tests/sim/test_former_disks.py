@@ -12,10 +12,11 @@ from twisted.trial import unittest
 from txvbcast.config import Address, ProtocolConfig
 from txvbcast.core.base.inputs import Identity
 from txvbcast.core.base.membership_table import Member
+from txvbcast.core.disks.former_disks import FormerDisks
 from txvbcast.core.disks.member_entries import admission_entry
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
-from txvbcast.wire.messages import Addresses, Standing
+from txvbcast.wire.messages import Addresses, Entry, MembersEntry, Standing
 
 MOVED = Address("127.0.0.9", 8400)
 EXPECTED_S = 10.0
@@ -158,6 +159,23 @@ class ReplacedFollowerTests(unittest.SynchronousTestCase):
         }
         for name, (identity, is_rejected) in cases.items():
             self.assertEqual(self.rejecting(identity), self.others if is_rejected else [], name)
+
+    def append(self, change: MembersEntry) -> FormerDisks:
+        """Append an entry to the log of node 3 alone. The cluster must not run afterwards."""
+        replica = self.world.nodes[3].driver.replica
+        replica.journal.append((Entry(replica.journal.tail + 1, replica.journal.log_epoch, members=change),))
+        return replica.disks.former
+
+    def test_listed_and_advertised_address_are_both_the_members_own(self) -> None:
+        self.announce()
+        former = self.append(MembersEntry((self.row(3).row(peer="listed:1"),)))
+        stating = [replace(self.old, addresses=Addresses(peer)) for peer in ("listed:1", str(MOVED), "other:1")]
+        self.assertEqual([bool(former.rejection_reason(self.replaced, each)) for each in stating], [False, False, True])
+
+    def test_removed_member_is_forgotten(self) -> None:
+        former = self.append(MembersEntry((), removed=(self.replaced,)))
+        self.assertEqual(list(former.awaited), [self.replaced])
+        self.assertEqual((former.readmitted_members(), former.awaited), ([], {}))
 
     def test_node_without_a_link_to_the_returned_member_keeps_rejecting_until_it_has_one(self) -> None:
         world = self.world
