@@ -100,6 +100,19 @@ class InsecureClusterTests(DashboardCase):
         self.assertEqual(self.console_errors(), [])
         self.assertNotIn("harm", self.browser.title)
 
+    def test_restarted_node_shows_itself_as_catching_up(self) -> None:
+        node, others = self.cluster[2], (self.cluster[1], self.cluster[3])
+        for other in others:
+            other.freeze()
+        node.kill()
+        node.start()
+        self.wait_until("node 2 responds", lambda: node.status() is not None)
+        self.browser.get(f"{node.api.url}/")
+        self.wait_for("lines", "node2 is catching up")
+        for other in others:
+            other.thaw()
+        self.wait_for("headline", "All 3 members are normal")
+
     @thorough
     def test_dashboard_fails_over_when_its_node_pauses_and_returns_on_request(self) -> None:
         node = self.cluster[1]

@@ -25,7 +25,7 @@ def status(session: CommandSession, watch: bool, interval: float) -> None:
     current heartbeat and response timeouts: during an absence the first is longer, and the second is zero by default.
     The queue is the number and size of the entries retained for the member.
 
-    NO QUORUM means that nothing can be committed, and gives the reason. Members are then shown as reachable or
+    NO QUORUM means that nothing can be committed, and gives the reason. Normal members are then shown as reachable or
     unreachable.
 
     With --watch, a terminal shows a live view. If a node stops responding, another one is used.
