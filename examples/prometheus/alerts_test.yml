@@ -133,6 +133,27 @@ tests:
               action: 'check the network between the nodes with vbcast --node 192.0.2.1:8412 doctor'
   - interval: 15s
     input_series:
+      - {series: 'txvbcast_receive_lag_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '0 8x20'}
+      - {series: 'txvbcast_receive_lag_limit_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '5x21'}
+      - {series: 'txvbcast_node_state{job="txvbcast",instance="192.0.2.1:8412",state="normal"}', values: '1x21'}
+      # Node 2 is below its longer limit, and node 3 is catching up after an absence.
+      - {series: 'txvbcast_receive_lag_seconds{job="txvbcast",instance="192.0.2.2:8412"}', values: '8x21'}
+      - {series: 'txvbcast_receive_lag_limit_seconds{job="txvbcast",instance="192.0.2.2:8412"}', values: '10x21'}
+      - {series: 'txvbcast_node_state{job="txvbcast",instance="192.0.2.2:8412",state="normal"}', values: '1x21'}
+      - {series: 'txvbcast_receive_lag_seconds{job="txvbcast",instance="192.0.2.3:8412"}', values: '8x21'}
+      - {series: 'txvbcast_receive_lag_limit_seconds{job="txvbcast",instance="192.0.2.3:8412"}', values: '5x21'}
+      - {series: 'txvbcast_node_state{job="txvbcast",instance="192.0.2.3:8412",state="normal"}', values: '0x21'}
+    alert_rule_test:
+      - {alertname: TxvbcastNodeBehind, eval_time: 45s}
+      - alertname: TxvbcastNodeBehind
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
+            exp_annotations:
+              summary: 'txvbcast: 192.0.2.1:8412 lags 8s behind the log, and is not ready'
+              action: 'run vbcast doctor against that node, and check the bandwidth and packet loss of its links'
+  - interval: 15s
+    input_series:
       - {series: 'txvbcast_member_linked{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2"}', values: '1 0x20'}
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2",standing="normal"}', values: '1x20'}
       - {series: 'txvbcast_member_linked{job="txvbcast",instance="192.0.2.1:8412",member="3",name="node3"}', values: '1 0x20'}

@@ -103,6 +103,14 @@ class NodeTests(DoctorCase):
         self.assertEqual(lines[-2:], ["", "problems: 0, warnings: 0"])
         self.assertEqual({each.state for each in (await self.findings()).values()}, {OK})
 
+    async def test_normal_node_that_is_far_behind_is_a_warning(self) -> None:
+        self.change_status(receive_lag={"entries": 51, "lag_ms": 9900, "limit_ms": 10_000})
+        self.assertNotIn("lag", await self.findings())
+        self.change_status(receive_lag={"entries": 51, "lag_ms": 12_300, "limit_ms": 10_000})
+        await self.expect(WARNING, "lag", "51 committed entries", "12.3 s", "bandwidth", "not ready")
+        self.change_status(state="catching_up")
+        await self.expect(WARNING, "standing", "catching up")
+
     async def test_etcd_port_near_its_connection_limit_is_a_warning(self) -> None:
         self.assertNotIn("etcd connections", await self.findings())
         self.change_status(clients={"etcd": 80}, etcd_connections_max=100)

@@ -33,6 +33,7 @@ CONDITIONS: dict[str, list[str]] = {
     "cluster_checks._no_master": ["has_quorum", "has_master", "has_quorum"],
     "cluster_checks._quorum": ["voters", "voters"],
     "cluster_checks._own": ["node_state member_absent_seconds"],
+    "cluster_checks._lag": ["receive_lag_seconds receive_lag_limit_seconds"],
     "cluster_checks._fault": ["member_fault"],
     "cluster_checks._member": [
         "member_linked", "member_disk_registered", "member_linked", "member_standing", "member_linked", "member_voter",

@@ -73,6 +73,9 @@ class AdminNode(DataNode, Protocol):
     def status(self, with_output: bool = True) -> NodeStatus:
         """Return the node's status, the body of ``GET /v1/status``."""
 
+    def lag_reason(self) -> str:
+        """Return how far behind the node is if that makes it unready, and otherwise an empty string."""
+
     def history(self) -> dict[str, Any]:
         """Return the absence history, the body of ``GET /v1/inactive/history``."""
 

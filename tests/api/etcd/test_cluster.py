@@ -85,6 +85,12 @@ class HealthTests(ServicesCase):
         self.driver.view.master = 0
         self.assertEqual(self.ask(CHECK).status, HealthCheckResponse.NOT_SERVING)
 
+    def test_node_that_is_far_behind_keeps_serving(self) -> None:
+        self.driver.lag_reason = lambda: "this node is far behind"
+        stream = self.client.call(WATCH, HealthCheckRequest())
+        self.assertEqual(self.ask(CHECK).status, HealthCheckResponse.SERVING)
+        self.assertEqual(self.statuses(stream), [HealthCheckResponse.SERVING])
+
     def test_absence_fails_a_check_but_does_not_turn_a_watching_client_away(self) -> None:
         stream = self.client.call(WATCH, HealthCheckRequest())
         self.driver.view.is_normal, self.driver.view.state = False, OwnState.INACTIVE

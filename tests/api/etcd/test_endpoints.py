@@ -26,12 +26,12 @@ class EndpointSide(Side):
     strict_health = True
 
     def documents(self) -> Any:
-        self.stopping = ""
+        self.stopping = self.lag = ""
         self.alarms: list[Alarm] = []
         self.rendering: Deferred[tuple[bytes, str]] = Deferred()
         self.view = SimpleNamespace(master=1, is_normal=True)
         node: Any = SimpleNamespace(
-            driver=SimpleNamespace(view=self.view),
+            driver=SimpleNamespace(view=self.view, lag_reason=lambda: self.lag),
             kv=SimpleNamespace(alarms=self.alarms),
             access=self,
             stalled=str,
@@ -76,6 +76,11 @@ class EndpointTests(SynchronousTestCase):
         self.side.view.state = OwnState.CATCHING_UP
         self.assertIn("[-]linearizable_read failed: the node is catching up\n", self.get("/readyz")[1])
 
+    def test_node_that_is_far_behind_is_live_but_not_ready(self) -> None:
+        self.side.lag = "this node is far behind"
+        self.assertEqual(self.statuses(), [503, 503, 200, 200])
+        self.assertIn("[-]linearizable_read failed: this node is far behind\n", self.get("/readyz")[1])
+
     def test_node_without_a_master_is_live_but_not_ready(self) -> None:
         self.side.view.master = 0
         self.assertEqual(self.statuses(), [503, 503, 200, 200])
@@ -95,6 +100,7 @@ class EndpointTests(SynchronousTestCase):
         self.patch(EndpointSide, "strict_health", False)
         self.setUp()
         self.side.view.is_normal, self.side.view.state = False, OwnState.INACTIVE
+        self.side.lag = "this node is far behind"
         self.side.alarms.append(Alarm(AlarmKind.NOSPACE, 0))
         self.assertEqual(self.statuses(), [503, 200, 200, 200])
         self.side.view.master = 0

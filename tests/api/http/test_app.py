@@ -80,6 +80,11 @@ class NodeTests(HttpCase):
         self.node.view.state = OwnState.NORMAL
         self.assertEqual((await self.ask("GET", "/readyz"))[0], 200)
 
+    async def test_node_that_is_far_behind_is_alive_but_not_ready(self) -> None:
+        self.node.lag = "this node is far behind"
+        self.assertEqual((await self.ask("GET", "/readyz"))[:2], (503, {"ready": False, "reason": self.node.lag}))
+        self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
+
     async def test_readyz_fails_during_shutdown(self) -> None:
         self.api.leave("node 1 stops")
         expected = {"ready": False, "reason": "node 1 stops"}

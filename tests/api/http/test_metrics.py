@@ -120,6 +120,12 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual(forms[0], forms[1])
         return forms[0]
 
+    def test_receive_lag_and_its_limit_are_in_seconds(self) -> None:
+        self.node.document["receive_lag"] = {"entries": 51, "lag_ms": 12_300, "limit_ms": 5000}
+        samples = self.samples()
+        found = [samples[(f"txvbcast_receive_{name}_seconds",)] for name in ("lag", "lag_limit")]
+        self.assertEqual(found, [12.3, 5.0])
+
     def test_every_metric_with_data_has_samples(self) -> None:
         names = {name for name, *_ in self.samples()}
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}

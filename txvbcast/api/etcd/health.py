@@ -76,7 +76,8 @@ class HealthEndpoints:
         return "alarm activated: CORRUPT" if is_corrupt else ""
 
     def _why_not_ready(self) -> str:
-        return self._stopping() or why_not_ready(self._node)
+        # gRPC's health service leaves the lag out, because connected clients and liveness probes act on it.
+        return self._stopping() or why_not_ready(self._node) or self._node.driver.lag_reason()
 
 
 def _run_checks(checks: Mapping[str, Check], request: WebRequest) -> Page:

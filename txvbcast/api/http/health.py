@@ -61,17 +61,17 @@ class HealthRequests:
 
     @route("GET", "/readyz", NOTHING)
     def readiness(self, request: Request) -> bytes:
-        """Report whether the node is ready: its standing is ``normal``, and it has a master and a quorum.
+        """Report whether the node is ready: it is ``normal`` and not far behind, and has a master and a quorum.
 
         If it is not ready, respond with 503 and the reason.
         """
         read_query(request.uri)
-        reason = self.leaving or self._stalled() or why_not_ready(self._node.view)
+        reason = self.leaving or self._stalled() or why_not_ready(self._node.view) or self._node.lag_reason()
         return respond(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
 
 
 def why_not_ready(view: ReplicaView) -> str:
-    """Return why a running node is not ready, or an empty string if it is."""
+    """Return why a running node's role, standing or quorum keeps it from being ready, or an empty string."""
     if view.config.witness:
         return WITNESS
     if view.election_blocked_reason:

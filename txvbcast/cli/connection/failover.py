@@ -159,7 +159,7 @@ def first_responsive(nodes: Sequence[Api]) -> Api:
 
 
 def first_ready(nodes: Sequence[Api], wait_s: float = 0.0) -> Api:
-    """Return the first node that has a quorum and is normal, or if there is none, as :func:`first_responsive` does.
+    """Return the first node that passes ``/readyz``, or if there is none, as :func:`first_responsive` does.
 
     :param wait_s: time to keep asking while no node is ready.
     """

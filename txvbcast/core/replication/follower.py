@@ -18,7 +18,7 @@ from txvbcast.core.base.inputs import SnapshotChunkStored
 from txvbcast.core.base.journal import Journal, payload_bytes
 from txvbcast.core.base.signals import Advanced
 from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
-from txvbcast.core.queue.catchup import WINDOW_BYTES, WINDOW_ENTRIES, Transfer
+from txvbcast.core.queue.catchup import UNWRITTEN_STREAM_BYTES, WINDOW_BYTES, WINDOW_ENTRIES, Transfer
 from txvbcast.core.queue.fetch_sources import FetchSources
 from txvbcast.core.queue.transit import TransitTimer
 from txvbcast.core.terms.master_term import accepted_part, fits
@@ -111,6 +111,28 @@ class Follower:
     def is_saturated(self) -> bool:
         """Whether this node is fetching, and can buffer no more of the new entries that arrive meanwhile."""
         return self.transfer is not None and (self.participant.is_full or len(self.ahead) >= AHEAD_MAX)
+
+    @property
+    def received(self) -> int:
+        """The seq up to which this node has the master's entries, even if they are not in its log yet."""
+        seq = self.journal.tail if self.epoch == self.journal.log_epoch else self.journal.committed
+        if self.transfer is not None:
+            seq = max(seq, self.transfer.next_seq - 1)
+        while self._is_buffered(seq + 1):
+            seq += 1
+        return seq
+
+    @property
+    def waits_for_own_disk(self) -> bool:
+        """Whether this node takes or requests no further entries until its disk or its resource managers catch up."""
+        journal, transfer = self.journal, self.transfer
+        if transfer is not None:
+            return not (transfer.awaits_response and journal.keeps_up(UNWRITTEN_STREAM_BYTES))
+        return not journal.may_grow or (self._has_log and self._is_buffered(journal.tail + 1))
+
+    def _is_buffered(self, seq: int) -> bool:
+        order = self.ahead.get(seq)
+        return order is not None and (order.flight is None or order.flight in self.participant.held)
 
     def follow(self, epoch: int) -> None:
         """Follow the master of ``epoch``. If the epoch is new, discard the entries received in the previous one."""
