@@ -66,6 +66,8 @@ class ReceivedTests(unittest.SynchronousTestCase):
         self.order(*range(2, 3 * WINDOW_ENTRIES))
         self.assert_has(0, False)
         self.fetched(1)
+        self.fetched(2)
+        self.assertIsNone(self.replica.follower.transfer)
         self.assertLess(self.view.tail, 2 * WINDOW_ENTRIES)
         self.assert_has(3 * WINDOW_ENTRIES - 1, True)
 
@@ -97,7 +99,7 @@ class ReceivedTests(unittest.SynchronousTestCase):
     def test_uncommitted_entries_of_an_earlier_master_count_only_as_far_as_they_match(self) -> None:
         self.order(1, 2, 3)
         self.sync()
-        self.replica.follower.follow(SECOND)
+        self.step(Received(3, Order(SECOND, 4, 0, 0, flight=flight(4).id)), Received(1, Propose(flight(4))))
         self.assert_has(0, False)
         self.step(Received(3, Start(SECOND, 0, (Run(1, FIRST), Run(3, epochs.pair(2, 1))), 5)))
         self.assert_has(2, False)

@@ -9,7 +9,9 @@ from txvbcast.cli.output.status_text import master_of, standing
 from txvbcast.core.base.states import OwnState
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import Policy
+from txvbcast.sim.machines.impairments import Machines
 from txvbcast.sim.world import World
+from txvbcast.wire.messages import Standing, StandingEntry
 from txvbcast.wire.status import MemberStatus
 
 
@@ -68,6 +70,26 @@ class OwnRowTests(unittest.SynchronousTestCase):
         self.wait_for(OwnState.RETURNING)
         row = self.row()
         self.assertEqual((row["standing"], row["kind"], row["remaining_ms"]), ("catching_up", None, None))
+
+    def test_fault_is_not_shown_after_it_has_ended(self) -> None:
+        machines = Machines(self.world)
+        machines.change(3, disk_hangs=True)
+        for _ in range(3):
+            self.write()
+        self.assertEqual((self.row()["standing"], self.row()["fault"]), ("inactive", "disk"))
+        self.world.network.isolate(3)
+        machines.change(3, disk_hangs=False, links="isolated")
+        self.wait_for(OwnState.RETURNING)
+        row = self.row()
+        self.assertEqual((row["standing"], row["fault"], row["unplanned"]), ("catching_up", None, False))
+
+    def test_absent_node_is_inactive_although_it_replays_an_entry_that_lists_it_as_normal(self) -> None:
+        """A new disk reads the entries about its predecessor, whose incarnations are higher than its own."""
+        driver = self.world.nodes[3].driver
+        driver.absences.hold(freeze(holdable=False))
+        self.wait_for(OwnState.INACTIVE)
+        driver.replica.peers[3].on_entry(StandingEntry(3, Standing.NORMAL, True, 99, 0), 0.0)
+        self.assertEqual((self.row()["standing"], self.row()["kind"]), ("inactive", None))
 
     def test_leaving_node_is_inactive_from_its_announcement(self) -> None:
         """Clients resign their leadership when the row says so, which must not wait for the handover."""

@@ -97,6 +97,7 @@ class CongestedLinkTests(LagCase):
         self.delay_s = 4.5
         self.assertFalse(any(self.spend(20.0, through=1)))
         self.assertApproximates(self.lag_s, 4.5, 0.3)
+        self.assertLess(len(self.driver.receive_lag._marks), 50)
 
     def test_steady_lag_above_the_limit_counts_without_a_break(self) -> None:
         self.delay_s = 5.5
