@@ -374,6 +374,17 @@ class LockTests(KeyCase):
         self.assertRegex(child.err, rb"cannot acquire lock 'backup': lease \d+ not found")
         await self.end(holder)
 
+    async def test_waiter_whose_key_is_deleted_is_told_so(self) -> None:
+        holder = await self.hold()
+        (held,) = self.keys()
+        child = self.start("kv", "lock", "backup", "true")
+        await until(lambda: len(self.keys()) == 2)
+        (key,) = set(self.keys()) - {held}
+        self.node.submit("kv", delete_payload(key))
+        await self.end(holder)
+        self.assertEqual(await child.done, 1)
+        self.assertEqual(child.err.decode(), f"vbcast: cannot acquire lock 'backup': the key '{key}' was deleted\n")
+
     async def test_interrupted_waiter_leaves_the_queue(self) -> None:
         holder = await self.hold()
         for signal, code in (("INT", 130), ("TERM", 143), ("HUP", 129)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import threading
 from collections.abc import Callable
@@ -131,6 +132,35 @@ class AsyncioClientTests(ClientCase):
 
         self.assertTrue((await deferToThread(asyncio.run, program())).cancelled())
         self.assertEqual(await (await self.client()).items("l/"), [])
+
+    async def test_lead_renews_and_reports_a_loss_after_asyncio_has_cancelled_all_tasks(self) -> None:
+        await self.start()
+        reasons = []
+
+        async def program() -> object:
+            client, started = await aio.connect(self.endpoint(1)), asyncio.Event()
+
+            async def work(lock: Any) -> None:
+                started.set()
+                for _ in range(2):  # by asyncio, and by lead
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.Future()
+                await client.delete(lock.key)  # only a renewal is left to notice this
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.wait_for(lock.when_lost(), 20)
+                reasons.append(lock.lost)
+
+            async def lead() -> None:
+                async with client:
+                    await client.lead("l", work, ttl=3)
+
+            leading = asyncio.create_task(lead())
+            await started.wait()
+            return leading
+
+        with self.assertLogs(aio.__name__):
+            await deferToThread(asyncio.run, program())
+        self.assertIn("was deleted", reasons[0])
 
     async def test_unreachable_error_names_the_address(self) -> None:
         async def program() -> str:

@@ -2,13 +2,18 @@
 
 import contextlib
 
+import attrs
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.client.leaders import TTL_S, LeadCase, Program, forever, slow_to_stop
 from txvbcast.api.native.queries import SUBSCRIBERS_MAX
-from txvbcast.client import ClientClosed, LeaderService, Unreachable, steps
+from txvbcast.client import ClientClosed, ClusterReplaced, LeaderService, Unreachable, steps
 from txvbcast.client.absence_monitor import POLL_INTERVAL_S
+from txvbcast.client.kv_results import KeyInfo
+from txvbcast.client.lead_rules import QueuePosition
+from txvbcast.client.recipes import LockClaim
+from txvbcast.client.replacement import is_later_generation
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import STALL
 
@@ -230,6 +235,113 @@ class FaultTests(LeadCase):
         self.cluster.wait(self.operator.txn(then=[steps.delete_prefix("job/")]))
         self.assertEqual((len(self.working_after(0.2)), len(self.queue())), (1, 2))
         self.assertIn("was deleted", holder.locks[0].lost)
+
+
+class LogTests(LeadCase):
+    def setUp(self):
+        super().setUp()
+        self.events = self.enterContext(capturedLogs())
+
+    def lines(self):
+        lines = [(event["log_level"].name, formatEvent(event)) for event in self.events]
+        return [f"{level}: {text}" for level, text in lines if "lock 'job'" in text]
+
+    def test_handover_is_logged_at_level_info(self):
+        holder, standby = self.start(1), self.start(2)
+        self.cluster.announce(1)
+        self.cluster.advance(1)
+        self.assertCountEqual(
+            self.lines(),
+            [
+                *(f"info: leading under lock 'job', with token {each.locks[0].token}" for each in (holder, standby)),
+                "info: stepping down from lock 'job': member node1 has announced an absence",
+                "info: releasing lock 'job': its work has ended",
+                "info: standing aside while others contend for lock 'job': member node1 has announced an absence",
+            ],
+        )
+
+    def test_key_without_a_lease_is_reported_once_by_each_program_that_it_blocks(self):
+        holder = self.start(1)
+        self.cluster.wait(self.operator.put("job/\n{note}", ""))
+        self.cluster.announce(3)
+        self.start(2), self.start(3)
+        self.assertEqual(self.working_after(2 * TTL_S), [holder])
+        warning = (
+            r"warn: lock 'job' is blocked by the key 'job/\n{note}', which has no lease and never expires; delete it"
+        )
+        self.assertEqual([line for line in self.lines() if line.startswith("warn")], [warning] * 2)
+
+    def test_waiter_is_told_whether_its_key_or_its_lease_has_gone(self):
+        holder, _ = self.start(1), self.start(2)
+        for remove, cause in (
+            (lambda key: self.operator.delete(key), r"the key 'job/\w+' was deleted$"),
+            (lambda key: self.cluster.expire(int(key[4:], 16)), r"'job': lease \d+ has expired or was revoked$"),
+        ):
+            remove(*set(self.queue()) - {holder.locks[0].key})
+            self.cluster.advance(0.2)
+            self.assertRegex(self.lines()[-1], cause)
+
+
+class ReplacementTests(LeadCase):
+    def set_generation(self, generation, nodes=(1, 2, 3)):
+        """Restart nodes, and make their native ports name another generation."""
+        for node in nodes:
+            self.cluster.crash(node)
+            self.cluster.restart(node)
+            port = self.cluster._ports.connections[node]
+            port.facts = attrs.evolve(port.facts, cluster_id=f"{port.facts.cluster_id.partition('/')[0]}/{generation}")
+
+    def test_call_ends_after_its_work_once_only_a_later_generation_responds(self):
+        holder, waiter, pinned = self.start(1, slow_to_stop), self.start(None), self.cluster.client()
+        pinned._session.restart_after_fork("child")  # which then names its cluster, and is refused by the nodes
+        self.set_generation(7)
+        pinned._run_effects(pinned._session.start(pinned._now_s()))
+        newcomer = Program(pinned, "node2")
+        self.assertEqual(self.working_after(TTL_S - 0.5), [holder])
+        for program in holder, waiter, newcomer:
+            self.assertNoResult(program.leading)
+        for program in newcomer, waiter, holder:
+            with self.assertRaisesRegex(ClusterReplaced, r"a restore or a forced quorum has replaced .* with '.*/7'"):
+                self.cluster.wait(program.leading)
+            self.assertFalse(program.is_working)
+
+    def test_later_generation_is_ignored_while_the_own_one_responds(self):
+        holder = self.start(2)
+        self.set_generation(7, nodes=[3])
+        self.cluster.crash(1)
+        self.assertEqual((self.working_after(3 * TTL_S), len(holder.locks)), ([holder], 1))
+        self.cluster.crash(3), self.cluster.advance(2), self.cluster.crash(2)
+        self.cluster.advance(3 * TTL_S)
+        self.assertNoResult(holder.leading)
+
+    def test_only_a_higher_generation_of_the_same_cluster_is_later(self):
+        for theirs, is_later in ("c/10", True), ("c/9", False), ("c/8", False), ("c", False), ("d/10", False):
+            self.assertEqual(is_later_generation(theirs, "c/9"), is_later, theirs)
+
+    def test_holder_is_displaced_by_a_former_holders_key_that_a_restore_brings_back(self):
+        position = QueuePosition(LockClaim("kv", "job", 2, TTL_S, ""))
+        former, own = (KeyInfo(f"job/{k}", b"", k, k, k, 1, k) for k in (1, 2))
+        for queue, is_displaced in ([former, own], False), ([own], False), ([former, own], True):
+            self.assertEqual((position.update(queue), position.is_displaced), (True, is_displaced))
+
+    def test_service_connects_again(self):
+        clients, errors, locks = [self.cluster.client()], [], []
+        clock = clients[0].clock
+
+        def work(client, lock):
+            locks.append(lock)
+            return Deferred()
+
+        service = LeaderService(
+            lambda: succeed(clients.pop()), "job", work, TTL_S, on_halt=errors.append, reactor=clock
+        )
+        service.startService()
+        self.cluster.advance(1)
+        self.set_generation(7)
+        clients.append(self.cluster.client())
+        self.cluster.advance(3 * TTL_S)
+        self.assertEqual(([bool(lock.lost) for lock in locks], clients, errors), ([True, False], [], []))
+        self.cluster.wait(service.stopService())
 
 
 class LossTests(LeadCase):

@@ -1,4 +1,4 @@
-"""Track which members have announced an absence, for the client's ``lead`` method."""
+"""Track which members have announced an absence, for a leader."""
 
 from __future__ import annotations
 
@@ -6,37 +6,30 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from txvbcast.client import results
-from txvbcast.client.async_base import LoopClient
-from txvbcast.client.effects import Event
 from txvbcast.client.failures import PERMANENT_ERRORS
 from txvbcast.client.keepalive import RETRY_DELAY_S
+from txvbcast.client.lead_requests import LeadRequests
+from txvbcast.client.lead_rules import MemberView, outdates_status
 from txvbcast.client.tasks import EventLoop, Task, Wakeup
 from txvbcast.errors import SubmissionError
-from txvbcast.events import as_event
-from txvbcast.wire.client_messages import AskStatus
 
-#: The longest time between two status requests, and their timeout. It limits the delay after a lost event, or after the
-#: end of a fault, which has no event. A rough choice: a shorter time costs the nodes more.
+#: The longest time between two status requests. It limits the delay after a lost event, or after the end of a fault,
+#: which has no event. A rough choice: a shorter time costs the nodes more.
 POLL_INTERVAL_S: Final = 5.0
-#: The age up to which an announcement counts before the status confirms it, which saves a round trip in the race with
-#: the pause. An older event may be the replay of a finished absence. A wrong clock usually costs only that round trip.
-FRESH_S: Final = 0.5
 
 
 class AbsenceMonitor:
-    """A client's view of the members. Events prompt it to read the status, because they can be lost or replayed.
+    """Keeps a view of the members current. Events prompt it to read the status, because they can be lost or replayed.
 
     All ``lead`` calls of a client share one monitor, since a node limits the subscriptions of a connection.
 
-    :ivar names: the members' names by ID. It is empty until a node has responded.
-    :ivar absent: the members whose current absence has, or once had, no fault.
+    :ivar failure: the error of the latest status request before the first response, or None.
     """
 
-    def __init__(self, client: LoopClient, loop: EventLoop) -> None:
-        self.names: dict[int, str] = {}
-        self.absent: set[int] = set()
-        self._client = client
+    def __init__(self, requests: LeadRequests, loop: EventLoop) -> None:
+        self.members = MemberView()
+        self.failure: SubmissionError | None = None
+        self._requests = requests
         self._loop = loop
         self._listeners: list[Callable[[], None]] = []
         self._tasks: list[Task] = []
@@ -48,16 +41,10 @@ class AbsenceMonitor:
         """The error that has stopped the monitor, or None."""
         return next((task.error for task in self._tasks if task.error is not None), None)
 
-    def find(self, member: str | int | None) -> int:
-        """Return the ID of the member with this name or ID, or 0 if there is none."""
-        by_id = {str(node_id): node_id for node_id in self.names}
-        by_name: dict[object, int] = {name: node_id for node_id, name in self.names.items()}
-        return by_name.get(member) or by_id.get(str(member), 0)
-
     def add(self, listener: Callable[[], None]) -> None:
         """Call ``listener`` after each change. The first listener starts the monitor."""
         if not self._listeners:
-            self.names, self.absent = {}, set()
+            self.members, self.failure = MemberView(), None
             self._tasks = [Task(self._loop, each, self._notify) for each in (self._follow_events, self._poll)]
         self._listeners.append(listener)
 
@@ -72,23 +59,15 @@ class AbsenceMonitor:
 
     async def _follow_events(self) -> None:
         while True:
-            events = self._client.events()
-            try:
-                with suppress(SubmissionError):
-                    async for event in events:
-                        self._on_event(event)
-            except self._loop._cancellation:
-                events.close()
-                raise
-            await self._client._sleep(RETRY_DELAY_S)
+            with suppress(SubmissionError):
+                await self._requests.follow_events(self._on_event, self._refresh)
+            await self._loop._sleep(RETRY_DELAY_S)
             self._refresh()
 
-    def _on_event(self, event: Event) -> None:
-        document, is_fresh = as_event(event.document), abs(self._client._wall_s() - event.time_s) < FRESH_S
-        if document["kind"] == "node_inactive" and "fault" not in document and is_fresh:
-            self.absent.add(document["node_id"])
+    def _on_event(self, document: Mapping[str, Any], age_s: float) -> None:
+        if self.members.on_event(document, age_s):
             self._notify()
-        if event.missed or "standing" in document or document["kind"] == "member_removed":
+        if outdates_status(document):
             self._refresh()
 
     def _refresh(self) -> None:
@@ -99,24 +78,21 @@ class AbsenceMonitor:
         while True:
             self._is_stale = False
             try:
-                status = results.status_document(await self._client._ask(AskStatus(1), POLL_INTERVAL_S))
+                status = await self._requests.status()
             except SubmissionError as error:
-                if isinstance(error, PERMANENT_ERRORS) and not self.names:
-                    raise
-                await self._client._sleep(RETRY_DELAY_S)
+                if not self.members.names:
+                    if isinstance(error, PERMANENT_ERRORS):
+                        raise
+                    self.failure = error
+                    self._notify()
+                await self._loop._sleep(RETRY_DELAY_S)
                 continue
             if self._is_stale:  # the response may be older than an event
                 continue
-            self.names = {member["node_id"]: member["name"] for member in status["members"]}
-            self.absent = {member["node_id"] for member in status["members"] if self._is_absent(member)}
+            self.members.on_status(status)
             self._notify()
             cancel_timer = self._loop._call_later(POLL_INTERVAL_S, self._refresh)
             try:
                 await self._poll_due.wait()
             finally:
                 cancel_timer()
-
-    def _is_absent(self, member: Mapping[str, Any]) -> bool:
-        # The status omits the fault of a member without a link.
-        has_fault = member.get("fault") or member.get("unplanned") and not member["linked"]
-        return member["standing"] == "inactive" and (not has_fault or member["node_id"] in self.absent)

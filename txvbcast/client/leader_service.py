@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.client.async_kv import Lock
-from txvbcast.client.failures import Unreachable
+from txvbcast.client.failures import ClusterReplaced, Unreachable
 from txvbcast.client.leadership import check_arguments
 from txvbcast.client.reactor_client import Client
 
@@ -26,8 +26,8 @@ RECONNECT_DELAY_S: Final = 2.0
 class LeaderService(Service):
     """A service that connects a client, and calls its ``lead`` method.
 
-    It may start before the cluster does, as beside an embedded node. ``name``, ``ttl`` and ``runs_on`` are the
-    arguments of ``lead``.
+    It may start before the cluster does, as beside an embedded node. After a restore or a forced quorum, it connects
+    again. ``name``, ``ttl`` and ``runs_on`` are the arguments of ``lead``.
 
     :param connect: returns a new client, like :func:`txvbcast.client.connect`. The service closes that client.
     :param work: the coroutine function ``work(client, lock)``.
@@ -62,6 +62,7 @@ class LeaderService(Service):
         self._on_halt = on_halt
         self._reactor = reactor
         self._leading: Deferred[None] = succeed(None)
+        self._stops = 0
 
     def startService(self) -> None:
         """Start connecting and contending, unless the service is running."""
@@ -72,13 +73,22 @@ class LeaderService(Service):
     def stopService(self) -> Deferred[None]:
         """Cancel ``work``. Return a Deferred that fires when it has ended and the lock is released."""
         super().stopService()  # type: ignore[no-untyped-call]
+        self._stops += 1
         stopped: Deferred[None] = Deferred()
         self._leading.addCallback(stopped.callback)
         self._leading.cancel()
         return stopped
 
     async def _lead(self) -> None:
-        client = await self._keep_connecting()
+        stops = self._stops
+        while stops == self._stops:  # a call of lead that is already failing does not report its cancellation
+            try:
+                await self._lead_with(await self._keep_connecting())
+                return
+            except ClusterReplaced as error:
+                log.warn("reconnecting for lock {name!r}: {cause}", name=self._lock_name, cause=error.cause)
+
+    async def _lead_with(self, client: Client) -> None:
         leading = client.lead(self._lock_name, partial(self._work, client), self._ttl_s, self._runs_on)
         await leading.addBoth(lambda outcome: client.close().addBoth(lambda _: outcome))
 

@@ -21,7 +21,9 @@ import msgspec
 
 from txvbcast.client.effects import AllRefused, Close, Dial, Effect, Send
 from txvbcast.client.link import SILENCE_TIMEOUT_S, LinkState, NodeLink
+from txvbcast.client.replacement import ReplacementEvidence, is_later_generation
 from txvbcast.client.targets import DialTarget, DialTargets
+from txvbcast.wire import released_text
 from txvbcast.wire.client_messages import ClientHello, Leaving, Ping, Refused, Welcome
 from txvbcast.wire.limits import VERSION
 
@@ -50,6 +52,7 @@ class LinkPool:
         self.targets = targets
         self.in_use: NodeLink | None = None
         self.cluster_id = hello.cluster_id
+        self.replacement = ReplacementEvidence()
         self._hello = hello
         self._silence_timeout_s = silence_timeout_s
         self._out = out
@@ -80,10 +83,13 @@ class LinkPool:
         """Record that a message was received on ``link``."""
         link.heard_s = now_s
         link.pinged_s = None
+        if link.node_id:
+            self.replacement.on_own_response()
 
     def on_welcome(self, now_s: float, link: NodeLink, welcome: Welcome) -> None:
         """Handle a node's Welcome: mark the link as usable, or close it if the node is unsuitable."""
         link.target.node_id = welcome.node_id
+        self._on_identified(now_s, welcome.cluster_id)
         problem = self._mismatch(welcome)
         if not problem:
             self.cluster_id = welcome.cluster_id
@@ -102,6 +108,12 @@ class LinkPool:
         link.newest = welcome.newest
         link.applied, link.takes_since = welcome.applied or 0, welcome.applied is not msgspec.UNSET
         link.target.answered(welcome.node_id)
+
+    def _on_identified(self, now_s: float, cluster_id: str) -> None:
+        if cluster_id == self.cluster_id:
+            self.replacement.on_own_response()
+        elif is_later_generation(cluster_id, self.cluster_id):
+            self.replacement.on_successor(now_s, cluster_id)
 
     def _mismatch(self, welcome: Welcome) -> str:
         """Return an error message if the node's protocol version or cluster ID is wrong, otherwise an empty string."""
@@ -128,6 +140,8 @@ class LinkPool:
         Clients that connect in a burst each dial several nodes, so all nodes may be full until those clients have
         chosen one. A client that has no connection therefore tries again.
         """
+        if cluster_id := released_text.refusing_cluster(refused.reason):
+            self._on_identified(now_s, cluster_id)
         may_retry = self.in_use is None and len(refused.nodes) > 1
         if not (may_retry and link.target.retry_rejection(now_s, refused.reason)):
             link.target.rejected(now_s, refused.reason, is_temporary=bool(refused.nodes))

@@ -138,6 +138,10 @@ class Session:
         """Return a message that explains why no node could be reached."""
         return self._links.targets.problems()
 
+    def successor(self, now_s: float, wait_s: float) -> str:
+        """Return the cluster ID of a later generation if only it has responded for ``wait_s``, or an empty string."""
+        return self._links.replacement.successor(now_s, wait_s)
+
     # --- calls from the application --------------------------------------------------------------
 
     def start(self, now_s: float) -> list[Effect]:
