@@ -33,6 +33,7 @@ GUIDES = {
     "reload": "reference/configuration.md#reloading",
     "cert revoke": "operations/security.md#withdrawing-credentials",
     "kv lock": "development/key-value-store.md#locks",
+    "kv lead": "development/leaders.md#any-program",
     "kv txn": "reference/http-api.md#multi-key-transactions",
     "inactive run": "operations/planned-pauses.md#announcing-from-a-script",
     "hook libvirt": "adapters/libvirt.md#migration-hook",

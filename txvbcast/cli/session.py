@@ -120,6 +120,17 @@ def single_node_command(command: Command) -> Command:
     return _with_session(command, first_responsive)
 
 
+def patient_node_command(command: Command) -> Command:
+    """Like :func:`node_command`, for a command that retries: it also runs if no node responds."""
+
+    def select(nodes: Sequence[Api]) -> Api:
+        with contextlib.suppress(CommandError):
+            return first_ready(nodes)
+        return nodes[0]
+
+    return _with_session(command, select)
+
+
 def _with_session(command: Command, select: Callable[[Sequence[Api]], Api]) -> Command:
     @functools.wraps(command)
     @click.pass_context

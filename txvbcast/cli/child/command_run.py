@@ -62,6 +62,8 @@ class CommandRun:
     :param environment: variables to add to this process's environment.
     :param ends_leftovers: end the rest of the group even if the command exits of its own accord.
     :param grace_s: may be infinite. It does not apply to :meth:`end`.
+    :ivar was_signalled: whether a terminating signal for this process, or Ctrl-C, arrived during :meth:`run`.
+    :ivar was_ended: whether the command had been sent SIGTERM when it exited.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class CommandRun:
         self._sent: set[int] = set()
         self._kill_s = math.inf
         self._group = 0
+        self.was_signalled = self.was_ended = False
 
     def end(self, within_s: float | None) -> None:
         """Send SIGTERM to the command's group, and SIGKILL after ``within_s``. This is thread-safe.
@@ -94,7 +97,7 @@ class CommandRun:
         """Run the command and return its exit code, or 128 + N if signal N killed it."""
         handled = {*terminating_signals(), *(each for each in _JOB_CONTROL if not _is_ignored(each)), signal.SIGCHLD}
         with (
-            _handling(handled, lambda number, _: self._signals.put((number, self._grace_s))),
+            _handling(handled, self._on_signal),
             closing(Terminal()) as self._terminal,
             _watchdog() as guard,
         ):
@@ -113,7 +116,9 @@ class CommandRun:
         while (code := child.poll()) is None:
             self._follow_stop()
             self._handle_next_signal()
+        self.was_ended = signal.SIGTERM in self._sent
         if self._terminal.hand_over(self._group, os.getpgrp()) and -code in _FROM_KEYBOARD:
+            self.was_signalled = True
             with _handling({-code}, signal.SIG_IGN):
                 os.killpg(0, -code)  # Ctrl-C was also meant for the script that runs vbcast
         if self._ends_leftovers or code < 0 or self._sent & terminating_signals():
@@ -124,6 +129,10 @@ class CommandRun:
         return code
 
     # --- signals -----------------------------------------------------------------------------------
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        self.was_signalled |= number not in (*_JOB_CONTROL, signal.SIGCHLD)
+        self._signals.put((number, self._grace_s))
 
     def _handle_next_signal(self) -> None:
         """Wait briefly for a signal and act on it. Kill the group if its time is up."""

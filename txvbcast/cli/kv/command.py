@@ -12,6 +12,7 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import GRACE_S, ApiResponse
 from txvbcast.cli.kv.group import KvGroup
+from txvbcast.cli.kv.lead import lead
 from txvbcast.cli.kv.lease import lease
 from txvbcast.cli.kv.lock import lock
 from txvbcast.cli.kv.txn import transact, txn
@@ -65,6 +66,7 @@ def kv() -> None:
 
 kv.add_command(lease)
 kv.add_command(lock)
+kv.add_command(lead)
 kv.add_command(txn)
 kv.add_command(watch)
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.admin_client.http_client import SHORT_S
+from txvbcast.admin_client.http_client import SHORT_S, ApiResponse
 from txvbcast.cli.connection.failover import RETRY_S, Failover
 from txvbcast.cli.kv.watch import KeyEvents
 from txvbcast.cli.session import to_ms
@@ -198,11 +198,18 @@ class LeasedLock:
             if step.joins or failed.code is not ExitCode.UNREACHABLE:
                 raise
             raise NoQuorum(failed.message) from failed
-        listed = response.objects("results")[-1]
-        if listed.get("more"):
-            detail = f"too many clients are waiting for the lock {claim.name!r}: try again later"
-            raise CommandError("overloaded", detail)
-        return response.field("seq", int), FoundKeys(tuple(map(_key_info, listed["items"])), more=False)
+        return response.field("seq", int), FoundKeys(listed_queue(response, claim.name), more=False)
+
+
+def listed_queue(response: ApiResponse, name: str) -> tuple[KeyInfo, ...]:
+    """Return the keys in the response to a transaction whose last operation lists the queue of the lock ``name``.
+
+    :raises CommandError: if the listing is incomplete.
+    """
+    listed = response.objects("results")[-1]
+    if listed.get("more"):
+        raise CommandError("overloaded", f"too many clients are waiting for the lock {name!r}: try again later")
+    return tuple(map(_key_info, listed["items"]))
 
 
 def _key_info(item: Mapping[str, Any]) -> KeyInfo:

@@ -1,0 +1,176 @@
+"""The requests of a leader over the HTTP API."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import STREAM_SILENCE_S, Api, ApiResponse
+from txvbcast.cli.connection.async_failover import AsyncFailover
+from txvbcast.cli.connection.failover import RETRY_S, Failover
+from txvbcast.cli.kv.leased_lock import WATCH_S_MAX, listed_queue
+from txvbcast.cli.kv.watch import KeyEvents
+from txvbcast.cli.session import to_ms
+from txvbcast.cli.submit import new_request_id
+from txvbcast.client import recipes
+from txvbcast.client.async_kv import Lease
+from txvbcast.client.asyncio_loop import AsyncioLoop
+from txvbcast.client.failures import BadRequest
+from txvbcast.client.kv_results import KeyInfo
+from txvbcast.client.lead_requests import RM, TIMEOUT_S, OnEvent
+from txvbcast.client.recipe_runner import RecipeRunner
+from txvbcast.errors import Aborted
+from txvbcast.runtime.randomness import new_lease_id
+from txvbcast.wire.client_messages import AskLease, LeaseLeft
+
+
+class HttpRequests(AsyncioLoop, RecipeRunner):
+    """The :class:`txvbcast.client.lead_requests.LeadRequests` of ``vbcast kv lead``.
+
+    The HTTP API is not bound to a generation, so a leader continues with a restored cluster that trusts it.
+    """
+
+    def __init__(self, nodes: Failover, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._nodes = AsyncFailover(nodes, loop)
+        self._node_ids: dict[Api, int] = {}
+        self._left: set[int] = set()  # the absent members that were left once; another node may fail over to them
+
+    def new_lease(self, ttl_s: int) -> Lease:
+        return Lease(self, new_lease_id(), ttl_s, TIMEOUT_S, RM)
+
+    async def grant(self, lease: Lease) -> None:
+        try:
+            await self._send("POST", "/v1/leases", {"ttl_s": lease.ttl, "lease": lease.id})
+        except Aborted as error:
+            if isinstance(error.__cause__, CommandError) and error.__cause__.kind == "not-found":
+                raise BadRequest(error.reason) from error.__cause__  # the cluster has no key-value store
+            if not (await self._renew(lease.id, TIMEOUT_S)).full_s:  # or else an earlier attempt has granted it
+                raise
+        await lease.keep_alive()
+
+    async def revoke(self, lease: Lease) -> None:
+        with suppress(Aborted):
+            await self._send("DELETE", f"/v1/leases/{lease.id}", None)
+
+    async def join(self, claim: recipes.LockClaim, only_if_empty: bool) -> bool:
+        body = {
+            "if": [{"prefix": f"{claim.name}/", "create_revision": 0}] if only_if_empty else [],
+            "then": [{"put": claim.key, "value": claim.holder, "lease": claim.lease}],
+        }
+        return (await self._send("POST", "/v1/kv", body, request_id=new_request_id())).field("succeeded", bool)
+
+    async def read_queue(self, name: str) -> tuple[int, list[KeyInfo]]:
+        def read(api: Api) -> tuple[int, list[KeyInfo]]:
+            body = {"then": [{"list": f"{name}/"}]}
+            response = api.send("POST", "/v1/kv", {"timeout_ms": to_ms(TIMEOUT_S)}, body, TIMEOUT_S, changes=False)
+            queue = sorted(listed_queue(response, name), key=lambda each: each.create_revision)
+            return response.field("seq", int), queue
+
+        return await self._nodes.call(read, TIMEOUT_S)
+
+    async def await_change(self, name: str, seq: int, longest_s: float) -> None:
+        def watch(api: Api) -> None:
+            began_s = time.monotonic()
+            with suppress(CommandError):
+                for _ in KeyEvents(api, f"{name}/", seq + 1, silence_s=min(longest_s, WATCH_S_MAX)):
+                    return
+            time.sleep(max(0.0, began_s + RETRY_S - time.monotonic()))  # the watch has failed: do not ask again at once
+
+        await self._nodes.follow(watch, longest_s)
+
+    async def status(self) -> Mapping[str, Any]:
+        def read(api: Api) -> tuple[Api, int, ApiResponse]:
+            response = api.get("/v1/status")
+            response.objects("members")
+            return api, response.field("node_id", int), response
+
+        api, node_id, response = await self._nodes.call(read, TIMEOUT_S)
+        self._node_ids[api] = node_id
+        absent = {member["node_id"] for member in response.objects("members") if member["standing"] == "inactive"}
+        self._left &= absent
+        if node_id in absent:
+            self._on_absent(node_id)
+        return response.to_json()
+
+    def _on_absent(self, node_id: int) -> None:
+        """Leave a node that is about to be paused, as the native clients do."""
+        if self._node_ids.get(self._nodes.api) == node_id and node_id not in self._left:
+            self._left.add(node_id)
+            self._nodes.leave()
+
+    async def follow_events(self, on_event: OnEvent, on_missed: Callable[[], None]) -> None:
+        def deliver(event: Mapping[str, Any] | None) -> None:
+            if event is None or event.get("kind") == "gap":
+                on_missed()
+                return
+            on_event(event, time.time() - event["time_s"])
+            if event["kind"] == "node_inactive":
+                self._on_absent(event["node_id"])
+
+        def stream(is_over: threading.Event, api: Api) -> None:
+            with suppress(CommandError):
+                for count, (_, event) in enumerate(api.messages("/v1/events", {}, STREAM_SILENCE_S)):
+                    if is_over.is_set():
+                        return
+                    if event is not None or not count:  # an empty message begins the stream, after a gap
+                        self._loop.call_soon_threadsafe(deliver, event)
+
+        has_moved = True
+        while has_moved:
+            is_over = threading.Event()
+            try:
+                has_moved = await self._nodes.follow(partial(stream, is_over), None)
+            finally:
+                is_over.set()
+
+    def check_cluster(self, ttl_s: int) -> None:
+        self._nodes.check_trust(ttl_s)
+
+    def watch_closing(self, on_closed: Callable[[], None]) -> Callable[[], None]:
+        return lambda: None  # there is no connection to close
+
+    # --- the steps of a renewal ---
+
+    def _execute(self, step: recipes.RecipeStep) -> Awaitable[Any]:
+        match step:
+            case recipes.QueryStep(message=AskLease(lease=lease), timeout_s=float(timeout_s)):
+                return self._renew(lease, timeout_s)
+            case recipes.LockCheckStep():
+                return self._is_held(step)
+        raise TypeError(f"cannot execute {step} over HTTP")
+
+    async def _renew(self, lease: int, timeout_s: float) -> LeaseLeft:
+        try:
+            response = await self._send("POST", f"/v1/leases/{lease}/keep", b"", timeout_s, changes=False)
+        except Aborted:
+            return LeaseLeft(1, 0, 0)
+        return LeaseLeft(1, response.field("ttl_s", int), response.field("left_ms", int))
+
+    async def _is_held(self, step: recipes.LockCheckStep) -> bool:
+        body = {"if": [{"key": step.held.claim.key, "create_revision": step.held.token}]}
+        return (await self._send("POST", "/v1/kv", body, step.timeout_s, changes=False)).field("succeeded", bool)
+
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, Any] | bytes | None,
+        timeout_s: float = TIMEOUT_S,
+        changes: bool = True,
+        request_id: str | None = None,
+    ) -> ApiResponse:
+        query = {"timeout_ms": to_ms(timeout_s), "request_id": request_id}
+
+        def send(api: Api) -> ApiResponse:
+            response = api.send(method, path, query, body, timeout_s, changes)
+            response.to_json()  # another server's response is a failure of this node
+            return response
+
+        return await self._nodes.call(send, timeout_s)
