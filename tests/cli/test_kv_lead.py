@@ -66,6 +66,24 @@ class LeadTests(Revisions, CliCase):
         await self.end(holder)  # which also waits until the child has closed stdout
         self.assertEqual(lease_times(self.node.kv), {})
 
+    async def test_holder_on_an_absent_member_renews_until_its_group_has_ended_and_then_hands_over(self) -> None:
+        """Member 2 of the fake node is absent. The command's child ignores SIGTERM."""
+        script = "(trap 'echo busy' TERM; echo held; while :; do sleep 0.05 & wait; done) & wait"
+        holder = self.lead("--runs-on", "n2", "--ttl", "4s", "--kill-after", "3s", script=script)
+        await until(lambda: holder.out)
+        (lease,) = lease_times(self.node.kv)
+        standby = self.start("kv", "lock", "job", "--", "/bin/sh", "-c", HOLD)
+        await until(lambda: b"busy" in holder.out)
+        self.node.leases.kept.clear()
+        await until(lambda: standby.out and holder.err.count(b"standing aside") == 2)
+        self.assertIn(lease, self.node.leases.kept)
+        self.assertIn(b"stepping down from lock 'job': member n2 has announced an absence", holder.err)
+        await self.end(standby)
+        await until(lambda: holder.out == b"held\nbusy\nheld\n")
+        holder.transport.signalProcess("KILL")
+        await holder.done  # which waits until the watchdog has killed the group
+        self.assertNotIn(b"lost", holder.err)
+
     async def test_loss_kills_the_command_revokes_the_lease_and_contends_again(self) -> None:
         child = self.lead("--kill-after", "never", script=HOLD.replace("exit 5", ""))
         await until(lambda: child.out)

@@ -146,7 +146,7 @@ class AsyncioClientTests(ClientCase):
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.Future()
                 await client.delete(lock.key)  # only a renewal is left to notice this
-                with contextlib.suppress(asyncio.CancelledError):
+                with contextlib.suppress(asyncio.CancelledError, TimeoutError):
                     await asyncio.wait_for(lock.when_lost(), 20)
                 reasons.append(lock.lost)
 
