@@ -1,10 +1,10 @@
 """Leaders that need time to stop, with real nodes: ``vbcast kv lead``, and the asyncio recipe of the manual."""
 
+import contextlib
 import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -75,7 +75,7 @@ class SlowLeaderCase(ClusterCase):
         """Signal a node, a contender, and the contender's children."""
         children = Path(f"/proc/{holder.pid}/task/{holder.pid}/children").read_text().split()
         for pid in self.cluster[node_id].pid, holder.pid, *map(int, children):
-            with suppress(ProcessLookupError):
+            with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
 
     def pause(self, node_id, forms, announces=True):
