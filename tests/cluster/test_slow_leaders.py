@@ -110,7 +110,6 @@ class SlowLeaderCase(ClusterCase):
 
 
 @extended
-@exclusive
 class HandoverTests(SlowLeaderCase):
     def test_successor_starts_after_the_leader_has_stopped(self):
         self.begin()
@@ -126,11 +125,13 @@ class HandoverTests(SlowLeaderCase):
                 self.assertLessEqual(announced_s, silent_s / 3, gaps)
 
     @thorough
+    @exclusive
     def test_announced_gap_is_at_most_a_third_of_the_unannounced_one(self):
         self.begin()
         self.compare_gaps()
 
     @thorough
+    @exclusive
     def test_gaps_are_alike_with_nodes_of_version_0_10(self):
         self.begin(release="62979ec3")
         self.compare_gaps()
