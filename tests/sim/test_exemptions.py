@@ -8,8 +8,10 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
-from txvbcast.config import ProtocolConfig, QuorumConfig
+from txvbcast.config import ProtocolConfig, QueueConfig, QuorumConfig
 from txvbcast.core.elections import election
+from txvbcast.core.terms.pace import Pace
+from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.campaign import Result, skipped_checks
 from txvbcast.sim.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
@@ -198,6 +200,67 @@ class OvertakenReadTests(unittest.SynchronousTestCase):
     def test_read_may_be_overtaken_only_while_its_link_keeps_breaking(self):
         self.overtake(resets_link=True)
         self.assertEqual(self.assertRaises(Violation, self.overtake, resets_link=False).invariant, 45)
+
+
+class CongestedReadTests(unittest.SynchronousTestCase):
+    def overtake(self, size_bytes):
+        """Let the master's writes overtake its read, while a write of this size takes the only follower's link to it."""
+        world = start(watchers=[ReadsProgress()])
+        world.crash(3)
+        world.run(2.0)
+        world.network.inbound_bytes_per_s[1] = 100_000
+        world.submit(2, b"large=" + bytes(size_bytes))
+        world.run(0.05)
+        read = world.read(1, b"k")
+        for number in range(OVERTAKEN_MAX + 1):
+            world.run(0.15)
+            world.submit(1, b"k=%d" % number)
+            world.run(0.15)
+        self.assertFalse(read.ended_s)
+        world.run(2.0)
+        return read
+
+    def test_read_may_be_overtaken_while_its_confirmation_waits_for_bandwidth(self):
+        self.assertIsNotNone(self.overtake(250_000).seq)
+
+    def test_read_that_is_never_confirmed_is_found_on_a_thin_link(self):
+        self.patch(QuorumChecks, "on_reply", lambda *arguments: None)
+        self.assertEqual(self.assertRaises(Violation, self.overtake, 0).invariant, 45)
+
+
+class ShortLogTests(unittest.SynchronousTestCase):
+    def start(self, state_bytes=10_000):
+        """Let node 3 return from a pause, in a cluster that retains 1000 bytes of its log."""
+        self.world = start(config=ProtocolConfig(1, (), queue=QueueConfig(max_bytes=1000), state_bytes=state_bytes))
+        self.verdict = Verdict(self.world, Machines(self.world))
+        self.world.freeze(3)
+        self.world.run(2.0)
+        self.world.thaw(3)
+        self.world.run(0.5)
+
+    def write_during_one_sync(self):
+        """Let node 3 receive 40 kB that it does not store. Return whether its lag is excused."""
+        self.world.stalled_disks.add(3)
+        for number in range(20):
+            self.world.submit(1, b"%d=" % number + bytes(2000))
+            self.world.run(0.02)
+        self.assertEqual(*(self.world.nodes[node_id].driver.view.tail for node_id in (1, 3)))
+        return self.verdict._lengthen_short_log([1, 2, 3])
+
+    def test_log_that_is_compacted_during_a_members_sync_excuses_it_once(self):
+        self.patch(Pace, "has_caught_up", lambda *arguments: False)
+        self.start()
+        self.assertEqual([self.write_during_one_sync(), self.verdict._lengthen_short_log([1, 2, 3])], [True, False])
+        self.assertEqual(self.world.exemptions, {Exemption.SHORT_LOG.value: 1})
+
+    def test_lag_within_the_log_excuses_nothing(self):
+        self.start(state_bytes=1 << 20)
+        self.assertFalse(self.write_during_one_sync())
+
+    def test_member_that_never_becomes_ready_is_found_despite_a_short_log(self):
+        self.patch(Pace, "has_caught_up", lambda *arguments: False)
+        self.start()
+        self.assertEqual(self.assertRaises(Violation, self.verdict.check).invariant, 29)
 
 
 class SummaryTests(unittest.SynchronousTestCase):

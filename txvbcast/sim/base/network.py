@@ -359,6 +359,12 @@ class SimNetwork:
         flows = [link.flows[to] for pair, link in self._links.items() if link.up and to in pair]
         return sum(flow.sent - flow.arrived for flow in flows)
 
+    def is_throttling(self, to: int, kind: type, since_s: float) -> bool:
+        """Return whether a message of this class has waited at a host's inbound bandwidth limit since ``since_s``."""
+        flows = [link.flows[to] for pair, link in self._links.items() if link.up and to in pair]
+        pending = (each for flow in flows if not self._is_lost(flow, PACKET_BYTES) for each in flow.pending)
+        return to in self.inbound_bytes_per_s and any(each is kind and due_s <= since_s for _, each, due_s in pending)
+
     def _is_lost(self, flow: Flow, size_bytes: int) -> bool:
         if size_bytes > SMALL_PACKET_BYTES and not self.small_mtu.isdisjoint((flow.sender, flow.receiver.node_id)):
             return True

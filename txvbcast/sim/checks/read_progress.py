@@ -16,6 +16,7 @@ from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
+from txvbcast.wire.messages import QuorumCheckReply
 
 #: A read is lost once its node has served this many later requests, each sent half a heartbeat timeout after the
 #: previous one's response. Counting requests instead of seconds allows for machines of any speed.
@@ -64,7 +65,13 @@ class ReadsProgress(Watcher):
     def on_answer(self, outcome: Outcome) -> None:
         node = self.world.nodes.get(outcome.node_id)
         is_new = isinstance(outcome.answer, Committed) and outcome.request_id is None
-        if is_new and node is not None and node.driver.replica.own.is_normal:
+        if not (is_new and node is not None and node.driver.replica.own.is_normal and self._waiting[node]):
+            return
+        # Heartbeat replies acknowledge a write too, but only a link carries the confirmation that a read needs.
+        master = epochs.master_of(node.driver.view.promised)
+        is_throttled = self.world.network.is_throttling(master, QuorumCheckReply, outcome.began_s)
+        self.world.count_check("overtaken read", is_throttled)
+        if not is_throttled:
             self._on_served(node, outcome.began_s)
 
     def on_death(self, node: SimNode) -> None:

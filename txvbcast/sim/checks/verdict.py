@@ -285,7 +285,7 @@ class Verdict:
         if world.config.queue == queue or max(lags, default=0) <= world.config.queue.max_bytes:
             return False
         journals = [world.nodes[node_id].driver.replica.journal for node_id in serving]
-        if all(one.tail >= other.begin for one in journals for other in journals):
+        if all(one.stored >= other.begin for one in journals for other in journals):
             return False
         world.exemptions[Exemption.SHORT_LOG.value] += 1
         world.config = attrs.evolve(world.config, queue=queue)
