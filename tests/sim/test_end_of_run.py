@@ -11,12 +11,14 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.sim.mutants import QUIET
+from txvbcast.core.base.inputs import PastAbsence
+from txvbcast.kv.history import STEP_PARTS, KeyHistory
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage
 from txvbcast.sim import swarm
 from txvbcast.sim.campaign import run_seed
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.checks.lasting_state import COUNTERS, LASTING, PERIODIC
+from txvbcast.sim.checks.lasting_state import COUNTERS, LASTING, PERIODIC, UNTIL_NEXT_WRITES
 from txvbcast.sim.checks.leaks import PACKAGES
 from txvbcast.sim.machines.scarcity import Ballast
 from txvbcast.sim.watch import Watcher
@@ -35,6 +37,21 @@ class AtPeace(Watcher):
     def on_fault(self, what: str) -> None:
         if what == "peace":
             self.call(self.world.nodes[2])
+
+
+class LeftForWrites(AtPeace):
+    """Gives the idle node 2 a value in each field that only a further write releases."""
+
+    def __init__(self) -> None:
+        super().__init__(self.leave)
+
+    def leave(self, node) -> None:
+        if not self.world.quiet():
+            node.clock.callLater(0.001, self.leave, node)
+            return
+        node.kv_managers[0].store.history._garbage += [None] * 5 * STEP_PARTS
+        node.driver.resource_managers._dedup._refused.add(0)
+        node.store.remember(PastAbsence(2, "snapshot", "job", 1.0, 1.0, 1.0, 1.0, "told", True, "", "done"))
 
 
 class LeakTests(unittest.SynchronousTestCase):
@@ -76,6 +93,18 @@ class LeakTests(unittest.SynchronousTestCase):
 
         self.assert_found(lose_request, "OutstandingRequests.")
 
+    def test_what_the_next_writes_release_is_no_leak(self) -> None:
+        self.patch(swarm, "RELEASE_S", 3.0)
+        left = LeftForWrites()
+        self.assertEqual(run_seed(1, options=SHORT, watchers=[left]).violation, "")
+        self.assertIn("release", left.world.nodes[2].kv_managers[0].store.values)
+
+    def test_what_the_next_writes_should_release_is_found_if_they_do_not(self) -> None:
+        self.patch(swarm, "RELEASE_S", 3.0)
+        self.patch(KeyHistory, "free_some", lambda history: False)
+        violation = run_seed(1, options=SHORT, watchers=[LeftForWrites()]).violation
+        self.assertRegex(violation, "^invariant 46: [^;]* node 2 has KeyHistory._garbage[^;]*$")
+
     def test_timers_of_a_watcher_are_no_leak(self) -> None:
         def poll(node) -> None:
             timer = LoopingCall(lambda: None)
@@ -100,7 +129,7 @@ class LeakTests(unittest.SynchronousTestCase):
         """A class of the same name would be exempted too."""
         paths = (path for package in PACKAGES for path in (ROOT / package.replace(".", "/")).rglob("*.py"))
         classes = Counter(name for path in paths for name in re.findall(r"^class (\w+)", path.read_text(), re.M))
-        kinds = {name.partition(".")[0] for name in LASTING | COUNTERS | PERIODIC}
+        kinds = {name.partition(".")[0] for name in LASTING | COUNTERS | PERIODIC | UNTIL_NEXT_WRITES}
         self.assertEqual({kind: classes[kind] for kind in kinds if classes[kind] != 1}, {})
 
 

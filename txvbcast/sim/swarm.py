@@ -10,10 +10,11 @@ import attrs
 
 from txvbcast.config.settings import KvConfig, LeasesConfig, QueueConfig
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
-from txvbcast.errors import Committed
+from txvbcast.errors import Committed, SubmissionError
 from txvbcast.interfaces import Tx
 from txvbcast.sim.bookings.run import BookingRun
 from txvbcast.sim.checks import Violation
+from txvbcast.sim.checks.lasting_state import UNTIL_NEXT_WRITES
 from txvbcast.sim.checks.leaks import Leaks
 from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.checks.read_progress import ReadsProgress
@@ -48,6 +49,7 @@ from txvbcast.sim.workloads.lease_holders import Holders
 from txvbcast.sim.workloads.operators import Operators
 from txvbcast.sim.workloads.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.world import World
+from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 
 #: All nodes must be normal and caught up within this many heartbeat timeouts after the faults end.
@@ -71,6 +73,9 @@ POLL_INTERVAL_S = 0.05
 #: An idle node must release everything within this time, which exceeds its longest delay for a retry.
 RELEASE_S = 40.0
 LEAK_POLL_INTERVAL_S = 1.0
+#: What a node keeps until its next writes, it must release within this many. Each frees only a part of a large entry.
+RELEASE_WRITES = 200
+WRITES_PER_POLL = 20
 #: The delays after which a node releases what a peer or client might still ask for, shortened for that wait.
 IDLE_TIMERS = {
     "core.queue.catchup.SERVED_S": 0.5,
@@ -349,16 +354,27 @@ class Swarm:
         for node in world.alive:
             node.driver.replica.server.served_s = IDLE_TIMERS["core.queue.catchup.SERVED_S"]
             world.count_check("leaks", node.has_custom_managers)
-        until_s = world.clock.seconds() + RELEASE_S
+        until_s, writes = world.clock.seconds() + RELEASE_S, 0
         held = self._leaks.find(node for node in world.alive if not node.has_custom_managers)
         with shrunk(IDLE_TIMERS):
             while held:
                 if world.clock.seconds() >= until_s:
-                    raise Violation(f"invariant 46: long after the faults ended, {'; '.join(held.values())}")
+                    if writes >= RELEASE_WRITES or not UNTIL_NEXT_WRITES.issuperset(name for _, name in held):
+                        raise Violation(f"invariant 46: long after the faults ended, {'; '.join(held.values())}")
+                    self._write_keys(range(writes, writes + WRITES_PER_POLL))
+                    writes += WRITES_PER_POLL
                 world.run(LEAK_POLL_INTERVAL_S * self._random.random())  # so as not to keep in step with a timer
                 nodes = [node for node in world.alive if any(node is each for each, _ in held)]
                 held = {name: text for name, text in self._leaks.find(nodes).items() if name in held}
         self._settle("a settled cluster after the nodes have released everything")
+
+    def _write_keys(self, numbers: range) -> None:
+        """Write a key in one entry after another. Only a write with a request ID reaches the deduplication table."""
+        node, payload = next(iter(self.world.serving.values())), put_payload("release", b"")
+        for number in numbers:
+            written = node.driver.submit(node.kv_managers[0].name, payload, request_id=f"release {number}")
+            written.addErrback(lambda failure: failure.trap(SubmissionError))
+            self.world.run(POLL_INTERVAL_S)
 
     def _check_restart(self) -> None:
         """Cut the power of all machines, and check that each node recovers its state."""
