@@ -204,7 +204,7 @@ class OvertakenReadTests(unittest.SynchronousTestCase):
 
 class CongestedReadTests(unittest.SynchronousTestCase):
     def overtake(self, size_bytes):
-        """Let the master's writes overtake its read, while a write of this size takes the only follower's link to it."""
+        """Let the master's writes overtake its read, while the only follower sends it a write of this size."""
         world = start(watchers=[ReadsProgress()])
         world.crash(3)
         world.run(2.0)
