@@ -206,6 +206,7 @@ class UsageTests(CommandCase):
             (("--noise", "1h", "--seed", "1", "--svg", self.mktemp()), "--svg can only be used with --seed."),
             (("--noise", "1h", "--soak"), "--soak and --events can only be used with --seed or --seeds"),
             (("--cost", "--events", "3"), "--soak and --events can only be used with --seed or --seeds."),
+            (("--seed", "1", "--copies", "--soak"), "--copies cannot be used with"),
             (("--cost", "--seed", "3"), "Specify exactly one of"),
             (("--noise", "60"), "'60' has no unit: write 60s or 60ms"),
             (("--noise", "0s"), "'0s' must be greater than zero"),

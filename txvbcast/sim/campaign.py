@@ -53,6 +53,7 @@ class Result:
     :ivar exemptions: how often each limit of the product excused the cluster. ``none`` counts the full verdicts.
     :ivar checks_due: how often each check that can be skipped was due.
     :ivar checks_skipped: how often it was skipped.
+    :ivar copies: whether this was a copy run.
     """
 
     seed: int
@@ -70,6 +71,7 @@ class Result:
     exemptions: Mapping[str, int] = attrs.field(factory=dict)
     checks_due: Mapping[str, int] = attrs.field(factory=dict)
     checks_skipped: Mapping[str, int] = attrs.field(factory=dict)
+    copies: bool = False
 
     @property
     def lost(self) -> bool:
@@ -172,7 +174,13 @@ def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = (), op
         world.exemptions,
         world.checks_due,
         world.checks_skipped,
+        swarm.copies is not None,
     )
+
+
+def run_copies(seed: int, soak: bool = False) -> Result:
+    """Simulate the copy run of one seed. This is a ``task`` for :func:`run`, and ignores ``soak``."""
+    return run_seed(seed, options=Options.draw_copies(seed))
 
 
 def _violation(swarm: Swarm) -> str:
@@ -356,6 +364,8 @@ class _Campaign:
                 self._record(Result(worker.seed, self.soak, why))
 
     def _record(self, result: Result) -> None:
+        if result.lost:
+            result = attrs.evolve(result, copies=self.task is run_copies)
         self.results.append(result)
         self.failures += bool(result.violation)
         self.on_result(result)

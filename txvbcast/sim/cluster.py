@@ -42,6 +42,7 @@ class Cluster:
     :ivar make_recorder: creates the resource manager that records a node's applied transactions.
     :ivar further_managers: creates the resource managers that each node has in addition to the one that records applied
         transactions.
+    :ivar omitted_managers: the names of those further managers that a node's configuration omits at its next start.
     :ivar witness_managers: creates the resource managers of each witness.
     :ivar refuse: returns the reason why a node votes against a transaction, or an empty string to accept it.
     :ivar entropy: the nodes' source of randomness, which no revert restores.
@@ -88,6 +89,7 @@ class Cluster:
         members = tuple(MemberConfig(k, f"node{k}", Address("127.0.0.1", 8400 + k)) for k in range(1, nodes + 1))
         self.config = attrs.evolve(config, members=members) if config else ProtocolConfig(1, members)
         self.further_managers: Callable[[], Sequence[IResourceManager]] = tuple
+        self.omitted_managers: dict[int, set[str]] = {}
         self.witness_managers: Callable[[], Sequence[Any]] = tuple
         self.make_recorder: Callable[[], Recorder] = Recorder
         self.refuse: Callable[[int, Tx], str] = lambda node_id, tx: ""

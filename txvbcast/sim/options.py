@@ -26,6 +26,7 @@ from txvbcast.config import (
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.bookings.options import BookingOptions
+from txvbcast.sim.copies.options import CopyOptions
 from txvbcast.sim.faults.chosen_masters import REINSTATEMENT
 from txvbcast.sim.faults.injection import FAULTS
 from txvbcast.sim.faults.starved_masters import MOVING, STAYING
@@ -78,6 +79,8 @@ SHORT_HOLD_S = 1.5
 SHORT_HOLD_SHARE = 0.7
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
+#: The faults of which a copy run has one, besides announced pauses.
+COPY_RUN_FAULTS = ("crashed", "frozen", "isolated", "moved", "stopped")
 #: The kind of run for each seed, in turn, so that even a short campaign has every kind. The length is a prime, so
 #: that every nth seed has them all too.
 ROTATION = (
@@ -138,6 +141,7 @@ class Options:
     :ivar bad_reads: whether those of :mod:`.bad_reads` are.
     :ivar operators: whether the commands of :mod:`.operators` are.
     :ivar final_restart: whether all nodes are restarted after the cluster has recovered, for invariant 60.
+    :ivar copies: the options of :mod:`~txvbcast.sim.copies`, if its workload and faults are added to ``faults``.
     """
 
     nodes: int
@@ -193,6 +197,7 @@ class Options:
     bad_reads: bool = False
     operators: bool = False
     final_restart: bool = False
+    copies: CopyOptions | None = None
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False, may_book: bool = True) -> Options:
@@ -224,6 +229,30 @@ class Options:
                 size = Random(f"starved masters {seed}").choice([3, 3, 4, 5])
                 return options.with_starved_master(group[turn % len(group)], size)
         return attrs.evolve(options, limits=limits)._draw_passing(seed, soak)
+
+    @classmethod
+    def draw_copies(cls, seed: int) -> Options:
+        """Draw the options of a copy run. These runs have their own series of seeds."""
+        random = Random(f"copy mode {seed}")
+        nodes = random.choice([2, 3, 3, 3, 3, 3, 3, 4, 4, 5])
+        options = attrs.evolve(
+            cls._draw_common(seed, soak=False).with_default_quorum(nodes),
+            witness=nodes > 2 and random.random() < 0.2,
+            faults=(random.choice(["announced", "punctual"]), random.choice(COPY_RUN_FAULTS)),
+            fault_every_s=random.choice([4.0, 15.0]),
+            state_bytes=random.choice([5_000, 10_000, STATE_BYTES]),  # whether regular snapshots fall within the run
+            queue_bytes=random.choice([3000, QueueConfig().max_bytes]),
+        )
+        return options.with_copies(CopyOptions.draw(random))
+
+    def with_copies(self, copies: CopyOptions) -> Options:
+        """Return a copy of these options with the databases of a copy run, a good network and little other load.
+
+        There is no final restart, because its check requires that all nodes have the same state.
+        """
+        calm = attrs.evolve(self.with_confirmed_absences(), faults=self.faults, fault_every_s=self.fault_every_s)
+        quiet = attrs.evolve(calm, rate=1.0, reads=0.0, vote_s=0.0, kv_clients=False, compactions=False, aimed=False)
+        return attrs.evolve(quiet, copies=copies, seconds=20.0, disk_s=(0.0002, 0.002), batches={}, final_restart=False)
 
     @classmethod
     def _draw_common(cls, seed: int, soak: bool) -> Options:

@@ -22,6 +22,7 @@ from txvbcast.sim.checks.restarts import Recovery
 from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.copies.run import CopyRun
 from txvbcast.sim.faults.bad_reads import BadReads
 from txvbcast.sim.faults.chosen_masters import REINSTATEMENT, ChosenMasters
 from txvbcast.sim.faults.full_disks import FullDisks
@@ -169,6 +170,8 @@ class Swarm:
         reads = (ReadsProgress(),) if loses_nothing else ()
         self.bookings = BookingRun(seed, options.bookings, CLIENT_CONDITIONS) if options.bookings else None
         bookings = self.bookings.watchers if self.bookings else ()
+        self.copies = CopyRun(seed, options.copies) if options.copies else None
+        watchers = (*watchers, *self.copies.watchers) if self.copies else watchers
         self._log_sizes = LogSizes()
         self._leaks = Leaks(self._kv_clients.services)
         clients = (self._log_sizes, self._clients, *remote, *compactions, *kv_clients, self._leaks, *bookings, *reads)
@@ -232,6 +235,8 @@ class Swarm:
     def _run_passing_faults(self) -> None:
         world, options, aimed = self.world, self.options, None
         world.clock.post(1.5, self._inject)
+        if self.copies:
+            self.copies.begin(self._injector)
         if options.aimed and not (options.must_commit or options.lossy):
             every_s = max(options.fault_every_s, AIMED_EVERY_S_MIN)
             aimed = AimedFaults(self._injector, Random(f"moments {self.seed}"), every_s, self._kv_clients)
@@ -274,6 +279,8 @@ class Swarm:
         self._operators.stop()
         for watcher in self._further_faults:
             watcher.stop_faults()
+        if self.copies:
+            self.copies.stop_faults()
         self._injector.stop_faults()
         self._windows.stop_faults()
         self._timers.stop_faults()
@@ -287,6 +294,8 @@ class Swarm:
         if self.bookings:
             self.bookings.buy_unopposed()
             self._check_idle()
+        if self.copies:
+            self.copies.check_last_report()
         self._check_leaks()
         if self.options.final_restart:
             self._check_restart()
@@ -345,17 +354,19 @@ class Swarm:
         yield from self._operators.unfinished()
         yield from self._databases.unfinished() if self._databases else ()
         yield from self.bookings.unfinished() if self.bookings else ()
+        yield from self.copies.unfinished() if self.copies else ()
         yield from (f"invariant 46: {log}" for log in self._log_sizes.oversized())
 
     def _check_leaks(self) -> None:
         """Require that the nodes release each thing that they hold. Some clients still renew their leases."""
-        world = self.world
+        world, omitting = self.world, self.world.omitted_managers
         self._kv_clients.close()
+        known = [each for each in world.alive if not (each.has_custom_managers or each.node_id in omitting)]
         for node in world.alive:
             node.driver.replica.server.served_s = IDLE_TIMERS["core.queue.catchup.SERVED_S"]
-            world.count_check("leaks", node.has_custom_managers)
+            world.count_check("leaks", node not in known)
         until_s, writes = world.clock.seconds() + RELEASE_S, 0
-        held = self._leaks.find(node for node in world.alive if not node.has_custom_managers)
+        held = self._leaks.find(known)
         with shrunk(IDLE_TIMERS):
             while held:
                 if world.clock.seconds() >= until_s:

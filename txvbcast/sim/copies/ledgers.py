@@ -1,0 +1,132 @@
+"""The resource managers of a copy run, which report their commits and restores."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable
+from itertools import islice
+from typing import Protocol
+
+import msgspec
+
+from txvbcast.interfaces import Tx
+from txvbcast.sim.machines.databases import LedgerView, Row, StreamingLedger
+from txvbcast.sim.node import SimNode
+
+
+class Dump(msgspec.Struct, frozen=True):
+    """The rows of a database.
+
+    :ivar is_requested: whether it was taken for a backup or a new disk, by a node that was reported as differing.
+    :ivar are_all_reported: whether the same report blamed all of three or more databases.
+    """
+
+    rows: list[Row]
+    is_requested: bool = False
+    are_all_reported: bool = False
+
+
+def stray_row(node_id: int) -> Row:
+    """Return the row by which a node's database differs. No transaction has added it."""
+    return 0, node_id, b"stray"
+
+
+def strays_in(rows: Iterable[Row]) -> frozenset[Row]:
+    """Return those of the rows that :func:`stray_row` has made."""
+    return frozenset(row for row in rows if row == stray_row(row[1]))
+
+
+class LedgerObserver(Protocol):
+    """The checks, as a ledger sees them."""
+
+    def on_commit(self, row: Row) -> None:
+        """Record the row of a committed transaction."""
+
+    def dump_of(self, node: SimNode, rows: list[Row]) -> Dump:
+        """Label the rows that a node dumps now."""
+
+    def on_load(self, node: SimNode, before: list[Row], dump: Dump) -> None:
+        """Check a dump that replaces the rows ``before`` in a node's database."""
+
+
+class CopiedLedger(StreamingLedger):
+    """A streaming ledger whose dumps say why they were taken.
+
+    :param observer: None for a ledger that only restores a backup.
+    """
+
+    def __init__(self, observer: LedgerObserver | None = None) -> None:
+        super().__init__()
+        self._observer = observer
+
+    async def commit(self, tx: Tx) -> bytes:
+        if self._observer:
+            self._observer.on_commit((tx.seq, tx.index, tx.payload))
+        return await super().commit(tx)
+
+    async def snapshot(self) -> bytes:
+        await self._work("snapshot")
+        rows = self.database.rows
+        return msgspec.msgpack.encode(self._observer.dump_of(self._node, rows) if self._observer else Dump(rows))
+
+    async def open_checksum(self, is_periodic: bool = False) -> LedgerView:
+        await self._work("snapshot")
+        self.views.append(LedgerView(self, msgspec.msgpack.encode(self.database.rows), 0, is_dump=False))
+        return self.views[-1]
+
+    async def restore(self, state: bytes, seq: int) -> None:
+        await self._work("restore")
+        dump = msgspec.msgpack.decode(state, type=Dump)
+        if self._observer:
+            self._observer.on_load(self._node, self.database.rows, dump)
+        self.database.rows = dump.rows
+
+
+class GroupedLedger(CopiedLedger):
+    """A ledger with group commit, whose database is often ahead of its node.
+
+    It checks that the node then asks for exactly those commits, before any dump, checksum or restore.
+    """
+
+    def __init__(self, observer: LedgerObserver) -> None:
+        super().__init__(observer)
+        self.txvbcast_groups = self
+        self.following: Iterable[Tx] = ()
+        self.is_staying: Callable[[], bool] = lambda: True
+        self.is_delegating = False
+        self._early: deque[Tx] = deque()
+
+    def keys_of(self, payload: bytes) -> frozenset[Hashable]:
+        """Return a key that no other transaction has."""
+        return frozenset([payload])
+
+    def is_own_fault(self, flight: str, index: int) -> bool:
+        """Return False, because the ledger refuses nothing."""
+        return False
+
+    def drop_votes(self) -> None:
+        """Do nothing, because a vote holds no lock."""
+
+    async def commit(self, tx: Tx) -> bytes:
+        """Add the rows of a group at once, unless the transaction was part of the previous group."""
+        if self._early:
+            if (expected := self._early.popleft()) != tx:
+                self._node.recorder.wrong(f"commit {tx}, although its group went on with {expected}")
+            return b""
+        group = list(islice(self.following, self._random.choice([2, 100])))
+        result = await super().commit(tx)
+        for each in group:
+            row = each.seq, each.index, each.payload
+            if row[:2] > self.database.rows[-1][:2]:  # otherwise an earlier process has added it
+                self.database.rows.append(row)
+            if self._observer:
+                self._observer.on_commit(row)
+        if group:
+            self._node.world.count_check("group of commits", is_skipped=False)
+        self._early += group
+        return result
+
+    async def _work(self, method: str) -> None:
+        if self._early and method in ("snapshot", "restore"):
+            self._node.recorder.wrong(f"{method} within a group of commits")
+        await super()._work(method)

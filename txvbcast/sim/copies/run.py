@@ -1,0 +1,111 @@
+"""Assemble the databases, clients, faults and checks of a copy run."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import count
+from random import Random
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from txvbcast.errors import SubmissionError
+from txvbcast.sim.base.violations import Violation
+from txvbcast.sim.copies.backups import Backups
+from txvbcast.sim.copies.faults import CopyFaults
+from txvbcast.sim.copies.hosts import DatabaseHosts
+from txvbcast.sim.copies.ledgers import strays_in
+from txvbcast.sim.copies.options import CopyOptions
+from txvbcast.sim.faults.injection import FaultInjector
+from txvbcast.sim.machines.databases import Ledger
+from txvbcast.sim.node import SimNode
+from txvbcast.wire.messages import Mode
+from txvbcast.wire.status import CorruptionCheckStatus
+
+#: The mean time between two writes of the ledger's client, and between two backups.
+WRITE_EVERY_S: Final = 0.25
+BACKUP_EVERY_S: Final = 3.0
+#: The time for which a corruption check waits for the checksums.
+CHECK_S: Final = 2.0
+
+
+class CopyRun:
+    """The workload of one copy run: a client that adds rows, and an operator who checks and backs up.
+
+    :ivar watchers: the parts that must be added to the cluster before its nodes start.
+    """
+
+    def __init__(self, seed: int, options: CopyOptions) -> None:
+        self.hosts = hosts = DatabaseHosts(options, Random(f"copied databases {seed}"))
+        self.watchers = (hosts, hosts.reports, hosts.transfers)
+        self._seed = seed
+        self._options = options
+        self._random = Random(f"copy clients {seed}")
+        self._backups = Backups(hosts)
+        self._numbers = count()
+        self._is_stopped = False
+
+    def begin(self, injector: FaultInjector) -> None:
+        """Schedule the workload and the faults."""
+        CopyFaults(self._options, Random(f"copy faults {self._seed}"), injector, self.hosts).begin()
+        injector.later(1.0, self._repeat, self._write, WRITE_EVERY_S)
+        injector.later(1.0, self._repeat, self._backups.begin, BACKUP_EVERY_S)
+        injector.later(1.5, self._repeat, self._check_corruption, self._options.check_every_s)
+
+    def stop_faults(self) -> None:
+        """End the workload and the faults of the databases. Stray rows and omissions remain."""
+        self._is_stopped = True
+        self.hosts.stop_faults()
+
+    def unfinished(self) -> Iterator[str]:
+        """Describe everything that must still happen after the faults have ended."""
+        yield from self._backups.unfinished()
+        yield from self.hosts.unfinished()
+
+    def check_last_report(self) -> None:
+        """Require that a check of the recovered cluster blames the databases that differ from the majority's, or all.
+
+        A copy of unreported stray rows is excused, so this keeps a blind comparison from excusing every run.
+        """
+        world, reports = self.hosts.world, list[CorruptionCheckStatus]()
+        strays = {node_id: strays_in(ledger.database.rows) for node_id, ledger in self.hosts.ledgers.items()}
+        if len(counts := Counter(strays.values())) < 2:
+            return
+        master = world.nodes[world.master()]
+        master.driver.check_corruption(CHECK_S).addCallback(reports.append)
+        world.run(2 * CHECK_S)
+        found = master.driver.view.database_results.differences([Ledger.name]).get(Ledger.name)
+        blamed = set(found.differing if found else ()).intersection(strays)
+        outvoted = {node_id for node_id, each in strays.items() if 2 * counts[each] <= len(world.serving)}
+        if len(strays) < len(world.serving):  # an earlier verdict may stand
+            blamed |= {node_id for node_id in outvoted if not strays[node_id]}
+        world.count_check("last report", is_skipped=False)
+        if blamed != outvoted:
+            raise Violation(f"invariant 59: the last check blames {sorted(blamed)}, not {sorted(outvoted)}: {reports}")
+
+    def _repeat(self, action: Callable[[SimNode], None], every_s: float) -> None:
+        if self._is_stopped:
+            return
+        world = self.hosts.world
+        world.clock.post(self._random.expovariate(1 / every_s), self._repeat, action, every_s)
+        if able := [node for node in world.serving.values() if node.able and node.is_listening]:
+            action(self._random.choice(able))
+
+    def _write(self, node: SimNode) -> None:
+        self.hosts.check_members()
+        for _ in range(self._random.choice([1, 1, 3])) if node.node_id in self.hosts.ledgers else ():
+            mode = self._random.choice([Mode.BROADCAST, Mode.BROADCAST, Mode.TWO_PHASE])
+            self._allow_failure(node.driver.submit(Ledger.name, b"row %d" % next(self._numbers), mode))
+
+    def _check_corruption(self, node: SimNode) -> None:
+        self.hosts.world.note(f"check at node {node.node_id}")
+        self._allow_failure(node.driver.check_corruption(CHECK_S))
+
+    def _allow_failure(self, result: Deferred[Any]) -> None:
+        def on_failure(failure: Failure) -> None:
+            if not failure.check(SubmissionError):
+                self.hosts.world.clock.post(0.0, failure.raiseException)
+
+        result.addErrback(on_failure)
