@@ -14,13 +14,16 @@ from pathlib import Path
 
 import attrs
 
-from tests.sim.mutants import MUTANTS, PROFILES, SUBTLE
+from tests.sim import mutants
+from tests.sim.copy_mutants import COPY_PROFILES
+from tests.sim.mutants import MUTANTS, SUBTLE
 from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
 
 COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
+PROFILES = {**mutants.PROFILES, **COPY_PROFILES}
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -57,6 +60,8 @@ MAIN = (
     "database_is_not_restored",
     "normal_before_database_has_applied",
     "reachable_voter_confirms",
+    # copies of databases
+    *(name for name, each in MUTANTS.items() if each.profile in COPY_PROFILES),
     # the choice of the master, and the key-value store
     *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SUBTLE),
     *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),
@@ -141,7 +146,7 @@ def main() -> int:
     arguments = parser.parse_args()
     known = [name for name, mutant in MUTANTS.items() if mutant.profile]
     if unknown := set(arguments.names).difference(known):
-        parser.error(f"tests/sim/mutants.py has no mutant {min(unknown)} with a fault profile")
+        parser.error(f"there is no mutant {min(unknown)} with a fault profile")
     try:
         seeds = load()
     except ValueError as error:
