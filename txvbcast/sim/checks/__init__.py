@@ -16,7 +16,7 @@ Some invariants are checked only in certain runs:
 * 24, as far as it concerns progress, in runs whose one fault is ``queued`` or ``evacuated``;
 * 25, 29, 30, 32 and 37 to 40 in ``lasting`` runs;
 * 26 to 28 in ``platforms`` runs;
-* 41 to 44 in runs with ``kv_clients``, 59 with ``databases``, and 61 with ``operators``;
+* 41 to 44 in runs with ``kv_clients``, 59 with ``databases`` or ``copies``, and 61 with ``operators``;
 * 45 in random runs whose disks lose nothing;
 * 46 and 60 at the end of a random run.
 
@@ -43,7 +43,9 @@ conditions for a skip are:
 * ``later promise`` (55): The disk of the member that reports the promise was replaced or reverted.
 * ``linearization search`` (16): The search reaches its limit of steps. The check against the log's order still applies.
 * ``log size`` (46): The node has further resource managers, as in a run with ``scarcity``.
-* ``leaks`` (46): A watcher has added a resource manager of its own.
+* ``leaks`` (46): A watcher has added a resource manager of its own, or the node omits one.
+* ``overtaken read`` (45): A confirmation waits for the master's bandwidth.
+* ``copied rows``, ``restored backup`` (59): A limit in ``txvbcast/sim/copies/limits.py`` excuses the copy.
 * ``lone master`` (40): The master adds half a heartbeat timeout or more to a round trip.
 * ``single steps``: The run's disks may lose entries.
 * ``end of the run``: The run has the fault ``rolled_back``, or has ended at an excused violation.
