@@ -5,14 +5,17 @@ from __future__ import annotations
 import attrs
 
 from tests.node.database import Database
-from tests.node.dump_cases import TwoManagersCase
+from tests.node.dump_cases import RulesCase, TwoManagersCase
+from tests.node.test_database_cluster import WorldWithStores
+from tests.node.test_database_snapshots import NodeOrWitness
 from tests.node.test_snapshotter import Sum
 from txvbcast.cli.diagnostics.cluster_checks import of_cluster
 from txvbcast.cli.diagnostics.dump_checks import of_initial_rows
 from txvbcast.core.base.membership_table import NEW_DISK
 from txvbcast.node.databases.new_disks import JOIN_STALL_S
 from txvbcast.store.memory import Disk
-from txvbcast.wire.messages import ChangeMember, MemberChange
+from txvbcast.testing.simulation import Simulation
+from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 
 #: The copy has the majority's rows, and nobody is warned. Any other cell has the words of the warning.
 QUIET = ""
@@ -249,6 +252,42 @@ class OmittedManagerTests(CopyCase):
         self.restart_master()
         self.join()
         self.assertEqual((self.served(4), self.databases[4].rows), ("", [b"initial"]))
+
+
+class WitnessTests(RulesCase):
+    """Node 3 has been a witness from the start, so it has only the log until its first snapshot falls due."""
+
+    rows = (b"initial",)
+
+    def setUp(self):
+        def start_with_witness(world):
+            world.witnesses = {3}
+            del self.databases[3]
+            Simulation.start(world)
+
+        self.patch(WorldWithStores, "node_class", NodeOrWitness)
+        self.patch(WorldWithStores, "start", start_with_witness)
+        super().setUp()
+
+    def make_database(self, node):
+        return attrs.evolve(super().make_database(node), rows=list(self.rows))
+
+    def test_backup_of_only_the_log_warns_of_the_initial_rows(self):
+        self.write(1)
+        self.assertIn("lacks the initial rows of resource manager table", self.back_up(3))
+
+    def test_backup_of_a_copied_snapshot_does_not_warn(self):
+        self.write(1)
+        self.join(role=Role.WITNESS)
+        self.until(lambda: self.world.disks[4].state)
+        self.world.run(1.0)
+        self.assertEqual(self.back_up(4), "")
+
+    def test_backup_of_only_the_log_does_not_warn_if_the_database_began_empty(self):
+        self.rows = ()
+        self.setUp()
+        self.write(1)
+        self.assertEqual(self.back_up(3), "")
 
 
 class ReplacedManagerTests(CopyCase):
