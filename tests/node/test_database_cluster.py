@@ -53,11 +53,12 @@ class WorldWithStores(Simulation):
 class DatabaseCase(unittest.SynchronousTestCase):
     config = ProtocolConfig(1, ())
     table = Table
+    nodes = 3
 
     def setUp(self, seed: int = 0) -> None:
-        self.databases = {k: self.make_database(k) for k in (1, 2, 3)}
+        self.databases = {k: self.make_database(k) for k in range(1, self.nodes + 1)}
         self.random, self.numbers, self.delay_s = Random(seed), count(), 0.004
-        self.world: Any = WorldWithStores(lambda k: self.table(self.databases[k]), seed, 3, self.config)
+        self.world: Any = WorldWithStores(lambda k: self.table(self.databases[k]), seed, self.nodes, self.config)
         self.world.start()
         self.settle()
 

@@ -32,6 +32,16 @@ class ReturnCase(DatabaseCase):
         self.world.thaw(node)
         self.driver(node).absences.end(change_id)
 
+    def assert_confirmed_beside(self, returning, leaving):
+        self.return_from_pause(returning)
+        self.world.run(WHILE_S / 2)
+        self.assertIs(self.standing(returning), Standing.CATCHING_UP)
+        absence = self.outcome(self.driver(leaving).absences.begin("snapshot", 60.0, holdable=False))
+        self.assertEqual((absence.confirmed, bool(self.databases[returning].waiting)), (True, True))
+        self.world.freeze(leaving)
+        self.databases[returning].release()
+        self.write(returning)
+
     def assert_waits_for_database(self, master=1):
         self.until(lambda: self.standing(3, master) is Standing.CATCHING_UP and self.databases[3].waiting, 2.0)
         self.world.run(WHILE_S / 2)
@@ -66,12 +76,17 @@ class ReturnTests(ReturnCase):
         self.outcome(self.driver(1).move_master(2))
         self.assert_waits_for_database(master=2)
 
-    def test_member_that_the_quorum_needs_does_not_wait(self):
+    def test_member_that_the_quorum_needs_after_a_crash_does_not_wait(self):
         self.return_from_pause()
         self.until(lambda: self.standing() is Standing.CATCHING_UP)
-        self.driver(2).absences.begin("snapshot", 60.0, holdable=False)
-        self.until(lambda: self.standing() is Standing.NORMAL, 0.05)
+        self.world.crash(2)
+        self.until(lambda: self.standing() is Standing.NORMAL, WHILE_S)
         self.assertTrue(self.databases[3].waiting)
+
+    def test_announcement_that_needs_the_waiting_member_is_confirmed(self):
+        for node in (1, 2):
+            self.setUp()
+            self.assert_confirmed_beside(3, node)
 
     def test_member_that_keeps_pace_under_steady_writes_becomes_normal(self):
         self.return_from_pause()
@@ -82,6 +97,13 @@ class ReturnTests(ReturnCase):
             self.world.run(0.02)
             self.assertLess(self.driver(3).applied, self.driver(1).view.committed)
         self.assertTrue(self.driver(3).view.is_normal)
+
+
+class PairTests(ReturnCase):
+    nodes = 2
+
+    def test_master_hands_over_to_the_waiting_member(self):
+        self.assert_confirmed_beside(2, 1)
 
 
 class WithoutDatabaseTests(ReturnCase, TwoManagersCase):

@@ -308,6 +308,8 @@ class AbsenceProtocol:
     def _is_handing_over(self, term: MasterTerm) -> bool:
         """Advance an absent master's handover, and return whether the node must keep waiting for it."""
         successor = self.election.successor()
+        if not successor and self.context.now_s < self._leave_by_s and self._is_successor_returning():
+            return True
         if successor and self.election.plan is None:
             self._depart(term, successor)
         give_up_s = self._leave_by_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
@@ -315,6 +317,13 @@ class AbsenceProtocol:
             self.context.reach(CoverageProbe.LEAVES_AS_MASTER if successor else CoverageProbe.LEAVES_WITHOUT_SUCCESSOR)
             return False
         return True
+
+    def _is_successor_returning(self) -> bool:
+        """End the wait of members for their databases, and return whether a successor is only a commit away."""
+        if self.monitor.returning_databases:
+            self.ordering.reconcile()
+        table, known = self.journal.table, {self.context.me, *self.journal.dispatched_table.normal}
+        return table.can_lead(set(table.voters_of(Standing.NORMAL)) - known)
 
     def _depart(self, term: MasterTerm, successor: int) -> None:
         """Record this master's absence in the log, and then plan the handover."""

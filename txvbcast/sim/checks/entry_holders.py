@@ -82,14 +82,18 @@ class EntryHolders(Check):
             if standing.standing is not Standing.NORMAL or member in (node.node_id, *self._without_database):
                 continue
             returned = _return_seq(view.changes, member)
-            if self._applied[member] < returned and self._can_do_without(view.members):
+            if self._applied[member] < returned and self._can_do_without(node, view.members):
                 raise Violation(
                     f"invariant 37: node {member} was marked normal when its database had applied only seq "
                     f"{self._applied[member]}, although it has missed the entries before seq {returned}"
                 )
 
-    def _can_do_without(self, members: MembersView) -> bool:
-        normal = set(filter(members.normal, members.voters))
+    def _can_do_without(self, master: SimNode, members: MembersView) -> bool:
+        """Return whether the normal voters of which the master has no announcement are a quorum with a data node."""
+        replica = master.driver.replica
+        announced = {k for k in replica.context.others if replica.peers[k].core.deadline_s is not None}
+        announced |= {master.node_id} if replica.own.is_away else set()
+        normal = set(filter(members.normal, members.voters)) - announced
         return _is_majority(members, normal) and bool(normal - self.world.witnesses)
 
 
