@@ -62,7 +62,7 @@ RARE = {
     CoverageProbe.HANDOVER_CANCELLED_TOO_LATE: "haste",
 }
 #: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams``, ``test_standing``,
-#: ``test_snapshot_sources`` or ``test_flight_machines`` reaches them.
+#: ``test_snapshot_sources``, ``test_flight_machines`` or ``test_group_commit`` reaches them.
 SCRIPTED = (
     CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED,
     CoverageProbe.APPLIED_WHILE_PREPARING,  # from feature level 15 on, a flight waits for every member that votes
@@ -71,6 +71,15 @@ SCRIPTED = (
     CoverageProbe.CLAIMED_AGAIN_FROM_ANOTHER_START,
     CoverageProbe.GRANTER_MOVED_ON,
     CoverageProbe.SNAPSHOT_NOT_NEEDED,
+    CoverageProbe.RIVAL_WITHDRAWN,
+    CoverageProbe.RIVAL_EXPIRED_AFTER_DECISION,
+    CoverageProbe.RIVAL_YIELDS,
+    CoverageProbe.KEY_PRIORITIES_FULL,
+    CoverageProbe.RIVAL_RETURNED,
+    CoverageProbe.RIVAL_MEETS_MASTERS_FAULT,
+    CoverageProbe.ATTEMPT_RETURNED_DURING_VOTE,
+    CoverageProbe.RIVAL_FORWARD_TIMED_OUT,
+    CoverageProbe.RIVAL_QUEUE_DISSOLVED,
 )
 #: Number of runs after which a search saves its progress and checks which probes are still missing.
 BATCH = 12 * (os.cpu_count() or 1)

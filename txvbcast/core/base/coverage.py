@@ -45,6 +45,17 @@ class CoverageProbe(Enum):
     FORWARDED_TO_ABSENT = "Transactions are forwarded to a member that is itself away."
     FORWARDED_AND_LINK_LOST = "The link to a member is lost before it has answered forwarded transactions."
 
+    # Rival queues.
+    RIVAL_WITHDRAWN = "A transaction is withdrawn from a vote, which continues for the rest of its flight."
+    RIVAL_EXPIRED_AFTER_DECISION = "A transaction of a decided flight times out before the rest of that flight."
+    RIVAL_YIELDS = "A queued transaction waits for the retry of an older rival."
+    KEY_PRIORITIES_FULL = "A temporarily refused transaction gets no priority, because too many others have one."
+    RIVAL_RETURNED = "The master returns a transaction to the node that has forwarded it."
+    RIVAL_MEETS_MASTERS_FAULT = "The master's own fault would fail a forwarded transaction."
+    ATTEMPT_RETURNED_DURING_VOTE = "An attempt may return to its node while the master votes on another one."
+    RIVAL_FORWARD_TIMED_OUT = "A transaction times out while its node waits for the master's rival queue."
+    RIVAL_QUEUE_DISSOLVED = "An absent node moves the transactions of a rival queue to its ordinary queues."
+
     # The participants of a flight.
     PROPOSAL_OF_FENCED_FLIGHT = "A proposal arrives after the log has fenced its flight."
     VOTE_WAITS_FOR_LOG = "A vote waits until this node has applied as much as the coordinator had."

@@ -9,6 +9,7 @@ import attrs
 from msgspec.structs import replace
 
 from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import ReplyUnlessApplied, SubmissionSlice
 from txvbcast.core.transactions.forwarding import TIMED_OUT, Forwarding, PendingFlight, with_since
 from txvbcast.core.transactions.rival_queues import RivalQueues, place_of
@@ -74,6 +75,7 @@ class QueueForwarding:
         now_s = self.context.now_s
         for flight_id, (master, batch) in tuple(self.forwarding.in_progress.items()):
             if batch.rm and (late := tuple(at for at, each in batch.unanswered if now_s >= place_of(each).deadline_s)):
+                self.context.reach(CoverageProbe.RIVAL_FORWARD_TIMED_OUT)
                 self.rivals.avoid(batch.rm, master)
                 self._reply_from_own_log(batch, self._take(flight_id, late), TIMED_OUT, (master,))
 
