@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txvbcast.core.base.effects import SubmissionSlice
+from txvbcast.core.base.effects import Effect, ReplyAborted, ReplyUnknown, SubmissionSlice
 
 Unanswered = list[tuple[int, SubmissionSlice]]
 
@@ -43,6 +43,20 @@ def take(unanswered: Unanswered, begin: int, end: int) -> Unanswered:
         stop += 1
     unanswered[start:stop] = left
     return taken
+
+
+def failures(tx_slices: Sequence[SubmissionSlice], reason: str, no_quorum: bool = False) -> list[Effect]:
+    """Return the replies for transactions that this node gives up without asking for their other attempts.
+
+    NoQuorum describes only this attempt, but Aborted would also deny earlier ones.
+    """
+    replies: list[Effect] = []
+    if aborted := tuple(each for each in tx_slices if no_quorum or not each.has_chosen_ids):
+        replies.append(ReplyAborted(aborted, reason, no_quorum=no_quorum))
+    if len(aborted) < len(tx_slices):
+        reason += "; another attempt with the same request ID may commit"
+        replies.append(ReplyUnknown(tuple(each for each in tx_slices if each.has_chosen_ids), reason))
+    return replies
 
 
 def _end(first: int, tx_slice: SubmissionSlice) -> int:

@@ -141,7 +141,7 @@ def _transition(state: str, name: str, to: str, outputs: Sequence[str]) -> Cell:
 
 _COORDINATOR_LATER = (
     "voted", "excused", "expired", "sent_again", "dispatched", "dispatched_here", "everywhere", "fenced", "passed_over",
-    "rolled_back",
+    "rolled_back", "withdrawn", "some_expired",
 )  # fmt: skip
 
 FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
@@ -190,6 +190,11 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
             ("voting", "applied"),
             ("passed_over",),
             "After installing a snapshot, the node sends this input only to flights in `decided`.",
+        ),
+        Never(
+            ("decided", "applied"),
+            ("withdrawn",),
+            "A transaction returns to its node only during the vote, because a decided one may commit.",
         ),
     ),
     "ParticipantMachine": (
