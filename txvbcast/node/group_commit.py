@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from txvbcast.core.base.effects import ReplyForwarded
 from txvbcast.core.base.inputs import GroupRefusal, GroupRefused, Queueing
-from txvbcast.core.transactions.rival_queues import place_of
+from txvbcast.core.transactions.rival_queues import traits_of
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.manager_kinds import GroupCommitter
 from txvbcast.node.managers.resource_managers import flight_name
@@ -79,7 +79,7 @@ class AwaitedRows:
         me = self._view.dispatched_table[self._view.node_id]
         if result.seq <= self._applied() or (me.standing is not Standing.NORMAL and me.since < result.seq):
             self._reply(result)
-        elif self._clock.seconds() >= place_of(result.tx_slice).deadline_s:
+        elif self._clock.seconds() >= traits_of(result.tx_slice).deadline_s:
             self._expire(result)
         else:
             self.waiting.append(result)

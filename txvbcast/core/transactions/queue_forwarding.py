@@ -12,7 +12,7 @@ from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import ReplyUnlessApplied, SubmissionSlice
 from txvbcast.core.transactions.forwarding import TIMED_OUT, Forwarding, PendingFlight, with_since
-from txvbcast.core.transactions.rival_queues import RivalQueues, place_of
+from txvbcast.core.transactions.rival_queues import RivalQueues, traits_of
 from txvbcast.core.transactions.slices import Unanswered
 from txvbcast.wire.labels import neighbours
 from txvbcast.wire.messages import INT64_MAX, FlightId, Forward, ForwardFailed, ForwardFailure
@@ -34,13 +34,16 @@ class QueueForwarding:
     cohort_since: int = 0
 
     def renew_session(self, cohort_since: int) -> None:
-        """Begin a new forward session after each change of the cohort, because absent members' sessions evict it."""
+        """Begin a new forward session when the voting members change.
+
+        An absent member's forwards may have evicted the current one from the deduplication table.
+        """
         if cohort_since != self.cohort_since:
             self.cohort_since = cohort_since
             self.forwarding.session.end()
 
     def send(self, master: int, flight_id: FlightId, batch: PendingFlight, since: int) -> None:
-        """Forward a flight. Its fence can never be reached, so a version without rival queues refuses it."""
+        """Forward a flight to the master's rival queue. Its ``fenced`` makes versions up to 0.9.0 refuse it."""
         batch.labels = tuple([with_since(label, since) for label in batch.labels])
         batch.forwarded_s = self.context.now_s
         self.forwarding.in_progress[flight_id] = master, batch
@@ -49,7 +52,7 @@ class QueueForwarding:
         self.context.send(master, forward)
 
     def _timeout_ms(self, batch: PendingFlight, tx_slice: SubmissionSlice) -> int:
-        left_s = place_of(tx_slice).deadline_s - batch.forwarded_s
+        left_s = traits_of(tx_slice).deadline_s - batch.forwarded_s
         return max(1, int(1000 * max(self.context.answer_within_s(left_s), TIME_SHARE * left_s)))
 
     def on_failed(self, message: ForwardFailed) -> list[PendingFlight]:
@@ -74,7 +77,7 @@ class QueueForwarding:
         """End the wait for each forwarded transaction at its own deadline."""
         now_s = self.context.now_s
         for flight_id, (master, batch) in tuple(self.forwarding.in_progress.items()):
-            if batch.rm and (late := tuple(at for at, each in batch.unanswered if now_s >= place_of(each).deadline_s)):
+            if batch.rm and (late := tuple(at for at, each in batch.unanswered if now_s >= traits_of(each).deadline_s)):
                 self.context.reach(CoverageProbe.RIVAL_FORWARD_TIMED_OUT)
                 self.rivals.avoid(batch.rm, master)
                 self._reply_from_own_log(batch, self._take(flight_id, late), TIMED_OUT, (master,))
@@ -83,7 +86,10 @@ class QueueForwarding:
         return [each for run in neighbours(offsets) for each in self.forwarding.take_answered(flight_id, run)]
 
     def _reply_from_own_log(self, batch: PendingFlight, taken: Unanswered, reason: str, who: tuple[int, ...]) -> None:
-        """Report an unknown outcome, unless this node has a result for which the master's database was too slow."""
+        """Report the result from this node's own log, or else an unknown outcome.
+
+        The master may have timed out only because its database is slow.
+        """
         for at, tx_slice in taken:
             label, payload = batch.labels[at], batch.items[at]
             reply = ReplyUnlessApplied(replace(tx_slice, in_doubt=True), label, payload, INT64_MAX, reason, who)

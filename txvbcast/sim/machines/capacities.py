@@ -98,7 +98,7 @@ LIMITS: Final = {
     # A new entry goes last, so that each seed keeps its other values.
     "core.transactions.rival_queues.CALM_FLIGHTS": (1, 2),
     "core.transactions.rival_queues.CANDIDATES_MAX": (4, 8),
-    "core.transactions.rival_queues.CLAIMS_MAX": (1, 2),
+    "core.transactions.rival_queues.PRIORITIES_MAX": (1, 2),
     "node.managers.resource_managers.PASSED_MAX": (1, 2),
 }
 #: A run shrinks one of these fractions of the capacities.
