@@ -98,8 +98,8 @@ class ResubmissionTests(SeatsCase):
         first = self.attempt(3, timeout=20)
         for payload in others:
             self.buy(3, payload, timeout=20)
-        self.until(lambda: coordinator.postponed, 0.00001)
-        for each in coordinator.postponed.values():
+        self.until(lambda: coordinator.queues.postponed, 0.00001)
+        for each in coordinator.queues.postponed.values():
             each.until_s += 0.1
         self.cluster.advance(0.05)
         locker.locked, locker.vetoes = set(), True

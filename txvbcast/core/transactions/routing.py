@@ -1,0 +1,267 @@
+"""Decide when each queued transaction is sent, and who proposes it.
+
+A normal node proposes its own transactions, and an absent one forwards them to another member. Those of a rival queue
+go to the master's while they meet others. The master **returns** those that their node should propose after all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Protocol
+
+import attrs
+from msgspec import UNSET
+
+from txvbcast.config import FLIGHTS_MAX
+from txvbcast.core.base.context import ReplicaContext
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.effects import ReplyOverloaded, RivalTraits, SubmissionSlice
+from txvbcast.core.base.inputs import GroupRefused
+from txvbcast.core.base.journal import Journal
+from txvbcast.core.base.states import CoordinatorPhase
+from txvbcast.core.transactions import admission
+from txvbcast.core.transactions.flight_machines import CoordinatedFlight
+from txvbcast.core.transactions.forwarding import Forwarding, PendingFlight
+from txvbcast.core.transactions.queue_forwarding import QueueForwarding
+from txvbcast.core.transactions.rival_queues import RivalQueues, traits_of
+from txvbcast.core.transactions.submission_queues import QueueKey, SubmissionQueues
+from txvbcast.wire.levels import FORWARD_SESSIONS_LEVEL, SAFE_EVICTION_LEVEL
+from txvbcast.wire.messages import (
+    Flight,
+    FlightId,
+    Forward,
+    ForwardCommitted,
+    ForwardFailed,
+    ForwardRefused,
+    Label,
+    Mode,
+    Standing,
+)
+
+_RETURNED = "the master has left the transaction to the node that forwarded it"
+
+
+class RoutingHost(Protocol):
+    """The parts of the coordinator that :class:`Routing` uses."""
+
+    master: int
+    absent_s: dict[int, float | None]
+    in_progress: dict[int, CoordinatedFlight]
+
+    @property
+    def pending(self) -> int:
+        """The number of transactions that have no result yet."""
+
+    def pending_tickets(self) -> frozenset[int]:
+        """Return the tickets of the submissions that have no result yet."""
+
+    def next_id(self) -> FlightId:
+        """Return an ID for a flight or a forward."""
+
+    def propose(self, batch: PendingFlight) -> None:
+        """Propose transactions as one flight."""
+
+    def note_returning(self, peer: int, labels: Sequence[Label]) -> None:
+        """Report no abort of these requests until ``peer`` has been asked again."""
+
+
+@attrs.define(eq=False)
+class Routing:
+    """Sends a coordinator's queued transactions, and queues those again that come back from another member.
+
+    :ivar has_peer_transactions: whether a rival queue or its flight may hold transactions that a peer can take back.
+    """
+
+    context: ReplicaContext
+    journal: Journal
+    host: RoutingHost
+    queues: SubmissionQueues
+    rivals: RivalQueues
+    forwarding: Forwarding
+    queue_forwarding: QueueForwarding
+    has_peer_transactions: bool = False
+
+    # --- sending ---------------------------------------------------------------------
+
+    def dispatch(self) -> None:
+        """Send the queued transactions of a node that coordinates, up to the limit on outstanding flights."""
+        if not self.journal.committed and self._awaits_first_commit():
+            return
+        while self.host.master and (key := self._next_queue()):
+            if key.rm:
+                self._send_rivals(key)
+            else:
+                self.host.propose(self.queues.take_flight(key))
+
+    def _awaits_first_commit(self) -> bool:
+        """Return whether a queued label depends on the feature level that the log's first commit will establish."""
+        is_undecided = self.journal.tail > 0 and not self.journal.known_level
+        return is_undecided and any(waiting.needs_level for waiting in self.queues)
+
+    def forward(self, master: int, committed: int) -> None:
+        """Forward the queued transactions to another member while this node is inactive or catching up.
+
+        The transactions stay queued if no member can accept them.
+
+        :param committed: the master's commit watermark.
+        """
+        to = self.forwarding.choose(self.host.absent_s, master, self.journal.latest_level)
+        if to and self.queues.has_rival_queues:
+            self.queues.dissolve_rival_queues()
+        if not to or not self._next_queue():
+            return
+        level, links = self.journal.known_level, self.context.links
+        if not level and links.get(master, links[to]).cluster_level is not UNSET:
+            return  # the master will report the level as soon as anything can commit
+        is_numbered = level >= FORWARD_SESSIONS_LEVEL
+        if is_numbered:
+            self.forwarding.session.prepare(max(committed, self.journal.committed), self.host.pending_tickets())
+        since = max(committed, self.journal.committed) if level >= SAFE_EVICTION_LEVEL else None
+        while key := self._next_queue():
+            self.forwarding.forward(to, self.host.next_id(), self.queues.take_flight(key, is_numbered), since)
+
+    def _next_queue(self) -> QueueKey | None:
+        """Return the key of the first queue from which a flight can be sent now, or None."""
+        queues = self.queues
+        full = self._full_modes() if queues.queued else ()
+        for key in queues.queued:
+            if key.mode not in full and key not in queues.postponed and not (key.rm and self._waits(key)):
+                return key
+        return None
+
+    def _full_modes(self) -> Collection[Mode]:
+        """Return the modes that are at ``limits.flights``. Broadcasts count apart, so that no vote holds them up."""
+        proposed, forwarded = self.host.in_progress, self.forwarding.in_progress
+        limit, total = self.context.config.limits.flights, len(proposed) + len(forwarded)
+        voted_limit = min(limit, FLIGHTS_MAX - 1)
+        if total < voted_limit:
+            return ()
+        voted = sum([each.core.flight.mode.voted for each in proposed.values()])
+        voted += sum([batch.mode.voted for _, batch in forwarded.values()])
+        is_full = {True: voted >= voted_limit, False: total - voted >= limit}
+        return [mode for mode in Mode if is_full[mode.voted] or total >= FLIGHTS_MAX]
+
+    def why_unsent(self, key: QueueKey) -> str:
+        """Explain why the transactions of a queue have not been sent."""
+        if not self.host.master:
+            return "there was no master, or this node was away"
+        if key in self.queues.postponed:
+            return "the rest of its flight was not committed in time"
+        if key.mode in self._full_modes():
+            return "too many flights are outstanding"
+        if key.rm and self.journal.dispatched_table[self.context.me].standing is Standing.NORMAL:
+            return "it timed out waiting for earlier transactions of its resource manager"
+        return "this node was away, and no other member could submit it"
+
+    # --- rival queues ----------------------------------------------------------------
+
+    def review_rival_queues(self, is_normal_master: bool, undecided: Callable[[], Iterator[Flight]]) -> None:
+        """Decide who proposes the transactions of the rival queues. Call this before they are sent."""
+        if is_normal_master:
+            return
+        if self.has_peer_transactions:
+            self.return_queued(lambda traits: True)
+            self.has_peer_transactions = bool(self.host.in_progress)
+        for key, queue in self.queues.queued.items():
+            if key.rm:
+                has_forwards = any(batch.rm == key.rm for _, batch in self.forwarding.in_progress.values())
+                self.rivals.note_contention(key.rm, has_forwards or queue[0].tx_slice.retries > 0, undecided())
+
+    def _is_forwarded(self, rm: str) -> bool:
+        master, level = self.host.master, self.journal.known_level
+        is_wanted = level >= SAFE_EVICTION_LEVEL and self.rivals.should_forward(rm, master)
+        return is_wanted and master not in self.host.absent_s and self.forwarding.choose((), master, level) == master
+
+    def _waits(self, key: QueueKey) -> bool:
+        """Return whether a rival queue can send nothing now."""
+        if self._is_forwarded(key.rm):
+            return False
+        has_flight = any(each.core.rm == key.rm and each.core.awaits_commit for each in self.host.in_progress.values())
+        return has_flight or not self.rivals.has_candidate(self.queues.queued[key])
+
+    def _send_rivals(self, key: QueueKey) -> None:
+        """Propose or forward one flight from a rival queue."""
+        is_forwarded, committed, session = self._is_forwarded(key.rm), self.journal.committed, self.forwarding.session
+        if is_forwarded:
+            self.queue_forwarding.renew_session(self.journal.dispatched_table.cohort_since)
+            session.prepare(committed, self.host.pending_tickets() if session.firsts else ())
+        batch = self.queues.take_rivals(key, is_forwarded)
+        self.rivals.on_sent(key.rm)
+        if is_forwarded:
+            self.queue_forwarding.send(self.host.master, self.host.next_id(), batch, committed)
+        else:
+            self.host.propose(batch)
+
+    # --- this node's forwards --------------------------------------------------------
+
+    def on_link_lost(self, peer: int) -> None:
+        """Requeue the transactions forwarded to ``peer`` that have no result and are safe to retry."""
+        self._resubmit(self.forwarding.lose(peer))
+
+    def recall_forwarded(self, master: int) -> None:
+        """Requeue the overdue transactions of members that may be paused; see :meth:`Forwarding.recall`."""
+        if self.forwarding.in_progress:
+            self._resubmit(self.forwarding.recall(self.host.absent_s, master))
+
+    def _resubmit(self, batches: Sequence[PendingFlight]) -> None:
+        for batch in reversed(batches):  # each goes to the front of its queue
+            self.queues.put_back(batch)
+            self.context.need_turn()
+
+    def on_forward_refused(self, peer: int, message: ForwardRefused) -> None:
+        """Requeue the transactions that ``peer`` declined to submit for this node."""
+        batch = self.forwarding.on_refused(peer, message.id)
+        if batch is not None:
+            if batch.rm:
+                self.rivals.avoid(batch.rm, peer)
+            self._resubmit((batch,))
+
+    def on_forward_failed(self, peer: int, message: ForwardFailed) -> None:
+        """Report the failure of forwarded transactions, or requeue them if the master has returned them."""
+        self._resubmit(self.queue_forwarding.on_failed(message))
+        self._resume_rivals()
+
+    def on_forward_committed(self, peer: int, message: ForwardCommitted) -> None:
+        """Report the results of forwarded transactions."""
+        self.forwarding.on_committed(message)
+        self._resume_rivals()
+
+    def _resume_rivals(self) -> None:
+        if self.queues.has_rival_queues and self.queues.queued:
+            self.context.need_turn()
+
+    # --- other nodes' forwards to this node's rival queues ---------------------------
+
+    def on_queue_forward(self, peer: int, forward: Forward) -> None:
+        """Record that a peer has passed transactions to a rival queue, whether or not this node accepts them."""
+        self.host.note_returning(peer, forward.labels)
+        self.rivals.end_priorities(peer, forward.items)
+        self.has_peer_transactions = True
+
+    def has_space_for(self, forward: Forward) -> bool:
+        """Return whether a rival queue can take a peer's transactions. Half of each limit is left to clients."""
+        limits = self.context.config.limits
+        fits = 2 * (self.queues.size_bytes + sum(map(len, forward.items))) <= limits.pending_bytes
+        count_max = min(limits.pending, admission.OVERLOAD_PENDING_MIN)
+        return fits and 2 * (self.host.pending + len(forward.items)) <= count_max
+
+    def return_own_faults(self, flight: CoordinatedFlight, event: GroupRefused) -> None:
+        """Withdraw and return the peers' transactions in a flight that this node's own fault would fail."""
+        core, faults = flight.core, {each.index for each in event.refusals if each.is_own_fault}
+        assert core.phase is CoordinatorPhase.VOTING
+        returned = {at: each for at, each in core.unanswered if at in faults and traits_of(each).peer}
+        for at, tx_slice in returned.items():
+            self.context.reach(CoverageProbe.RIVAL_MEETS_MASTERS_FAULT)
+            self._return(tx_slice, core.flight.labels[at : at + 1])
+        flight.machine.withdrawn(tuple(returned))
+
+    def return_queued(self, is_affected: Callable[[RivalTraits], bool]) -> None:
+        """Return some of the queued transactions that peers have forwarded."""
+        for key in tuple(self.queues.queued):
+            for waiting in self.queues.remove(key, lambda traits: bool(traits.peer) and is_affected(traits)):
+                self._return(waiting.tx_slice, waiting.labels)
+
+    def _return(self, tx_slice: SubmissionSlice, labels: Sequence[Label]) -> None:
+        self.context.reach(CoverageProbe.RIVAL_RETURNED)
+        self.host.note_returning(traits_of(tx_slice).peer, labels)
+        self.context.out.append(ReplyOverloaded((tx_slice,), _RETURNED))

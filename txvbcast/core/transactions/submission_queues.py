@@ -1,0 +1,242 @@
+"""The transactions that wait on a coordinator for a flight: their queues, their retries and their deadlines."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from operator import attrgetter
+from typing import NamedTuple
+
+import attrs
+from msgspec.structs import replace
+
+from txvbcast.core.base.context import RETRY, ReplicaContext
+from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.effects import ReplyUnknown, RivalTraits, SetTimer
+from txvbcast.core.base.journal import Journal
+from txvbcast.core.transactions import slices
+from txvbcast.core.transactions.flight_machines import CoordinatorCore
+from txvbcast.core.transactions.forward_session import ForwardSession
+from txvbcast.core.transactions.forwarding import PendingFlight
+from txvbcast.core.transactions.queued_submission import QueuedSubmission
+from txvbcast.core.transactions.retries import Postponement
+from txvbcast.core.transactions.rival_queues import RivalQueues, insert_by_age, rival_flight, traits_of
+from txvbcast.wire.labels import cut
+from txvbcast.wire.messages import Label, Mode
+
+#: Retries that are due within this time share one timer. Their delays are random, so each would otherwise cost a
+#: wakeup.
+RETRY_TIMER_MIN_S = 0.001
+
+_deadline_s = attrgetter("deadline_s")
+
+
+class QueueKey(NamedTuple):
+    """The properties that the transactions of one queue share.
+
+    :ivar timeout_s: their timeout, or 0 in a rival queue, where each has its own.
+    :ivar rm: the manager of a rival queue, or an empty string for an ordinary one.
+    """
+
+    mode: Mode
+    timeout_s: float = 0.0
+    rm: str = ""
+
+
+@attrs.define(eq=False)
+class SubmissionQueues:
+    """The transactions that this node has neither proposed nor forwarded, or must send again.
+
+    :ivar session: numbers the transactions that are taken for a forward.
+    :ivar queued: the queues that are not empty. They take turns in this order.
+    :ivar postponed: the queues of temporarily refused transactions that must still wait.
+    :ivar count: the number of queued transactions.
+    :ivar size_bytes: the space that they need in flights.
+    :ivar has_rival_queues: whether any transaction has waited in a rival queue.
+    """
+
+    context: ReplicaContext
+    journal: Journal
+    rivals: RivalQueues
+    session: ForwardSession
+    queued: dict[QueueKey, deque[QueuedSubmission]] = attrs.field(factory=dict)
+    postponed: dict[QueueKey, Postponement] = attrs.field(factory=dict)
+    count: int = 0
+    size_bytes: int = 0
+    has_rival_queues: bool = False
+
+    def __iter__(self) -> Iterator[QueuedSubmission]:
+        for queue in self.queued.values():
+            yield from queue
+
+    def oldest_s(self, mode: Mode) -> float:
+        """Return when the oldest queued transaction that can delay ``mode`` was submitted, or the current time."""
+        heads = (
+            traits_of(queue[0].tx_slice).submitted_s if key.rm else queue[0].deadline_s - key.timeout_s
+            for key, queue in self.queued.items()
+            if key.mode.voted == mode.voted
+        )
+        return min(heads, default=self.context.now_s)
+
+    def _count(self, waiting: QueuedSubmission, sign: int) -> None:
+        self.count += sign * waiting.tx_slice.count
+        self.size_bytes += sign * waiting.flight_bytes
+
+    # --- adding ----------------------------------------------------------------------
+
+    def add(self, key: QueueKey, waiting: QueuedSubmission) -> None:
+        """Append transactions to an ordinary queue."""
+        self.queued.setdefault(key, deque()).append(waiting)
+        self._count(waiting, 1)
+
+    def add_rivals(self, singles: Iterable[QueuedSubmission]) -> None:
+        """Add single transactions to their rival queues."""
+        self.has_rival_queues = True
+        for waiting in singles:
+            key = QueueKey(Mode.TWO_PHASE, rm=traits_of(waiting.tx_slice).rm)
+            insert_by_age(self.queued.setdefault(key, deque()), waiting)
+            if waiting.tx_slice.retries:
+                self.rivals.end_priorities(self.context.me, waiting.items)
+            self._count(waiting, 1)
+
+    def put_back(self, batch: PendingFlight) -> None:
+        """Queue the unanswered transactions of a flight again, ahead of younger ones."""
+        if not batch.unanswered:
+            return
+        ranges = [range(first, first + tx_slice.count) for first, tx_slice in batch.unanswered]
+        found = zip(batch.unanswered, cut(batch.labels, ranges), strict=True)
+        for (first, tx_slice), labels in reversed(tuple(found)):
+            items = batch.items[first : first + tx_slice.count]
+            waiting = QueuedSubmission.make(tx_slice, items, labels, (tx_slice.traits or batch).deadline_s)
+            if batch.rm:
+                self.add_rivals((waiting,))
+            else:
+                self.queued.setdefault(QueueKey(batch.mode, batch.timeout_s), deque()).appendleft(waiting)
+                self._count(waiting, 1)
+
+    def postpone(self, core: CoordinatorCore) -> None:
+        """Queue a flight's retries apart, by their remaining time, so that they shorten no other deadline."""
+        assert core.retry_s is not None
+        flight, left_s = core.flight, core.deadline_s - core.retry_s
+        self.put_back(PendingFlight(flight.mode, left_s, core.deadline_s, flight.items, flight.labels, core.retried))
+        for at, tx_slice in core.retried if core.rm else ():
+            self.rivals.on_postponed(flight.items[at], traits_of(tx_slice))
+        self.postponed[QueueKey(flight.mode, left_s)], core.retried = Postponement(core.retry_s, flight.id.number), []
+
+    def end_postponements(self, awaits_commit: Callable[[int], bool]) -> None:
+        """Let the temporarily refused transactions be sent that have waited enough, and set the timer for the rest.
+
+        :param awaits_commit: returns whether this node's flight with the given number may still commit.
+        """
+        now_s = self.context.now_s
+        for key, each in tuple(self.postponed.items()):
+            if key not in self.queued or (each.until_s <= now_s and not awaits_commit(each.after)):
+                del self.postponed[key]
+                if self.has_rival_queues:
+                    self.add_rivals(self.remove(key, lambda traits: True))
+                self.context.need_turn()
+        if later_s := [each.until_s for each in self.postponed.values() if each.until_s > now_s]:
+            self.context.out.append(SetTimer(RETRY, max(min(later_s) - now_s, RETRY_TIMER_MIN_S)))
+
+    # --- taking ----------------------------------------------------------------------
+
+    def take_flight(self, key: QueueKey, is_numbered: bool = False) -> PendingFlight:
+        """Remove and return the first transactions of an ordinary queue, as many as fit in a flight."""
+        assert not key.rm
+        queue = self.queued.pop(key)
+        taken = self._take(queue, is_numbered)
+        if queue:
+            self.context.reach(CoverageProbe.FLIGHT_IS_FULL)
+            self.queued[key] = queue  # requeue at the end, so that other modes are not starved
+        items: list[bytes] = []
+        labels: list[Label] = []
+        for waiting in taken:
+            items += waiting.items
+            labels += waiting.labels
+        unanswered, deadline_s = slices.placed([waiting.tx_slice for waiting in taken]), min(map(_deadline_s, taken))
+        return PendingFlight(key.mode, key.timeout_s, deadline_s, tuple(items), tuple(labels), unanswered)
+
+    def take_rivals(self, key: QueueKey, is_forwarded: bool) -> PendingFlight:
+        """Remove and return the next flight of a rival queue."""
+        queue = self.queued.pop(key)
+        chosen = self.rivals.choose(queue, is_forwarded)
+        batch = rival_flight(self._take(chosen, is_forwarded))
+        for waiting in chosen:  # the flight is full
+            insert_by_age(queue, waiting)
+        if queue:
+            self.queued[key] = queue
+        return batch
+
+    def _take(self, queue: deque[QueuedSubmission], is_numbered: bool) -> list[QueuedSubmission]:
+        batch: list[QueuedSubmission] = []
+        free_bytes, level = self.context.config.limits.flight_bytes, self.journal.known_level
+        while queue and free_bytes > 0:
+            waiting = queue.popleft()
+            self._count(waiting, -1)
+            waiting = waiting.for_level(level)
+            if is_numbered:
+                waiting = self._numbered(waiting)
+            if waiting.flight_bytes > free_bytes and waiting.tx_slice.count + len(batch) > 1:
+                head, rest = waiting.split(free_bytes, least=0 if batch else 1)
+                queue.appendleft(rest)
+                self._count(rest, 1)
+                return batch if head is None else [*batch, head]
+            batch.append(waiting)
+            free_bytes -= waiting.flight_bytes
+        return batch
+
+    def _numbered(self, waiting: QueuedSubmission) -> QueuedSubmission:
+        labels = tuple([self.session.numbered(waiting.tx_slice.ticket, label) for label in waiting.labels])
+        return QueuedSubmission.make(waiting.tx_slice, waiting.items, labels, waiting.deadline_s)
+
+    def remove(self, key: QueueKey, is_removed: Callable[[RivalTraits], bool]) -> list[QueuedSubmission]:
+        """Remove and return some of the transactions in a queue that belong to a manager with group commit."""
+        removed, left = list[QueuedSubmission](), deque[QueuedSubmission]()
+        for waiting in self.queued.get(key, ()):
+            if waiting.tx_slice.traits is not None and is_removed(waiting.tx_slice.traits):
+                removed.append(waiting)
+                self._count(waiting, -1)
+            else:
+                left.append(waiting)
+        self.queued[key] = left
+        if not left:
+            del self.queued[key]
+        return removed
+
+    def dissolve_rival_queues(self) -> None:
+        """Move an absent node's transactions to the ordinary queues, because it cannot take them back."""
+        for key in [key for key in self.queued if key.rm]:
+            self.context.reach(CoverageProbe.RIVAL_QUEUE_DISSOLVED)
+            for waiting in self.remove(key, lambda traits: True):
+                traits, plain = traits_of(waiting.tx_slice), replace(waiting.tx_slice, traits=None)
+                self.add(QueueKey(traits.mode, traits.timeout_s), replace(waiting, tx_slice=plain))
+
+    # --- failing ---------------------------------------------------------------------
+
+    def expire(self, why_unsent: Callable[[QueueKey], str], no_quorum: bool) -> None:
+        """Fail the transactions whose deadline has passed."""
+        now_s = self.context.now_s
+        for key, queue in tuple(self.queued.items()):
+            if late := [waiting for waiting in queue if waiting.deadline_s <= now_s]:
+                what = "not sent again after a temporary refusal" if late[0].tx_slice.retries else "never sent"
+                self._give_up(late, f"the transaction was {what}: {why_unsent(key)}", no_quorum)
+                self.queued[key] = deque(waiting for waiting in queue if waiting.deadline_s > now_s)
+            if not self.queued[key]:
+                del self.queued[key]
+
+    def refuse_all(self, reason: str) -> None:
+        """Fail all transactions with NoQuorum."""
+        for queue in self.queued.values():
+            self._give_up(queue, reason, no_quorum=True)
+        self.queued.clear()
+
+    def abandon(self, reason: str) -> None:
+        """Report an unknown outcome for all transactions."""
+        if unsent := tuple(waiting.tx_slice for waiting in self):
+            self.context.out.append(ReplyUnknown(unsent, reason))
+        self.queued, self.count, self.size_bytes = {}, 0, 0
+
+    def _give_up(self, late: Collection[QueuedSubmission], reason: str, no_quorum: bool) -> None:
+        for waiting in late:
+            self._count(waiting, -1)
+        self.context.out.extend(slices.failures([waiting.tx_slice for waiting in late], reason, no_quorum))
