@@ -62,7 +62,7 @@ RARE = {
     CoverageProbe.HANDOVER_CANCELLED_TOO_LATE: "haste",
 }
 #: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams``, ``test_standing``,
-#: ``test_snapshot_sources``, ``test_flight_machines`` or ``test_group_commit`` reaches them.
+#: ``test_snapshot_sources``, ``test_flight_machines``, ``test_group_commit`` or ``test_own_results`` reaches them.
 SCRIPTED = (
     CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED,
     CoverageProbe.APPLIED_WHILE_PREPARING,  # from feature level 15 on, a flight waits for every member that votes
@@ -80,6 +80,8 @@ SCRIPTED = (
     CoverageProbe.ATTEMPT_RETURNED_DURING_VOTE,
     CoverageProbe.RIVAL_FORWARD_TIMED_OUT,
     CoverageProbe.RIVAL_QUEUE_DISSOLVED,
+    CoverageProbe.RIVAL_FORWARD_RECALLED,
+    CoverageProbe.FORWARD_LACKS_OWN_RESULT,
 )
 #: Number of runs after which a search saves its progress and checks which probes are still missing.
 BATCH = 12 * (os.cpu_count() or 1)

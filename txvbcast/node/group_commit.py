@@ -1,18 +1,14 @@
-"""Connect the managers with group commit to the core's rival queues, and let their clients read their own writes."""
+"""Connect the managers with group commit to the core's rival queues."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
-from txvbcast.core.base.effects import ReplyForwarded
 from txvbcast.core.base.inputs import GroupRefusal, GroupRefused, Queueing
-from txvbcast.core.transactions.rival_queues import traits_of
-from txvbcast.core.view import ReplicaView
 from txvbcast.node.manager_kinds import GroupCommitter
 from txvbcast.node.managers.resource_managers import flight_name
-from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.messages import Flight, Forward, Label, Refusal, Standing
+from txvbcast.wire.messages import Flight, Forward, Label, Refusal
 
 Groups = Mapping[str, GroupCommitter]
 
@@ -51,53 +47,3 @@ def describe_refusals(groups: Groups, flight: Flight, refused: Sequence[Refusal]
             found.append(GroupRefusal(refusal.index, rm, payload, keys, is_own_fault))
     delegating = tuple(rm for rm, each in groups.items() if each.is_delegating)
     return GroupRefused(flight.id, tuple(found), delegating) if found else None
-
-
-class AwaitedRows:
-    """The results from the master's rival queue that wait until this node has applied their entries too.
-
-    :param applied: returns the seq of the last entry that this node has applied.
-    :param reply: reports a result as an absent node does, which waits only briefly for the rows.
-    :param expire: reports a timeout.
-    :ivar waiting: the results. Each stays at most until its transaction's deadline.
-    """
-
-    def __init__(
-        self,
-        view: ReplicaView,
-        clock: Clock,
-        applied: Callable[[], int],
-        reply: Callable[[ReplyForwarded], None],
-        expire: Callable[[ReplyForwarded], None],
-    ) -> None:
-        self.waiting: list[ReplyForwarded] = []
-        self._view, self._clock, self._applied, self._reply, self._expire = view, clock, applied, reply, expire
-        self._timer: Timer | None = None
-
-    def add(self, result: ReplyForwarded) -> None:
-        """Report a result now or later. It need not wait if this node was already absent at its entry."""
-        me = self._view.dispatched_table[self._view.node_id]
-        if result.seq <= self._applied() or (me.standing is not Standing.NORMAL and me.since < result.seq):
-            self._reply(result)
-        elif self._clock.seconds() >= traits_of(result.tx_slice).deadline_s:
-            self._expire(result)
-        else:
-            self.waiting.append(result)
-            if self._timer is None:
-                self._timer = self._clock.callLater(self._view.tick_s, self._on_timer)
-
-    def check(self) -> None:
-        """Report the results whose wait has ended."""
-        results, self.waiting = self.waiting, []
-        for result in results:
-            self.add(result)
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        self.check()
-
-    def halt(self) -> None:
-        """Discard the results."""
-        timer, self._timer, self.waiting = self._timer, None, []
-        if timer is not None and timer.active():
-            timer.cancel()

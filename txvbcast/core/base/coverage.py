@@ -54,6 +54,8 @@ class CoverageProbe(Enum):
     RIVAL_MEETS_MASTERS_FAULT = "The master's own fault would fail a forwarded transaction."
     ATTEMPT_RETURNED_DURING_VOTE = "An attempt may return to its node while the master votes on another one."
     RIVAL_FORWARD_TIMED_OUT = "A transaction times out while its node waits for the master's rival queue."
+    RIVAL_FORWARD_RECALLED = "A node submits a transaction again, because the master that has it may not respond."
+    FORWARD_LACKS_OWN_RESULT = "A node has applied the entry with its forwarded transaction, but has no result for it."
     RIVAL_QUEUE_DISSOLVED = "An absent node moves the transactions of a rival queue to its ordinary queues."
 
     # The participants of a flight.

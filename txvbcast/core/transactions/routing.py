@@ -164,13 +164,15 @@ class Routing:
             self.has_peer_transactions = bool(self.host.in_progress)
         for key, queue in self.queues.queued.items():
             if key.rm:
-                has_forwards = any(batch.rm == key.rm for _, batch in self.forwarding.in_progress.values())
+                has_forwards = any(tx.label.rm == key.rm for tx in self.queue_forwarding)
                 self.rivals.note_contention(key.rm, has_forwards or queue[0].tx_slice.retries > 0, undecided())
 
     def _is_forwarded(self, rm: str) -> bool:
         master, level = self.host.master, self.journal.known_level
-        is_wanted = level >= SAFE_EVICTION_LEVEL and self.rivals.should_forward(rm, master)
-        return is_wanted and master not in self.host.absent_s and self.forwarding.choose((), master, level) == master
+        if level < SAFE_EVICTION_LEVEL or not self.rivals.should_forward(rm, master) or self.queue_forwarding.is_full:
+            return False
+        is_normal = master not in self.host.absent_s and master in self.journal.dispatched_table.normal
+        return is_normal and self.forwarding.choose((), master, level) == master
 
     def _waits(self, key: QueueKey) -> bool:
         """Return whether a rival queue can send nothing now."""
@@ -197,11 +199,15 @@ class Routing:
     def on_link_lost(self, peer: int) -> None:
         """Requeue the transactions forwarded to ``peer`` that have no result and are safe to retry."""
         self._resubmit(self.forwarding.lose(peer))
+        self.queue_forwarding.recall(lambda tx: tx.master == peer)
 
     def recall_forwarded(self, master: int) -> None:
         """Requeue the overdue transactions of members that may be paused; see :meth:`Forwarding.recall`."""
         if self.forwarding.in_progress:
             self._resubmit(self.forwarding.recall(self.host.absent_s, master))
+        if self.queue_forwarding.count:
+            is_overdue, absent = self.forwarding.is_overdue, self.host.absent_s
+            self.queue_forwarding.recall(lambda tx: is_overdue(tx.master, tx.forwarded_s, absent, master))
 
     def _resubmit(self, batches: Sequence[PendingFlight]) -> None:
         for batch in reversed(batches):  # each goes to the front of its queue
@@ -210,21 +216,26 @@ class Routing:
 
     def on_forward_refused(self, peer: int, message: ForwardRefused) -> None:
         """Requeue the transactions that ``peer`` declined to submit for this node."""
-        batch = self.forwarding.on_refused(peer, message.id)
-        if batch is not None:
-            if batch.rm:
-                self.rivals.avoid(batch.rm, peer)
+        if message.id in self.queue_forwarding.sent:  # a member without rival queues still serves an absent node
+            self.queue_forwarding.on_refused(message.id)
+        elif (batch := self.forwarding.on_refused(peer, message.id)) is not None:
             self._resubmit((batch,))
 
     def on_forward_failed(self, peer: int, message: ForwardFailed) -> None:
         """Report the failure of forwarded transactions, or requeue them if the master has returned them."""
-        self._resubmit(self.queue_forwarding.on_failed(message))
-        self._resume_rivals()
+        if message.id in self.queue_forwarding.sent:
+            self.queue_forwarding.on_failed(message)
+        else:
+            self.forwarding.on_failed(message)
+            self._resume_rivals()
 
     def on_forward_committed(self, peer: int, message: ForwardCommitted) -> None:
         """Report the results of forwarded transactions."""
-        self.forwarding.on_committed(message)
-        self._resume_rivals()
+        if message.id in self.queue_forwarding.sent:
+            self.queue_forwarding.on_committed(message)
+        else:
+            self.forwarding.on_committed(message)
+            self._resume_rivals()
 
     def _resume_rivals(self) -> None:
         if self.queues.has_rival_queues and self.queues.queued:

@@ -147,7 +147,8 @@ def _waiting_bytes(node: SimNode) -> int:
     coordinator = node.driver.replica.coordinator
     flights = [each.core.flight.items for each in coordinator.in_progress.values()]
     flights += [each.items for _, each in coordinator.forwarding.in_progress.values()]
-    return coordinator.queues.size_bytes + sum(len(item) for items in flights for item in items)
+    waiting_bytes = coordinator.queues.size_bytes + coordinator.queue_forwarding.size_bytes
+    return waiting_bytes + sum(len(item) for items in flights for item in items)
 
 
 def log_bytes(world: Cluster, seq: int) -> int:

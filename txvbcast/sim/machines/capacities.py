@@ -100,6 +100,7 @@ LIMITS: Final = {
     "core.transactions.rival_queues.CANDIDATES_MAX": (4, 8),
     "core.transactions.rival_queues.PRIORITIES_MAX": (1, 2),
     "node.managers.resource_managers.PASSED_MAX": (1, 2),
+    "core.transactions.queue_forwarding.FORWARDED_MAX": (2, 8),
 }
 #: A run shrinks one of these fractions of the capacities.
 SHARES: Final = (0.0, 0.3, 0.6, 0.9)
