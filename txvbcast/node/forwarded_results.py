@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from txvbcast.core.base.effects import ReplyForwarded
 from txvbcast.core.base.inputs import Input, OwnResult, OwnResults
-from txvbcast.core.transactions.rival_queues import traits_of
+from txvbcast.core.transactions.keyed_queue import traits_of
 from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Committed
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers

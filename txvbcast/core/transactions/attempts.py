@@ -69,7 +69,7 @@ class KnownAttempts:
     def report(self, asker: int, query: AskAttempts, held: Iterable[HeldFlight]) -> Attempts:
         """Return the response to a query. It omits the query's own flight only for that flight's coordinator."""
         fid, index, me, journal = query.flight, RequestIndex(query.labels), self.context.me, self.journal
-        own = self.coordinator.pending_labels(without=fid if asker == fid.origin else None)
+        own = self.coordinator.pending_labels(query.labels, without=fid if asker == fid.origin else None)
         found = {(at, me): False for at in index.shared_with(own)}
         for other, ended in self.ended.items():
             found |= {(at, other.origin): False for at in index.shared_with(ended.labels)}

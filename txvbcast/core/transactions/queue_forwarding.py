@@ -6,7 +6,8 @@ fail them nor hold them up. The sender finds their commits in its own log, and n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Final
 
 import attrs
@@ -18,8 +19,9 @@ from txvbcast.core.base.effects import ReplyForwarded, ReplyUnknown, ReplyUnless
 from txvbcast.core.base.inputs import OwnResult, OwnResults
 from txvbcast.core.transactions.forward_session import ForwardSession
 from txvbcast.core.transactions.forwarding import TIMED_OUT, PendingFlight, failure_of, with_since
+from txvbcast.core.transactions.keyed_queue import traits_of
 from txvbcast.core.transactions.queued_submission import QueuedSubmission
-from txvbcast.core.transactions.rival_queues import RivalQueues, traits_of
+from txvbcast.core.transactions.rival_queues import RivalQueues
 from txvbcast.core.transactions.submission_queues import SubmissionQueues
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import (
@@ -82,6 +84,7 @@ class QueueForwarding:
     :ivar sent: the transactions without a result, by forward and offset.
     :ivar by_label: the same transactions by label. Two attempts of a request can have equal labels.
     :ivar by_seq: those that have a ``seq``.
+    :ivar keys: by manager, the number of transactions with each key.
     :ivar size_bytes: the size of their payloads.
     :ivar everywhere: the latest dispatched entry that every normal member has stored.
     :ivar cohort_since: the seq at which the cohort of the latest forward began.
@@ -94,6 +97,7 @@ class QueueForwarding:
     sent: dict[FlightId, dict[int, ForwardedTx]] = attrs.field(factory=dict)
     by_label: dict[Label, list[ForwardedTx]] = attrs.field(factory=dict)
     by_seq: dict[int, list[ForwardedTx]] = attrs.field(factory=dict)
+    keys: dict[str, Counter[Hashable]] = attrs.field(factory=dict)
     count: int = 0
     size_bytes: int = 0
     everywhere: int = 0
@@ -138,6 +142,10 @@ class QueueForwarding:
     def _add(self, tx: ForwardedTx) -> None:
         self.sent.setdefault(tx.forward, {})[tx.at] = tx
         self.by_label.setdefault(tx.label, []).append(tx)
+        if tx.traits.keys and tx.label.rm not in self.keys:
+            self.keys[tx.label.rm] = Counter()
+        for key in tx.traits.keys:
+            self.keys[tx.label.rm][key] += 1
         self.count += 1
         self.size_bytes += len(tx.payload)
 
@@ -149,6 +157,12 @@ class QueueForwarding:
         if not self.by_label[tx.label]:
             del self.by_label[tx.label]
         self._forget_entry(tx)
+        for key in tx.traits.keys:
+            uses = self.keys[tx.label.rm]
+            if left := uses.pop(key) - 1:
+                uses[key] = left
+            elif not uses:
+                del self.keys[tx.label.rm]
         self.count -= 1
         self.size_bytes -= len(tx.payload)
         self.context.need_turn()  # it may return to its queue, or others may have waited for it

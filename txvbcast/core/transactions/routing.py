@@ -6,7 +6,8 @@ go to the master's while they meet others. The master **returns** those that the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from typing import Protocol
 
 import attrs
@@ -15,15 +16,16 @@ from msgspec import UNSET
 from txvbcast.config import FLIGHTS_MAX
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
-from txvbcast.core.base.effects import ReplyOverloaded, RivalTraits, SubmissionSlice
+from txvbcast.core.base.effects import ReplyOverloaded, SubmissionSlice
 from txvbcast.core.base.inputs import GroupRefused
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.base.states import CoordinatorPhase
 from txvbcast.core.transactions import admission
 from txvbcast.core.transactions.flight_machines import CoordinatedFlight
 from txvbcast.core.transactions.forwarding import Forwarding, PendingFlight
+from txvbcast.core.transactions.keyed_queue import KeyedQueue, traits_of
 from txvbcast.core.transactions.queue_forwarding import QueueForwarding
-from txvbcast.core.transactions.rival_queues import RivalQueues, traits_of
+from txvbcast.core.transactions.rival_queues import RivalQueues
 from txvbcast.core.transactions.submission_queues import QueueKey, SubmissionQueues
 from txvbcast.wire.levels import FORWARD_SESSIONS_LEVEL, SAFE_EVICTION_LEVEL
 from txvbcast.wire.messages import (
@@ -52,8 +54,8 @@ class RoutingHost(Protocol):
     def pending(self) -> int:
         """The number of transactions that have no result yet."""
 
-    def pending_tickets(self) -> frozenset[int]:
-        """Return the tickets of the submissions that have no result yet."""
+    def pending_tickets(self, among: Collection[int] | None = None) -> frozenset[int]:
+        """Return the tickets of the submissions that have no result yet, or at least those in ``among``."""
 
     def next_id(self) -> FlightId:
         """Return an ID for a flight or a forward."""
@@ -160,12 +162,12 @@ class Routing:
         if is_normal_master:
             return
         if self.has_peer_transactions:
-            self.return_queued(lambda traits: True)
+            self.return_queued()
             self.has_peer_transactions = bool(self.host.in_progress)
         for key, queue in self.queues.queued.items():
-            if key.rm:
+            if isinstance(queue, KeyedQueue):
                 has_forwards = any(tx.label.rm == key.rm for tx in self.queue_forwarding)
-                self.rivals.note_contention(key.rm, has_forwards or queue[0].tx_slice.retries > 0, undecided())
+                self.rivals.note_contention(key.rm, has_forwards or queue.first.tx_slice.retries > 0, undecided())
 
     def _is_forwarded(self, rm: str) -> bool:
         master, level = self.host.master, self.journal.known_level
@@ -176,23 +178,27 @@ class Routing:
 
     def _waits(self, key: QueueKey) -> bool:
         """Return whether a rival queue can send nothing now."""
-        if self._is_forwarded(key.rm):
-            return False
-        has_flight = any(each.core.rm == key.rm and each.core.awaits_commit for each in self.host.in_progress.values())
-        return has_flight or not self.rivals.has_candidate(self.queues.queued[key])
+        forwarded, flights = self._forwarded_keys(key.rm), self.host.in_progress.values()
+        if forwarded is None and any(each.core.rm == key.rm and each.core.awaits_commit for each in flights):
+            return True
+        return not self.rivals.has_candidate(self.queues.rival_queue(key), forwarded)
+
+    def _forwarded_keys(self, rm: str) -> Counter[Hashable] | None:
+        """Return the keys of a manager's forwarded transactions, or None if this node proposes the next ones."""
+        return (self.queue_forwarding.keys.get(rm) or Counter()) if self._is_forwarded(rm) else None
 
     def _send_rivals(self, key: QueueKey) -> None:
         """Propose or forward one flight from a rival queue."""
-        is_forwarded, committed, session = self._is_forwarded(key.rm), self.journal.committed, self.forwarding.session
-        if is_forwarded:
+        forwarded, committed, session = self._forwarded_keys(key.rm), self.journal.committed, self.forwarding.session
+        if forwarded is not None:
             self.queue_forwarding.renew_session(self.journal.dispatched_table.cohort_since)
-            session.prepare(committed, self.host.pending_tickets() if session.firsts else ())
-        batch = self.queues.take_rivals(key, is_forwarded)
-        self.rivals.on_sent(key.rm)
-        if is_forwarded:
+            session.prepare(committed, self.host.pending_tickets(session.firsts) if session.firsts else ())
+        batch = self.queues.take_rivals(key, forwarded)
+        if forwarded is not None:
             self.queue_forwarding.send(self.host.master, self.host.next_id(), batch, committed)
         else:
             self.host.propose(batch)
+        self.rivals.on_sent(key.rm)
 
     # --- this node's forwards --------------------------------------------------------
 
@@ -266,11 +272,10 @@ class Routing:
             self._return(tx_slice, core.flight.labels[at : at + 1])
         flight.machine.withdrawn(tuple(returned))
 
-    def return_queued(self, is_affected: Callable[[RivalTraits], bool]) -> None:
-        """Return some of the queued transactions that peers have forwarded."""
-        for key in tuple(self.queues.queued):
-            for waiting in self.queues.remove(key, lambda traits: bool(traits.peer) and is_affected(traits)):
-                self._return(waiting.tx_slice, waiting.labels)
+    def return_queued(self, managers: Collection[str] | None = None) -> None:
+        """Return the queued transactions that peers have forwarded, for some managers or for all."""
+        for waiting in self.queues.remove_of_peers(managers):
+            self._return(waiting.tx_slice, waiting.labels)
 
     def _return(self, tx_slice: SubmissionSlice, labels: Sequence[Label]) -> None:
         self.context.reach(CoverageProbe.RIVAL_RETURNED)

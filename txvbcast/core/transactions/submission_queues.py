@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from itertools import filterfalse
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -12,15 +13,16 @@ from msgspec.structs import replace
 
 from txvbcast.core.base.context import RETRY, ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
-from txvbcast.core.base.effects import ReplyUnknown, RivalTraits, SetTimer
+from txvbcast.core.base.effects import ReplyUnknown, SetTimer
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.transactions import slices
 from txvbcast.core.transactions.flight_machines import CoordinatorCore
 from txvbcast.core.transactions.forward_session import ForwardSession
 from txvbcast.core.transactions.forwarding import PendingFlight
+from txvbcast.core.transactions.keyed_queue import KeyedQueue, traits_of
 from txvbcast.core.transactions.queued_submission import QueuedSubmission
 from txvbcast.core.transactions.retries import Postponement
-from txvbcast.core.transactions.rival_queues import RivalQueues, insert_by_age, rival_flight, traits_of
+from txvbcast.core.transactions.rival_queues import RivalQueues, rival_flight
 from txvbcast.wire.labels import cut
 from txvbcast.wire.messages import Label, Mode
 
@@ -59,7 +61,7 @@ class SubmissionQueues:
     journal: Journal
     rivals: RivalQueues
     session: ForwardSession
-    queued: dict[QueueKey, deque[QueuedSubmission]] = attrs.field(factory=dict)
+    queued: dict[QueueKey, deque[QueuedSubmission] | KeyedQueue] = attrs.field(factory=dict)
     postponed: dict[QueueKey, Postponement] = attrs.field(factory=dict)
     count: int = 0
     size_bytes: int = 0
@@ -72,11 +74,42 @@ class SubmissionQueues:
     def oldest_s(self, mode: Mode) -> float:
         """Return when the oldest queued transaction that can delay ``mode`` was submitted, or the current time."""
         heads = (
-            traits_of(queue[0].tx_slice).submitted_s if key.rm else queue[0].deadline_s - key.timeout_s
+            traits_of(queue.first.tx_slice).submitted_s
+            if isinstance(queue, KeyedQueue)
+            else queue[0].deadline_s - key.timeout_s
             for key, queue in self.queued.items()
             if key.mode.voted == mode.voted
         )
         return min(heads, default=self.context.now_s)
+
+    def tickets_among(self, tickets: Collection[int]) -> Iterator[int]:
+        """Yield the tickets of queued submissions, and at least those in ``tickets``. No rival queue is read."""
+        for queue in self.queued.values():
+            if isinstance(queue, KeyedQueue):
+                yield from filter(queue.tickets.__contains__, tickets)
+            else:
+                yield from (waiting.tx_slice.ticket for waiting in queue)
+
+    def labels_among(self, asked: Sequence[Label]) -> Iterator[Label]:
+        """Yield the labels of queued transactions, and at least those with a request ID in ``asked``."""
+        for queue in self.queued.values():
+            if isinstance(queue, KeyedQueue):
+                yield from queue.labels_among(asked)
+            else:
+                for waiting in queue:
+                    yield from waiting.labels
+
+    def rival_queue(self, key: QueueKey) -> KeyedQueue:
+        """Return a rival queue. If it does not exist, it is created, and the caller must add to it."""
+        if (queue := self.queued.get(key)) is None:
+            queue = self.queued[key] = KeyedQueue()
+        assert isinstance(queue, KeyedQueue)
+        return queue
+
+    def _ordinary_queue(self, key: QueueKey) -> deque[QueuedSubmission]:
+        queue = self.queued.setdefault(key, deque())
+        assert isinstance(queue, deque)
+        return queue
 
     def _count(self, waiting: QueuedSubmission, sign: int) -> None:
         self.count += sign * waiting.tx_slice.count
@@ -86,15 +119,15 @@ class SubmissionQueues:
 
     def add(self, key: QueueKey, waiting: QueuedSubmission) -> None:
         """Append transactions to an ordinary queue."""
-        self.queued.setdefault(key, deque()).append(waiting)
+        self._ordinary_queue(key).append(waiting)
         self._count(waiting, 1)
 
     def add_rivals(self, singles: Iterable[QueuedSubmission]) -> None:
         """Add single transactions to their rival queues."""
         self.has_rival_queues = True
         for waiting in singles:
-            key = QueueKey(Mode.TWO_PHASE, rm=traits_of(waiting.tx_slice).rm)
-            insert_by_age(self.queued.setdefault(key, deque()), waiting)
+            traits = traits_of(waiting.tx_slice)
+            self.rival_queue(QueueKey(traits.mode, rm=traits.rm)).add(waiting)
             if waiting.tx_slice.retries:
                 self.rivals.end_priorities(self.context.me, waiting.items)
             self._count(waiting, 1)
@@ -111,7 +144,7 @@ class SubmissionQueues:
             if batch.rm:
                 self.add_rivals((waiting,))
             else:
-                self.queued.setdefault(QueueKey(batch.mode, batch.timeout_s), deque()).appendleft(waiting)
+                self._ordinary_queue(QueueKey(batch.mode, batch.timeout_s)).appendleft(waiting)
                 self._count(waiting, 1)
 
     def postpone(self, core: CoordinatorCore) -> None:
@@ -133,7 +166,7 @@ class SubmissionQueues:
             if key not in self.queued or (each.until_s <= now_s and not awaits_commit(each.after)):
                 del self.postponed[key]
                 if self.has_rival_queues:
-                    self.add_rivals(self.remove(key, lambda traits: True))
+                    self.add_rivals(self._remove(key, lambda each: each.tx_slice.traits is not None))
                 self.context.need_turn()
         if later_s := [each.until_s for each in self.postponed.values() if each.until_s > now_s]:
             self.context.out.append(SetTimer(RETRY, max(min(later_s) - now_s, RETRY_TIMER_MIN_S)))
@@ -142,8 +175,8 @@ class SubmissionQueues:
 
     def take_flight(self, key: QueueKey, is_numbered: bool = False) -> PendingFlight:
         """Remove and return the first transactions of an ordinary queue, as many as fit in a flight."""
-        assert not key.rm
         queue = self.queued.pop(key)
+        assert isinstance(queue, deque)
         taken = self._take(queue, is_numbered)
         if queue:
             self.context.reach(CoverageProbe.FLIGHT_IS_FULL)
@@ -156,15 +189,16 @@ class SubmissionQueues:
         unanswered, deadline_s = slices.placed([waiting.tx_slice for waiting in taken]), min(map(_deadline_s, taken))
         return PendingFlight(key.mode, key.timeout_s, deadline_s, tuple(items), tuple(labels), unanswered)
 
-    def take_rivals(self, key: QueueKey, is_forwarded: bool) -> PendingFlight:
-        """Remove and return the next flight of a rival queue."""
+    def take_rivals(self, key: QueueKey, forwarded: Counter[Hashable] | None) -> PendingFlight:
+        """Remove and return the next flight of a rival queue; see :meth:`RivalQueues.choose`."""
         queue = self.queued.pop(key)
-        chosen = self.rivals.choose(queue, is_forwarded)
-        batch = rival_flight(self._take(chosen, is_forwarded))
-        for waiting in chosen:  # the flight is full
-            insert_by_age(queue, waiting)
+        assert isinstance(queue, KeyedQueue)
+        chosen = deque(self.rivals.choose(queue, forwarded))
+        batch = rival_flight(self._take(chosen, is_numbered=forwarded is not None))
+        for waiting in chosen:  # the flight is full, and a backlog of large payloads would fill the next one too
+            queue.add(waiting, is_next=True)
         if queue:
-            self.queued[key] = queue
+            self.queued[key] = queue  # at the end, so that the other mode has its turn
         return batch
 
     def _take(self, queue: deque[QueuedSubmission], is_numbered: bool) -> list[QueuedSubmission]:
@@ -189,25 +223,40 @@ class SubmissionQueues:
         labels = tuple([self.session.numbered(waiting.tx_slice.ticket, label) for label in waiting.labels])
         return QueuedSubmission.make(waiting.tx_slice, waiting.items, labels, waiting.deadline_s)
 
-    def remove(self, key: QueueKey, is_removed: Callable[[RivalTraits], bool]) -> list[QueuedSubmission]:
-        """Remove and return some of the transactions in a queue that belong to a manager with group commit."""
-        removed, left = list[QueuedSubmission](), deque[QueuedSubmission]()
-        for waiting in self.queued.get(key, ()):
-            if waiting.tx_slice.traits is not None and is_removed(waiting.tx_slice.traits):
-                removed.append(waiting)
-                self._count(waiting, -1)
-            else:
-                left.append(waiting)
-        self.queued[key] = left
-        if not left:
+    def _remove(self, key: QueueKey, is_removed: Callable[[QueuedSubmission], bool]) -> list[QueuedSubmission]:
+        """Remove and return some transactions of an ordinary queue."""
+        queue = self._ordinary_queue(key)
+        if removed := list(filter(is_removed, queue)):
+            self.queued[key] = deque(filterfalse(is_removed, queue))
+        return self._on_removed(key, removed)
+
+    def _on_removed(self, key: QueueKey, removed: list[QueuedSubmission]) -> list[QueuedSubmission]:
+        for waiting in removed:
+            self._count(waiting, -1)
+        if not self.queued[key]:
             del self.queued[key]
+        return removed
+
+    def remove_of_peers(self, managers: Collection[str] | None) -> list[QueuedSubmission]:
+        """Remove and return the transactions that peers have passed to the rival queues of some or all managers."""
+
+        def is_affected(waiting: QueuedSubmission) -> bool:
+            traits = waiting.tx_slice.traits
+            return traits is not None and bool(traits.peer) and (managers is None or traits.rm in managers)
+
+        removed = []
+        for key, queue in tuple(self.queued.items()):
+            if not isinstance(queue, KeyedQueue):
+                removed += self._remove(key, is_affected)
+            elif managers is None or key.rm in managers:
+                removed += self._on_removed(key, queue.remove_of_peers())
         return removed
 
     def dissolve_rival_queues(self) -> None:
         """Move an absent node's transactions to the ordinary queues, because it cannot take them back."""
         for key in [key for key in self.queued if key.rm]:
             self.context.reach(CoverageProbe.RIVAL_QUEUE_DISSOLVED)
-            for waiting in self.remove(key, lambda traits: True):
+            for waiting in self._on_removed(key, self.rival_queue(key).remove_all()):
                 traits, plain = traits_of(waiting.tx_slice), replace(waiting.tx_slice, traits=None)
                 self.add(QueueKey(traits.mode, traits.timeout_s), replace(waiting, tx_slice=plain))
 
@@ -217,18 +266,21 @@ class SubmissionQueues:
         """Fail the transactions whose deadline has passed."""
         now_s = self.context.now_s
         for key, queue in tuple(self.queued.items()):
-            if late := [waiting for waiting in queue if waiting.deadline_s <= now_s]:
+            if isinstance(queue, KeyedQueue):
+                late = self._on_removed(key, queue.remove_overdue(now_s))
+            elif min(map(_deadline_s, queue)) <= now_s:
+                late = self._remove(key, lambda waiting: waiting.deadline_s <= now_s)
+            else:
+                continue
+            if late:
                 what = "not sent again after a temporary refusal" if late[0].tx_slice.retries else "never sent"
-                self._give_up(late, f"the transaction was {what}: {why_unsent(key)}", no_quorum)
-                self.queued[key] = deque(waiting for waiting in queue if waiting.deadline_s > now_s)
-            if not self.queued[key]:
-                del self.queued[key]
+                self._fail(late, f"the transaction was {what}: {why_unsent(key)}", no_quorum)
 
     def refuse_all(self, reason: str) -> None:
         """Fail all transactions with NoQuorum."""
         for queue in self.queued.values():
-            self._give_up(queue, reason, no_quorum=True)
-        self.queued.clear()
+            self._fail(queue, reason, no_quorum=True)
+        self.queued, self.count, self.size_bytes = {}, 0, 0
 
     def abandon(self, reason: str) -> None:
         """Report an unknown outcome for all transactions."""
@@ -236,7 +288,5 @@ class SubmissionQueues:
             self.context.out.append(ReplyUnknown(unsent, reason))
         self.queued, self.count, self.size_bytes = {}, 0, 0
 
-    def _give_up(self, late: Collection[QueuedSubmission], reason: str, no_quorum: bool) -> None:
-        for waiting in late:
-            self._count(waiting, -1)
+    def _fail(self, late: Iterable[QueuedSubmission], reason: str, no_quorum: bool) -> None:
         self.context.out.extend(slices.failures([waiting.tx_slice for waiting in late], reason, no_quorum))

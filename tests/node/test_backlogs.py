@@ -1,0 +1,103 @@
+"""With group commit, a backlog on one key delays only its rivals."""
+
+from __future__ import annotations
+
+import sys
+
+from tests.node.group_commit_case import ClusterCase
+from txvbcast.core.transactions import admission, rival_queues
+from txvbcast.errors import Committed
+from txvbcast.wire.messages import Mode
+
+#: The time within which a transaction without a rival commits, beside a few flights of the backlog.
+PROMPT_S = 0.25
+
+
+class BacklogTests(ClusterCase):
+    def flood(self, node, count, key=b"h", **options):
+        """Submit rivals in many reactor turns, while the node forwards."""
+        self.contend()
+        for number in range(count):
+            self.send(node, key, 60.0, **options)
+            if number < 20:
+                self.world.run(0.001)
+        self.world.run(0.02)
+        self.databases[3].release()
+        self.world.run(0.1)
+
+    def assert_others_commit(self):
+        for _ in range(3):
+            payloads = [self.send(node, b"%d" % node) for node in (1, 2, 3)]
+            self.world.run(PROMPT_S)
+            self.assertEqual([type(self.outcomes[each]) for each in payloads], [Committed] * 3)
+        self.assertIn(None, self.outcomes.values())
+
+    def test_other_keys_commit_on_every_node(self):
+        for node in 1, 2:
+            self.start()
+            self.flood(node, 300)
+            self.assert_others_commit()
+
+    def test_other_keys_commit_if_the_backlog_has_filled_the_masters_queue(self):
+        self.patch(admission, "OVERLOAD_PENDING_MIN", 2 * 160)
+        for node, window in (1, 32), (2, 32), (2, 1000):
+            self.patch(rival_queues, "FORWARDED_PER_KEY", window)
+            self.start()
+            self.flood(node, 300)
+            self.assert_others_commit()
+
+    def test_other_keys_commit_in_another_mode(self):
+        for node in 1, 2:
+            self.start()
+            self.flood(node, 300, mode=Mode.THREE_PHASE)
+            self.assert_others_commit()
+
+    def test_other_keys_commit_if_each_rival_fills_a_flight(self):
+        self.start(flight_bytes=1024, payload=1024)
+        self.flood(1, 200, b"h" * 950)
+        self.assert_others_commit()
+
+    def test_transactions_outside_the_queue_commit_on_the_backlogs_node(self):
+        self.start()
+        self.flood(2, 300)
+        payload = self.send(2, b"")  # it has no key, so it waits in an ordinary queue like another manager's
+        self.world.run(PROMPT_S)
+        self.assertIsInstance(self.outcomes[payload], Committed)
+
+    def test_backlog_stays_on_its_node_and_commits_in_order(self):
+        self.patch(rival_queues, "FORWARDED_PER_KEY", 4)
+        self.start()
+        self.flood(2, 40)
+        self.assertLessEqual(self.drivers[1].view.pending, 4)
+        self.assert_all_commit()
+        self.assertEqual(self.databases[2].rows[1:], list(self.outcomes)[1:])
+
+
+class WorkTests(ClusterCase):
+    def calls_per_flight(self, node, backlog):
+        """Count the Python and C calls of all nodes while a part of a backlog with chosen request IDs commits."""
+        self.start(pending=4 * backlog)
+        self.contend()
+        for number in range(backlog):
+            self.send(node, b"h", 600.0, request_id=f"job{number}")
+        self.world.run(0.02)
+        self.databases[3].release()
+        self.world.run(0.1)
+        calls, before = 0, self.drivers[1].view.committed
+
+        def count(frame, event, argument):
+            nonlocal calls
+            calls += event in ("call", "c_call")
+
+        sys.setprofile(count)
+        try:
+            self.world.run(0.4)
+        finally:
+            sys.setprofile(None)
+        return calls / (self.drivers[1].view.committed - before)
+
+    def test_work_per_flight_does_not_grow_with_the_backlog(self):
+        self.patch(admission, "OVERLOAD_PENDING_MIN", 100_000)
+        for node in 1, 2:
+            small, large = (self.calls_per_flight(node, backlog) for backlog in (1000, 10_000))
+            self.assertLess(large / small, 1.05, (node, small, large))
