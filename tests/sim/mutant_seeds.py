@@ -14,6 +14,7 @@ from pathlib import Path
 
 import attrs
 
+from tests.sim import group_mutants
 from tests.sim.mutants import MUTANTS, PROFILES, SUBTLE
 from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
@@ -52,6 +53,7 @@ MAIN = (
     "coordinators_choose_their_own_voters",
     "large_session_evicts_the_others",
     "settling_is_a_lookup",
+    *group_mutants.MAIN,
     # the apply stage
     "dispatched_counts_as_applied",
     "database_is_not_restored",

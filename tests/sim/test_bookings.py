@@ -150,6 +150,7 @@ class RunTests(unittest.SynchronousTestCase):
         swarm = Swarm(seed, attrs.evolve(Options.draw(seed), final_restart=False))
         swarm.run()
         self.assertGreater(swarm.bookings.check.early_commits, 0)
+        self.assertGreater(swarm.bookings.own_results.checked, 0)
         self.assertTrue(any(node.driver.replica.coordinator.queues.has_rival_queues for node in swarm.world.alive))
 
     def test_callers_receive_both_answers_to_settlements_through_nodes_and_clients(self):

@@ -83,6 +83,11 @@ class Callers(Watcher):
         """Begin a request whose first attempt goes to the given node, and has the longest timeout."""
         self._begin(seat, f"buyer-{len(self._check.requests) + 1}", node_id, is_patient=True)
 
+    def pay_patiently(self, node_id: int, mode: Mode) -> None:
+        """Begin a payment whose first attempt goes to the given node in the given mode, with the longest timeout."""
+        if not self._is_calm:
+            self._begin(0, f"buyer-{len(self._check.requests) + 1}", node_id, is_patient=True, mode=mode)
+
     def buy(self, seat: int, node_id: int) -> BookingRequest:
         """Begin a request for a seat, usually through the given node."""
         buyer, client = len(self._check.requests) + 1, self._draw_client()
@@ -108,13 +113,18 @@ class Callers(Watcher):
         return self._random.choice(self._clients) if self._random.random() < CLIENT_SHARE else None
 
     def _begin(
-        self, seat: int, request_id: str | None, via: SimLoopClient | int, is_patient: bool = False
+        self,
+        seat: int,
+        request_id: str | None,
+        via: SimLoopClient | int,
+        is_patient: bool = False,
+        mode: Mode | None = None,
     ) -> BookingRequest:
         request = BookingRequest(seat, len(self._check.requests) + 1, request_id)
         request.settles = not is_patient and self._random.random() < SETTLING_SHARE
         request.since = len(self.world.applied) if isinstance(via, int) else None
         self._check.requests[request.buyer] = request
-        self._submit(request, via, is_patient)
+        self._submit(request, via, is_patient, mode)
         return request
 
     def _resubmit(self, request: BookingRequest) -> None:
@@ -123,15 +133,17 @@ class Callers(Watcher):
         else:
             self._submit(request, self._draw_client() or self._draw_node())
 
-    def _submit(self, request: BookingRequest, via: SimLoopClient | int, is_patient: bool = False) -> None:
+    def _submit(
+        self, request: BookingRequest, via: SimLoopClient | int, is_patient: bool = False, mode: Mode | None = None
+    ) -> None:
         booking = Booking(request.seat, request.buyer, 0 if request.seat else len(request.attempts))
         timeout_s = max(TIMEOUTS_S) if is_patient else self._draw_timeout_s()
         attempt = BookingAttempt(booking, _name(via), self.world.clock.seconds(), len(self.world.applied), timeout_s)
         request.attempts.append(attempt)
-        rm, mode = SEATS if request.seat else PAYMENTS, self._random.choices(list(Mode), [4, 1, 1])[0]
+        rm, mode = SEATS if request.seat else PAYMENTS, mode or self._random.choices(list(Mode), [4, 1, 1])[0]
         arguments = rm, self._payload(booking), mode, timeout_s, request.request_id
         answer = self._call(request, via, timeout_s, lambda target: target.submit(*arguments))
-        answer.addCallback(self._defer, self._on_answer, request, attempt)
+        answer.addCallback(self._defer, self._on_answer, request, attempt, via)
 
     def _settle(self, request: BookingRequest, tries: int = 0) -> None:
         request_id, via = str(request.request_id), self._draw_client() or self._draw_node()
@@ -209,11 +221,19 @@ class Callers(Watcher):
             return put_payload(str(booking.seat), booking.encode(), 0)
         return booking.encode()
 
-    def _on_answer(self, request: BookingRequest, attempt: BookingAttempt, answer: Committed | SubmissionError) -> None:
+    def _on_answer(
+        self,
+        request: BookingRequest,
+        attempt: BookingAttempt,
+        via: SimLoopClient | int,
+        answer: Committed | SubmissionError,
+    ) -> None:
         if not isinstance(answer, Committed | SubmissionError):
             raise answer
         attempt.answer, attempt.ended_s = answer, self.world.clock.seconds()
         attempt.ended_at_seq = len(self.world.applied)
+        if isinstance(via, int):
+            self._check.on_result(via, request, attempt)
         if isinstance(answer, OutcomeUnknown):
             request.request_id = request.request_id or answer.request_id
             if request.since is None and len(request.attempts) == 1:

@@ -13,7 +13,15 @@ from functools import partial
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.interfaces import Tx
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.bookings.history import Booking, BookingRequest, LogPosition, SeenSettlement, SeenVote, taken_by
+from txvbcast.sim.bookings.history import (
+    Booking,
+    BookingAttempt,
+    BookingRequest,
+    LogPosition,
+    SeenSettlement,
+    SeenVote,
+    taken_by,
+)
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.labels import Request, labels_of
@@ -57,6 +65,7 @@ class BookingCheck(Watcher):
     :ivar requests: all requests, by buyer.
     :ivar owners: the buyer of each sold seat.
     :ivar on_vote: called with a node's ID when its copy of a manager is asked for a seat.
+    :ivar on_result: called with a node's ID when a caller has the response to a direct call of that node.
     :ivar early_commits: the number of transactions that copies have committed in an earlier one's group.
     """
 
@@ -64,6 +73,7 @@ class BookingCheck(Watcher):
         self.requests: dict[int, BookingRequest] = {}
         self.owners: dict[int, int] = {}
         self.on_vote: Callable[[int], None] = lambda node_id: None
+        self.on_result: Callable[[int, BookingRequest, BookingAttempt], None] = lambda node_id, request, attempt: None
         self.early_commits = 0
         self._ages = ages
 

@@ -25,6 +25,8 @@ FOLLOWERS: Final = 0.6
 RECOVERY_TIMEOUTS: Final = 4
 #: The number of rounds of each kind of race with which a run begins.
 OPENING: Final = {"host_evacuated": 8, "instances_replaced": 3, "stand_in_changed": 1}
+#: The number of further rounds with group commit, in which the master is paused.
+MASTER_PAUSES: Final = 3
 
 
 class Contests(Watcher):
@@ -42,6 +44,8 @@ class Contests(Watcher):
         self._races = Races(injector, self._strikes, callers, copies)
         races = [kind for kind in OPENING if kind != "instances_replaced" or options.hosting is Hosting.EXTERNAL]
         self._opening = [] if options.strikes else [kind for kind in races for _ in range(OPENING[kind])]
+        if options.group_commit and not options.strikes:
+            self._opening += MASTER_PAUSES * ["master_paused"]
         self._votes = 0
         self._armed: list[tuple[int, str]] = []  # each strike, with the number of the vote that triggers it
         self._coordinator = 1

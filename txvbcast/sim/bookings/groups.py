@@ -28,6 +28,8 @@ class GroupedBookings(BookingManager):
     """A manager that commits a random number of the following transactions with each one.
 
     It checks invariant 59: the node then asks for exactly those commits, before any vote, snapshot or restore.
+
+    :ivar results: the objects that this copy has returned since its last restore, by seq and value.
     """
 
     retried_seats = 1
@@ -38,6 +40,7 @@ class GroupedBookings(BookingManager):
         self.following: Iterable[Tx] = ()
         self.is_staying: Callable[[], bool] = lambda: True
         self.is_delegating = False
+        self.results: dict[tuple[int, bytes], bytes] = {}
         self._random = random
         self._early: deque[Tx] = deque()
         self._own_faults: set[tuple[str, int]] = set()
@@ -70,17 +73,19 @@ class GroupedBookings(BookingManager):
 
     def commit(self, tx: Tx) -> Any:
         """Apply a group, unless the transaction was part of the previous one."""
+        result = self.results[tx.seq, tx.payload] = bytes(bytearray(tx.payload))  # no other copy has this object
         if self._early:
             self._expect(tx)
-            return self._early.popleft().payload
+            self._early.popleft()
+            return result
         self._early += islice(self.following, self._random.choice([0, 2, 100, 100]))
         for each in (tx, *self._early):
             super().commit(each)
         self._check.early_commits += len(self._early)
         if self.later is None:
-            return tx.payload
+            return result
         committed: Deferred[bytes] = Deferred()
-        self.later(lambda: committed.callback(tx.payload))
+        self.later(lambda: committed.callback(result))
         return committed
 
     def snapshot(self) -> bytes:
@@ -89,6 +94,7 @@ class GroupedBookings(BookingManager):
 
     def restore(self, state: bytes, seq: int) -> None:
         self._expect(None)
+        self.results.clear()
         super().restore(state, seq)
 
     def _expect(self, tx: Tx | None) -> None:

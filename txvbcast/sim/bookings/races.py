@@ -10,11 +10,13 @@ from collections.abc import Callable
 from itertools import combinations
 from typing import Final
 
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR, PLATFORM
 from txvbcast.sim.bookings.callers import Callers
 from txvbcast.sim.bookings.copies import ManagerCopies
 from txvbcast.sim.bookings.strikes import Strikes
 from txvbcast.sim.faults.injection import FaultInjector
+from txvbcast.wire.messages import Mode
 
 #: The strikes that take a stand-in master away.
 DEPOSING: Final = ("deaf", "delayed", "isolated", "isolated", "paused", "restarted", "stopped")
@@ -29,6 +31,7 @@ class Races:
     def __init__(self, injector: FaultInjector, strikes: Strikes, callers: Callers, copies: ManagerCopies) -> None:
         self._world = injector.world
         self._random = injector.random
+        self._injector = injector
         self._later = injector.later
         self._strikes = strikes
         self._callers = callers
@@ -36,6 +39,7 @@ class Races:
         self.kinds: dict[str, Callable[[], None]] = {
             "host_evacuated": self._evacuate,
             "instances_replaced": self._replace_instances,
+            "master_paused": self._pause_master,
             "stand_in_changed": self._change_stand_in,
         }
 
@@ -71,6 +75,30 @@ class Races:
             world.run(random.uniform(0.0, 0.008))
             callers.buy_patiently(callers.seat - random.randrange(2), random.choice(nodes))
         world.run(0.2)
+
+    def _pause_master(self) -> None:
+        """Let the master announce a pause while its rival queue has the other nodes' payments, and freeze it."""
+        world, random, injector = self._world, self._random, self._injector
+        master, timeout_s = world.master() or random.choice(list(world.present)), world.config.heartbeat.timeout_s
+        mode = random.choice([Mode.TWO_PHASE, Mode.TWO_PHASE, Mode.THREE_PHASE])
+
+        def pay() -> None:
+            for node_id in world.serving:
+                self._later(self._strikes.moment_s(), self._callers.pay_patiently, node_id, mode)
+
+        def pause(change: Absence) -> None:
+            injector.freeze(master, 1.5 * timeout_s, lambda: injector.end(master, change.change_id))
+            self._later(0.1 * timeout_s, pay)
+
+        pay()
+        world.run(4 * world.network.conditions.delay_max_s)
+        if (others := injector.others(master)) and random.random() < 0.4:  # a forward is still in transit
+            link, until_s = (random.choice(others), master), world.clock.seconds() + 0.5 * timeout_s
+            world.network.clogged[link] = max(until_s, world.network.clogged.get(link, 0.0))
+        pay()
+        world.run(random.choice([0.0, 0.02]) + self._strikes.moment_s())
+        injector.announce(master, 2 * timeout_s, random.random() < 0.7, pause)
+        world.run(2 * timeout_s)
 
     def _change_stand_in(self) -> None:
         """Make all members inactive, take their master away while it sells seats, and ask the others for the same."""

@@ -10,10 +10,12 @@ from txvbcast.sim.bookings.callers import Callers
 from txvbcast.sim.bookings.checks import BookingCheck, SessionAges
 from txvbcast.sim.bookings.contests import Contests
 from txvbcast.sim.bookings.copies import ManagerCopies
+from txvbcast.sim.bookings.forwards import OwnResults, Pauses
 from txvbcast.sim.bookings.history import BookingRequest
 from txvbcast.sim.bookings.options import BookingOptions, Hosting
 from txvbcast.sim.faults.injection import FaultInjector
 from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
+from txvbcast.sim.watch import Watcher
 
 
 class BookingRun:
@@ -30,7 +32,11 @@ class BookingRun:
         self._copies = ManagerCopies(options, Random(f"booking managers {seed}"), self.check, self._links)
         self._callers = Callers(options, Random(f"booking callers {seed}"), self.check, self._links)
         self._unopposed: list[BookingRequest] = []
-        self.watchers = (ages, self.check, self._links, self._copies, self._callers)
+        self.own_results = OwnResults()
+        self.watchers: tuple[Watcher, ...] = (ages, self.check, self._links, self._copies, self._callers)
+        if options.group_commit:
+            self.check.on_result = self.own_results.on_result
+            self.watchers += (self.own_results, Pauses())
 
     def run(self, injector: FaultInjector, until_s: float) -> None:
         """Sell seats under faults until the given virtual time. The open requests continue afterwards."""

@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from txvbcast.core.base import epochs
-from txvbcast.core.base.effects import Apply, Notify, Persist, Prepare, Release, ReplyCommitted, Send
+from txvbcast.core.base.effects import Apply, Notify, Persist, Prepare, Release, ReplyCommitted, ReplyForwarded, Send
 from txvbcast.core.base.inputs import Prepared, Received
 from txvbcast.core.base.journal import members_of
 from txvbcast.core.base.states import CoordinatorPhase
@@ -190,9 +190,15 @@ class Everywhere(Check):
     """A check that every normal member has stored a 3pc transaction before its client gets the response."""
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
-        return {ReplyCommitted: self._on_reply}
+        return {ReplyCommitted: self._on_reply, ReplyForwarded: self._on_forwarded}
 
-    def _on_reply(self, node: SimNode, reply: ReplyCommitted) -> None:
+    def _on_forwarded(self, node: SimNode, reply: ReplyForwarded) -> None:
+        """Check a result that a node has taken from its own log. The master's results were checked there."""
+        traits = reply.tx_slice.traits
+        if traits is not None and traits.mode is Mode.THREE_PHASE and reply.request is None:
+            self._on_reply(node, reply)
+
+    def _on_reply(self, node: SimNode, reply: ReplyCommitted | ReplyForwarded) -> None:
         entry = self.facts.log[reply.seq - 1]
         if entry.flight is None or entry.flight.mode is not Mode.THREE_PHASE:
             return
