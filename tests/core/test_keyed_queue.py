@@ -81,7 +81,7 @@ class KeyedQueueTests(unittest.SynchronousTestCase):
         queue, examined = queue_of("a", "b", "b", *["ab"] * 100, "a"), []
         self.assertEqual(tickets(self.rivals.choose(queue, None)), [0, 1])
         uses = Counter()
-        taken = queue.take(lambda traits, lane: examined.append(traits) or uses.keys() & traits.keys, uses, 128)
+        taken = queue.take(lambda tx, lane: examined.append(tx) or uses.keys() & tx.traits.keys, uses, 128)
         self.assertEqual(tickets(taken), [2])
         self.assertLess(len(examined), 10)
         rest = [ticket for _ in range(101) for ticket in tickets(self.rivals.choose(queue, None))]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from tests.node.group_commit_case import ClusterCase
+from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.transactions import admission, rival_queues
 from txvbcast.errors import Committed
 from txvbcast.wire.messages import Mode
@@ -63,6 +64,16 @@ class BacklogTests(ClusterCase):
         payload = self.send(2, b"")  # it has no key, so it waits in an ordinary queue like another manager's
         self.world.run(PROMPT_S)
         self.assertIsInstance(self.outcomes[payload], Committed)
+
+    def test_backlog_on_a_reserved_key_is_not_proposed_and_refused_one_by_one(self):
+        for timeout_s in 0.1, 0.5:  # the first leaves no time for a retry
+            self.start()
+            self.tables[1].reserved["other", 0] = frozenset(b"h")
+            for _ in range(300):
+                self.send(1, b"h", timeout_s)
+            self.until(lambda: all(self.outcomes.values()))
+            self.assertLess(self.tables[1].refusals, 30)
+            self.assert_reached(1, CoverageProbe.RIVAL_WAITS_FOR_RESERVATION)
 
     def test_backlog_stays_on_its_node_and_commits_in_order(self):
         self.patch(rival_queues, "FORWARDED_PER_KEY", 4)

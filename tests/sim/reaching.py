@@ -62,7 +62,8 @@ RARE = {
     CoverageProbe.HANDOVER_CANCELLED_TOO_LATE: "haste",
 }
 #: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams``, ``test_standing``,
-#: ``test_snapshot_sources``, ``test_flight_machines``, ``test_group_commit`` or ``test_own_results`` reaches them.
+#: ``test_snapshot_sources``, ``test_flight_machines``, ``test_group_commit``, ``test_own_results`` or
+#: ``test_backlogs`` reaches them.
 SCRIPTED = (
     CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED,
     CoverageProbe.APPLIED_WHILE_PREPARING,  # from feature level 15 on, a flight waits for every member that votes
@@ -74,6 +75,7 @@ SCRIPTED = (
     CoverageProbe.RIVAL_WITHDRAWN,
     CoverageProbe.RIVAL_EXPIRED_AFTER_DECISION,
     CoverageProbe.RIVAL_YIELDS,
+    CoverageProbe.RIVAL_WAITS_FOR_RESERVATION,
     CoverageProbe.KEY_PRIORITIES_FULL,
     CoverageProbe.RIVAL_RETURNED,
     CoverageProbe.RIVAL_MEETS_MASTERS_FAULT,

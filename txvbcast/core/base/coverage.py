@@ -49,6 +49,7 @@ class CoverageProbe(Enum):
     RIVAL_WITHDRAWN = "A transaction is withdrawn from a vote, which continues for the rest of its flight."
     RIVAL_EXPIRED_AFTER_DECISION = "A transaction of a decided flight times out before the rest of that flight."
     RIVAL_YIELDS = "A queued transaction waits for the retry of an older rival."
+    RIVAL_WAITS_FOR_RESERVATION = "A queued transaction waits because its key has just been found reserved."
     KEY_PRIORITIES_FULL = "A temporarily refused transaction gets no priority, because too many others have one."
     RIVAL_RETURNED = "The master returns a transaction to the node that has forwarded it."
     RIVAL_MEETS_MASTERS_FAULT = "The master's own fault would fail a forwarded transaction."

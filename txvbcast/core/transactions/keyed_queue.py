@@ -22,7 +22,7 @@ from txvbcast.wire.messages import Label
 MOVES_MAX: Final = 128
 
 #: Returns the keys for which a transaction must wait. The second argument has the key of its lane, if any.
-BusyKeys = Callable[[RivalTraits, tuple[Hashable, ...]], Collection[Hashable]]
+BusyKeys = Callable[[SubmissionSlice, tuple[Hashable, ...]], Collection[Hashable]]
 
 
 def traits_of(tx_slice: SubmissionSlice) -> RivalTraits:
@@ -99,7 +99,7 @@ class KeyedQueue:
     @property
     def first(self) -> QueuedSubmission:
         """The first transaction, whether or not its keys are free."""
-        return self._members[next(self._search(lambda traits, lane: (), {}))]
+        return self._members[next(self._search(lambda tx_slice, lane: (), {}))]
 
     def has_free(self, busy_keys: BusyKeys) -> bool:
         """Return whether :meth:`take` would find a transaction."""
@@ -136,7 +136,7 @@ class KeyedQueue:
         while self._candidates:
             rank, busy = self._candidates[0], None
             if (waiting := self._members.get(rank)) is not None:
-                busy = busy_keys(traits_of(waiting.tx_slice), (self._heads[rank],) if rank in self._heads else ())
+                busy = busy_keys(waiting.tx_slice, (self._heads[rank],) if rank in self._heads else ())
                 if not busy:
                     yield rank
                     continue
