@@ -6,25 +6,19 @@ from collections.abc import Iterator
 
 import attrs
 
-from tests.sim.mutants import PROFILES, bookings, mutant, replaced
+from tests.sim.mutants import bookings, mutant, replaced
 from txvbcast.core.transactions.queue_forwarding import QueueForwarding
 from txvbcast.node import forwarded_results
 from txvbcast.node.forwarded_results import ForwardedResults
 
-PROFILE = "pauses of a master with rival queues"
-PROFILES[PROFILE] = attrs.evolve(
-    bookings("master_paused", group_commit=True, payment_rate=8.0, seat_vote_s=0.03), seconds=4.0
-)
-SLOW_DISKS = "rival queues and slow disks"
-PROFILES[SLOW_DISKS] = attrs.evolve(PROFILES[PROFILE], disk_s=(0.001, 0.1), seconds=8.0)
+PROFILE, SLOW_DISKS = "pauses of a master with rival queues", "rival queues and slow disks"
+_PAUSES = bookings("master_paused", group_commit=True, payment_rate=8.0, seat_vote_s=0.03)
 
-#: The mutants that CI must find.
-MAIN = (
-    "node_reports_the_masters_result",
-    "node_waits_for_a_paused_masters_result",
-    "absent_master_keeps_the_forwards",
-    "forwarded_3pc_is_reported_when_applied",
-)
+#: The fault profiles of these mutants, by name. CI must find all of them.
+GROUP_PROFILES = {
+    PROFILE: attrs.evolve(_PAUSES, seconds=4.0),
+    SLOW_DISKS: attrs.evolve(_PAUSES, disk_s=(0.001, 0.1), seconds=8.0),
+}
 
 
 @mutant(62, profile=PROFILE)

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import attrs
 
-from tests.sim import group_mutants, mutants
+from tests.sim import mutants
 from tests.sim.copy_mutants import COPY_PROFILES
+from tests.sim.group_mutants import GROUP_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
 from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
@@ -23,7 +24,7 @@ from txvbcast.sim.base.violations import Violation
 COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
-PROFILES = {**mutants.PROFILES, **COPY_PROFILES}
+PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **GROUP_PROFILES}
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -55,7 +56,7 @@ MAIN = (
     "coordinators_choose_their_own_voters",
     "large_session_evicts_the_others",
     "settling_is_a_lookup",
-    *group_mutants.MAIN,
+    *(name for name, each in MUTANTS.items() if each.profile in GROUP_PROFILES),
     # the apply stage
     "dispatched_counts_as_applied",
     "database_is_not_restored",
