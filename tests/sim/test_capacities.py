@@ -56,6 +56,7 @@ EXEMPT = {
         node.absence.pause_history RECENT_DAYS
         node.absence.shedding SEVERE_SAMPLES
         node.corruption_check REST_HEARTBEATS REST_TIMES
+        node.databases.source_health ALL_DIFFER_MIN
         node.link_monitor BACKLOG_BYTES_MIN CONGESTED_FACTOR POLLS_PER_TIMEOUT RESPONSE_ROUND_TRIPS SILENT_RESPONSES
         node.progress HALT_AFTER REPORT_AFTER
         node.slowness KEPT_SAMPLES PACKET_BYTES QUIET_PACKETS SLOW_SAMPLES_MIN
@@ -110,6 +111,7 @@ EXEMPT = {
         node.absence.absence_records ABSENCES_KEPT PAUSES_KEPT
         node.absence.pause_history STORED_PER_DAY_MAX
         node.managers.manager_votes REASON_CHARS_MAX
+        node.receive_lag MARKS_MAX
     """,
     "It limits the samples of the estimator, and simulated absences state their duration.": """
         core.base.context PAIRS_KEPT PAST_KEPT
