@@ -58,6 +58,19 @@ class BacklogTests(ClusterCase):
         self.flood(1, 200, b"h" * 950)
         self.assert_others_commit()
 
+    def test_younger_rivals_that_each_fill_a_flight_do_not_starve_a_transaction_with_two_keys(self):
+        self.start(flight_bytes=1024, payload=1024)
+        keys = [b"a" * 600, b"b" * 600]
+        payloads = [self.send(1, key, 60.0) for key in (*keys, b"ab", *keys * 30)]
+        self.assert_all_commit()
+        self.assertLess(self.databases[1].rows.index(payloads[2]), 6)
+
+    def test_other_keys_commit_beside_two_backlogs_whose_rivals_each_fill_a_flight(self):
+        self.start(flight_bytes=1024, payload=1024)
+        for key in [b"g" * 950, b"h" * 950] * 100:
+            self.send(1, key, 60.0)
+        self.assert_others_commit()
+
     def test_transactions_outside_the_queue_commit_on_the_backlogs_node(self):
         self.start()
         self.flood(2, 300)

@@ -62,6 +62,7 @@ class KeyedQueue:
     _heads: dict[_Rank, Hashable] = attrs.field(factory=dict)  # the lane from which a candidate comes
     _serial: int = 0
     _removed: int = 0
+    _next_taken: set[tuple[int, int]] = attrs.field(factory=set)  # the tickets and offsets that were taken as next
 
     def __len__(self) -> int:
         return len(self._members)
@@ -84,6 +85,16 @@ class KeyedQueue:
             if label.session not in self._requests:
                 self._requests[label.session] = Counter()
             self._requests[label.session][label.first] += 1
+
+    def put_back(self, unsent: Iterable[QueuedSubmission]) -> None:
+        """Add the transactions again that :meth:`take` has just returned, but that did not fit in the flight.
+
+        They come next, because a backlog of large payloads would fill the following flight too. While some are still
+        ahead for that reason, no others join them, or younger rivals could overtake the oldest transaction forever.
+        """
+        ahead = self._next_taken
+        for waiting in unsent:
+            self.add(waiting, is_next=not ahead or (waiting.tx_slice.ticket, waiting.tx_slice.offset) in ahead)
 
     def labels_among(self, asked: Iterable[Label]) -> Iterator[Label]:
         """Yield a label for each request ID in ``asked`` that a queued transaction has."""
@@ -115,8 +126,11 @@ class KeyedQueue:
         """
         taken: list[QueuedSubmission] = []
         closed: dict[Hashable, None] = {}
+        self._next_taken = set()
         for rank in self._search(busy_keys, closed):
             heappop(self._candidates)
+            if not rank.is_ordinary:
+                self._next_taken.add((rank.ticket, rank.offset))
             self._reopen(self._lane_of(rank))
             taken.append(self._remove(rank))
             for key in traits_of(taken[-1].tx_slice).keys:

@@ -195,8 +195,7 @@ class SubmissionQueues:
         assert isinstance(queue, KeyedQueue)
         chosen = deque(self.rivals.choose(queue, forwarded))
         batch = rival_flight(self._take(chosen, is_numbered=forwarded is not None))
-        for waiting in chosen:  # the flight is full, and a backlog of large payloads would fill the next one too
-            queue.add(waiting, is_next=True)
+        queue.put_back(chosen)
         if queue:
             self.queued[key] = queue  # at the end, so that the other mode has its turn
         return batch
