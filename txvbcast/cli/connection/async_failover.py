@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -20,6 +21,10 @@ from txvbcast.client.replacement import ReplacementEvidence
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, SubmissionError
 
 T = TypeVar("T")
+
+#: How long, and how often, to look for a ready node. None is ready while a master that has announced hands over.
+LEAVE_S: Final = 5.0
+LEAVE_RETRY_S: Final = 0.1
 
 #: The client library's error for each kind of failure. All others are temporary, and become NoQuorum.
 _ERRORS: Final[dict[ErrorKind, type[SubmissionError]]] = {
@@ -83,7 +88,7 @@ class AsyncFailover:
         return moved.done()
 
     def leave(self) -> None:
-        """Move to another node in the background, if one is ready."""
+        """Move to another node in the background, if one is ready within :data:`LEAVE_S`."""
         current, *others = self._nodes.all
         self._in_thread(partial(_find_ready, others)).add_done_callback(
             lambda found: self._move(current, found.result() or current)
@@ -144,8 +149,11 @@ def _attempt(request: Callable[[Api], T], rejections: list[CommandError], api: A
 
 
 def _find_ready(nodes: list[Api]) -> Api | None:
-    for api in nodes:
-        with suppress(CommandError):
-            if api.readiness(HEALTH_TIMEOUT_S) == HTTPStatus.OK:
-                return api
+    until_s = time.monotonic() + LEAVE_S
+    while nodes and time.monotonic() < until_s:
+        for api in nodes:
+            with suppress(CommandError):
+                if api.readiness(HEALTH_TIMEOUT_S) == HTTPStatus.OK:
+                    return api
+        time.sleep(LEAVE_RETRY_S)
     return None

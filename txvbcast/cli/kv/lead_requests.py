@@ -25,7 +25,7 @@ from txvbcast.client.failures import BadRequest
 from txvbcast.client.kv_results import KeyInfo
 from txvbcast.client.lead_requests import RM, TIMEOUT_S, OnEvent
 from txvbcast.client.recipe_runner import RecipeRunner
-from txvbcast.errors import Aborted
+from txvbcast.errors import Aborted, NoQuorum
 from txvbcast.runtime.randomness import new_lease_id
 from txvbcast.wire.client_messages import AskLease, LeaseLeft
 
@@ -39,6 +39,7 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
     def __init__(self, nodes: Failover, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._nodes = AsyncFailover(nodes, loop)
+        self._node_count = len(nodes.all)
         self._node_ids: dict[Api, int] = {}
         self._left: set[int] = set()  # the absent members that were left once; another node may fail over to them
 
@@ -56,8 +57,13 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
         await lease.keep_alive()
 
     async def revoke(self, lease: Lease) -> None:
+        send = partial(self._send, "DELETE", f"/v1/leases/{lease.id}", None, TIMEOUT_S)
         with suppress(Aborted):
-            await self._send("DELETE", f"/v1/leases/{lease.id}", None)
+            for _ in range(self._node_count - 1):  # a frozen node takes a whole attempt, and an exit does not retry
+                with suppress(NoQuorum):
+                    await send()
+                    return
+            await send()
 
     async def join(self, claim: recipes.LockClaim, only_if_empty: bool) -> bool:
         body = {
