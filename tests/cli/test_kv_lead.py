@@ -1,4 +1,4 @@
-"""Tests of ``vbcast kv lead`` as a process, with a fake node. ``tests.cluster.test_kv_lead`` has real ones."""
+"""Tests of ``vbcast kv lead`` as a process, with a fake node. ``tests.cluster.test_slow_leaders`` has real ones."""
 
 from __future__ import annotations
 
@@ -51,6 +51,7 @@ class LeadTests(Revisions, CliCase):
             (("", "--", "true"), "the name of the lock is empty"),
             (("j" * 600, "true"), "lock name must be 1 to"),
             (("job", "--ttl", "1s", "true"), "--ttl follows the lock name"),
+            (("job", "git", "log", "--", "file"), "put -- before the command"),
         ):
             await self.fails(2, "kv", "lead", *words, says=says)
 

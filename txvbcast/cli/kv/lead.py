@@ -14,7 +14,11 @@ class _LeadCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.allow_interspersed_args = "--" in args
-        return super().parse_args(ctx, args)
+        words_max = len(args) - args.index("--") - 1 if "--" in args else len(args)
+        rest = super().parse_args(ctx, args)
+        if not ctx.resilient_parsing and len(ctx.params["command"]) > words_max:  # CMD would lose its own "--"
+            ctx.fail("an argument is between the lock name and --: put -- before the command")
+        return rest
 
 
 @click.command(cls=_LeadCommand)
