@@ -197,12 +197,16 @@ class RejectionTests(MembersCase):
         world = self.world()
         self.change(world, 1, ChangeMember(REMOVE, 3))
         world.run_until(world.quiet, 10, "node 3 is gone")
+        taken = (
+            "node 2 already has the address 127.0.0.1:8402: choose another address or, if that node's host was "
+            "reinstalled or its join was abandoned, first run 'vbcast members remove 2'"
+        )
         observed = {
             addition(3): "node 3 was removed, and its id cannot be reused: choose another id",
             addition(2, name="other"): "node 2 is already a member: choose another id",
-            addition(4, name="node1"): "node 1 is already named 'node1'",
-            addition(4, peer="127.0.0.1:8402"): "node 2 already has the address 127.0.0.1:8402",
-            ChangeMember(MOVE, 1, peer="127.0.0.1:8402"): "node 2 already has the address 127.0.0.1:8402",
+            addition(4, name="node1"): "node 1 is already named 'node1': choose another name",
+            addition(4, peer="127.0.0.1:8402"): taken,
+            ChangeMember(MOVE, 1, peer="127.0.0.1:8402"): taken,
             addition(4, peer="no port"): "the peer address 'no port' is invalid: specify HOST:PORT",
             ChangeMember(MOVE, 1, peer="host:0"): "the peer address 'host:0' is invalid: specify HOST:PORT",
             ChangeMember(REMOVE, 9): "node 9 is not a member; the members are: 1, 2",

@@ -227,7 +227,11 @@ def _why_not_name_and_address(change: ChangeMember, table: MembershipTable) -> s
         if member.node_id == change.member:
             continue
         if change.name and member.name == change.name:
-            return f"node {member.node_id} is already named {change.name!r}"
+            return f"node {member.node_id} is already named {change.name!r}: choose another name"
         if member.peer.lower() == change.peer.lower():
-            return f"node {member.node_id} already has the address {change.peer}"
+            return (
+                f"node {member.node_id} already has the address {change.peer}: choose another address or, if that "
+                f"node's host was reinstalled or its join was abandoned, first run 'vbcast members remove "
+                f"{member.node_id}'"
+            )
     return ""
