@@ -37,6 +37,38 @@ class ProvisioningTests(JoinCase):
         await self.on("h4", "create", "--host", "127.0.0.4", "--port", self.port)
         self.assertIn("another cluster", await self.rejected("h4", "join", token, "--if-missing"))
 
+    async def test_repeated_join_fails_once_the_member_is_removed(self) -> None:
+        token = await self.invite()
+        await self.join("h2", token)
+        await self.vbcast("members", "remove", 2)
+        line = await self.rejected("h2", "join", token, "--if-missing")
+        for part in ("node 2 is no longer a member", "restored", "vbcast reset", "vbcast cert renew DIR node2"):
+            self.assertIn(part, line)
+
+    async def test_repeated_join_fails_in_a_restored_cluster_even_if_that_has_the_id_again(self) -> None:
+        await self.vbcast("backup", self.folder / "backup")
+        await self.join("h2", await self.invite())
+        await self.signer.stopService()
+        await self.on("h1", "reset", "--yes")
+        await self.on("h1", "restore", self.folder / "backup", "--host", "127.0.0.1", "--port", self.port)
+        self.signer = await self.start("h1")
+        token = await self.invite("--id", 2)
+        self.assertIn("no longer a member", await self.rejected("h2", "join", token, "--if-missing"))
+        await self.join("h3", token)
+        self.assertIn("cluster generation", await self.rejected("h2", "join", token, "--if-missing"))
+
+    async def test_repeated_join_succeeds_if_the_signer_is_not_ready_or_silent_or_down(self) -> None:
+        token = await self.invite()
+        await self.join("h2", token)
+        await self.vbcast("members", "remove", 2)
+        joining = ("join", token, "--if-missing", "--wait", "1h")
+        await self.vbcast("inactive", "begin", "--kind", "freeze", "--expect", "1h", "--force", "--wait", "1ms")
+        self.assertIn("nothing was changed", (await self.on("h2", *joining)).stdout)
+        await self.signer.stopService()
+        self.assertIn("nothing was changed", (await self.on("h2", *joining)).stdout)
+        with socket.create_server(("127.0.0.1", self.port + 2)):
+            self.assertIn("nothing was changed", (await self.on("h2", *joining)).stdout)
+
     async def test_all_hosts_join_before_any_starts_and_the_last_signer_gets_a_warning(self) -> None:
         for name in ("h2", "h3"):
             await self.join(name, await self.invite(), "--no-start", "--wait", "0s")
