@@ -53,11 +53,15 @@ class JoinCase(unittest.TestCase):
     def on_halt(self, error: BaseException) -> None:
         self.fail(error)
 
-    async def start(self, name: str) -> Service:
+    async def start_service(self, name: str) -> Service:
         service = Service(self.host(name).config(), on_halt=self.on_halt)
         service.startService()
         self.addCleanup(lambda: service.running and service.stopService())
         await service.listening
+        return service
+
+    async def start(self, name: str) -> Service:
+        service = await self.start_service(name)
         await until(lambda: service.status()["quorum"]["ok"] and service.status()["kv_stores"][0]["quota_bytes"])
         await until(lambda: service.status()["state"] == "normal")  # until then, it denies no request
         return service

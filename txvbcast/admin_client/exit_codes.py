@@ -22,6 +22,7 @@ ErrorKind = Literal[
     "interrupted",
     "output-failed",
     "no-signer",
+    "not-ready",
 ]
 
 
@@ -55,6 +56,7 @@ CODES: dict[ErrorKind, ExitCode] = {
     "overloaded": ExitCode.REFUSED,
     "no-quorum": ExitCode.UNREACHABLE,
     "unreachable": ExitCode.UNREACHABLE,
+    "not-ready": ExitCode.UNREACHABLE,
     "not-understood": ExitCode.UNREACHABLE,
     "outcome-unknown": ExitCode.UNKNOWN,
 }

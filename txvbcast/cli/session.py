@@ -120,6 +120,11 @@ def single_node_command(command: Command) -> Command:
     return _with_session(command, first_responsive)
 
 
+def first_node_command(command: Command) -> Command:
+    """Like :func:`node_command`, for a command that never fails over: it selects the first node, and asks none."""
+    return _with_session(command, lambda nodes: nodes[0])
+
+
 def _with_session(command: Command, select: Callable[[Sequence[Api]], Api]) -> Command:
     @functools.wraps(command)
     @click.pass_context
