@@ -13,7 +13,7 @@ from txvbcast.admin_client.http_client import SHORT_S, Api
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.connection import waiting
 from txvbcast.cli.connection.failover import default_node
-from txvbcast.cli.output.status_text import fetch_from
+from txvbcast.cli.output.status_text import fetch_from, master_of
 from txvbcast.cli.session import DURATION, CommandSession, first_node_command, to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.runtime.text import printable
@@ -141,7 +141,7 @@ class _Check:
 
 def why_witness_not_ready(status: NodeStatus) -> str:
     """Return why the witness with this status is not ready, or an empty string if it is."""
-    if status["master"] is None or not status["quorum"]["ok"] or status["quorum"]["hindrance"]:
+    if master_of(status) is None:
         return status["quorum"]["hindrance"] or "this witness has no master with a quorum"
     return "" if status["state"] == "normal" else f"this witness is {status['state'].replace('_', ' ')}"
 
