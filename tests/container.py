@@ -114,6 +114,22 @@ class Container:
         """Copy a file of this machine into the container."""
         shutil.copy(source, f"/proc/{self._init}/root{target}")
 
+    def in_network(self, *command: str) -> list[str]:
+        """Return the command line that runs a program of this machine in the container's network."""
+        return ["nsenter", "--target", str(self._init), "--net", *command]
+
+    def plug_into(self, switch: Container, address: str) -> None:
+        """Give this container an address in a /24 network, on a bridge in the network namespace of ``switch``."""
+        port = f"port{self._init}"
+        switch.run("ip link show switch || ip link add switch up type bridge")
+        link = ("ip", "link", "add", port, "up", "master", "switch", "type", "veth", "peer", "name", "eth0")
+        subprocess.run(switch.in_network(*link, "netns", str(self._init)), check=True)
+        self.run(f"ip address add {address}/24 dev eth0; ip link set eth0 up")
+
+    def read(self, path: str) -> bytes:
+        """Return the content of a file in the container."""
+        return Path(f"/proc/{self._init}/root{path}").read_bytes()
+
     def end(self) -> None:
         """Kill all processes in the container, and remove its cgroups."""
         self._outer.kill()  # unshare ignores other signals

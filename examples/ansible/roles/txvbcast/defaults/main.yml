@@ -1,0 +1,14 @@
+# txvbcast_package, the path of the Debian package on the control machine, has no default.
+
+# The inventory's names of all hosts of the cluster.
+txvbcast_hosts: "{{ groups.txvbcast }}"
+# The name or address at which the other hosts reach this one. Only a new node uses it.
+txvbcast_address: "{{ ansible_host | default(inventory_hostname) }}"
+# The address on which a new node listens. Use 0.0.0.0 behind NAT, or if the name resolves to a loopback address.
+txvbcast_listen: "{{ txvbcast_address }}"
+# Keys to merge into each node's configuration.
+txvbcast_settings: {}
+# The addresses of former hosts, whose members are to be removed.
+txvbcast_retired: []
+# The limit for each wait, and the announced duration of a restart.
+txvbcast_timeout: 5m

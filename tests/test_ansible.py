@@ -1,0 +1,203 @@
+"""Check the syntax of ``examples/ansible/``, and run its role on three hosts with systemd."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+from twisted.trial import unittest
+
+from tests import ROOT, child_timeouts, container, test_debian
+from tests.released.trees import VERSION_0_10, extract
+from tests.tiers import extended, thorough
+from txvbcast.security.join_token import PREFIX
+
+EXAMPLE: Final = ROOT / "examples/ansible"
+#: The limit for one run of the playbook, or one build of a package.
+RUN_S: Final = 1200
+#: A busy machine causes no election with these settings.
+CALM: Final = {"heartbeat": {"interval": "300ms", "timeout": "5s"}}
+
+
+class AnsibleCase(unittest.SynchronousTestCase):
+    def setUp(self) -> None:
+        if shutil.which("ansible-playbook") is None:
+            raise unittest.SkipTest("ansible-core is not installed")
+        self.folder = Path(self.mktemp()).absolute()
+        self.folder.mkdir()
+
+    def playbook(self, *words: object, code: int = 0) -> str:
+        """Run ``ansible-playbook``, check its exit code, and return its output."""
+        settings = {"ANSIBLE_HOME": str(self.folder), "ANSIBLE_PIPELINING": "1", "ANSIBLE_NOCOLOR": "1"}
+        environment = {**os.environ, **settings, "LC_ALL": "C.UTF-8"}
+        done = child_timeouts.run(["ansible-playbook", *map(str, words)], RUN_S, text=True, env=environment)
+        output: str = done.stdout + done.stderr
+        with (self.folder / "ansible.log").open("a") as log:
+            log.write(output)
+        self.assertEqual(done.returncode, code, output[-6000:])
+        return output
+
+
+@extended
+class SyntaxTests(AnsibleCase):
+    def test_playbook_and_every_task_file_are_valid_and_use_only_builtin_modules(self) -> None:
+        files = sorted(EXAMPLE.glob("roles/txvbcast/tasks/*.yml"))
+        play = {"hosts": "txvbcast", "tasks": [{"import_tasks": str(each)} for each in files]}
+        every_file = self.folder / "all.yml"  # the check does not follow include_tasks
+        every_file.write_text(yaml.safe_dump([play]))
+        output = self.playbook("--syntax-check", "-i", EXAMPLE / "inventory.yml", EXAMPLE / "site.yml", every_file)
+        self.assertNotIn("WARNING", output)
+        collections = {name for each in files for name in re.findall(r"(?m)^ +(\w+\.\w+)\.\w+:", each.read_text())}
+        self.assertEqual(collections, {"ansible.builtin"})
+
+
+@thorough
+class LifeCycleTests(AnsibleCase):
+    def setUp(self) -> None:
+        super().setUp()
+        if missing := test_debian.lack():
+            raise unittest.SkipTest(missing)
+        extract(self.folder / "released", VERSION_0_10)
+        self.old, self.new = self.build(self.folder / "released", "old"), self.build(ROOT, "new")
+        self.variables: dict[str, Any] = {"txvbcast_package": str(self.old), "txvbcast_settings": CALM}
+        self.addresses = {f"host{k}": f"192.0.2.{k}" for k in (1, 2, 3)}
+        self.hosts = {name: self.boot(name) for name in self.addresses}
+        for name, host in self.hosts.items():
+            host.plug_into(self.hosts["host1"], self.addresses[name])
+
+    def build(self, tree: Path, name: str) -> Path:
+        environment = {**os.environ, "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
+        built = child_timeouts.run(
+            ["bash", tree / "scripts/deb", self.folder / name], RUN_S, text=True, env=environment
+        )
+        self.assertEqual(built.returncode, 0, built.stderr)
+        return Path(built.stdout.splitlines()[-1])
+
+    def boot(self, name: str) -> container.Container:
+        """Start a host, and write the program with which Ansible enters it instead of ssh."""
+        host = container.Container(self.folder / f"{name}.log")
+        self.addCleanup(host.end)
+        host.wait_for_boot()
+        host.run("rm -rf /var/lib/apt/lists/*")  # apt would spend seconds on reading them
+        ssh = self.folder / f"{name}.ssh"
+        ssh.write_text(f'#!/bin/bash\nexec {shlex.join(host.command("")[:-1])} "${{@: -1}}"\n')
+        ssh.chmod(0o755)
+        return host
+
+    def play(self, *words: str, code: int = 0) -> str:
+        """Run the example, check that it prints no token even at its most verbose, and return its output."""
+        hosts = {
+            name: {"ansible_host": address, "ansible_ssh_executable": str(self.folder / f"{name}.ssh")}
+            for name, address in self.addresses.items()
+        }
+        connection = {
+            "ansible_user": "root",
+            "ansible_python_interpreter": "/usr/bin/python3",
+            "ansible_ssh_transfer_method": "piped",
+        }
+        inventory = self.folder / "inventory.json"
+        inventory.write_text(json.dumps({"txvbcast": {"hosts": hosts, "vars": connection | self.variables}}))
+        output = self.playbook("-vvv", "--diff", "-i", inventory, EXAMPLE / "site.yml", *words, code=code)
+        self.assertNotIn(PREFIX, output)
+        return output
+
+    def changed(self, *words: str) -> list[str]:
+        """Run the example, and return the hosts on which it reports changes."""
+        return re.findall(r"(?m)^(host\d) +: ok=\d+ +changed=[1-9]", self.play(*words))
+
+    def statuses(self) -> list[dict[str, Any]]:
+        return [json.loads(host.run("vbcast status --json")) for host in self.hosts.values()]
+
+    def incarnations(self) -> list[int]:
+        return [each["incarnation"] for each in self.statuses()]
+
+    def members(self) -> dict[int, str]:
+        rows = self.statuses()[0]["members"]
+        self.assertEqual({(each["standing"], each["voter"]) for each in rows}, {("normal", True)})
+        return {each["node_id"]: each["peer"].removesuffix(":8410") for each in rows}
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Put keys throughout the block, and check that no put fails and no key is lost."""
+        first = self.hosts["host1"]
+        for name in ("ca.pem", "admin.pem", "admin-key.pem"):
+            (self.folder / name).touch(0o600)
+            (self.folder / name).write_bytes(first.read(f"/etc/txvbcast/certs/{name}"))
+        endpoints = [f"{address}:8411" for address in self.addresses.values()]
+        command = first.in_network(sys.executable, "-m", "tests.steady_writer", str(self.folder / "admin.pem"))
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        writer = subprocess.Popen([*command, *endpoints], cwd=ROOT, text=True, **pipes)
+        self.addCleanup(writer.wait)
+        self.addCleanup(writer.kill)
+        assert writer.stdout is not None
+        self.assertEqual(writer.stdout.readline(), "writing\n")
+        yield
+        output, _ = writer.communicate(timeout=container.TIMEOUT_S)
+        self.assertEqual(writer.returncode, 0, output)
+        with (self.folder / "puts.log").open("a") as log:
+            log.write(output)
+
+    def test_role_creates_upgrades_configures_and_repairs_a_cluster_without_a_failed_write(self) -> None:
+        self.check_creation()
+        for check in (self.check_upgrade, self.check_replacements, self.check_settings):
+            with self.writing():
+                check()
+        self.assertEqual(self.changed(), [])
+
+    def check_creation(self) -> None:
+        self.assertEqual(self.changed("--check"), list(self.hosts))
+        for host in self.hosts.values():
+            host.run("test ! -e /usr/bin/vbcast -a ! -e /var/cache/txvbcast")
+        self.assertEqual(self.changed(), list(self.hosts))
+        self.check_wait_against_the_last_release()
+        self.assertEqual(self.members(), {1: "192.0.2.1", 2: "192.0.2.2", 3: "192.0.2.3"})
+
+    def check_wait_against_the_last_release(self) -> None:
+        command = self.hosts["host2"].in_network(sys.executable, "-m", "txvbcast.cli.main", "wait", "--all")
+        done = child_timeouts.run(command, RUN_S, text=True, cwd=ROOT)
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+    def check_upgrade(self) -> None:
+        before = self.incarnations()
+        self.variables["txvbcast_package"] = str(self.new)
+        self.assertEqual(self.changed(), list(self.hosts))
+        self.assertEqual(self.incarnations(), [each + 1 for each in before])
+        for host in self.hosts.values():
+            host.run("vbcast wait --timeout 1m")
+
+    def check_replacements(self) -> None:
+        """One host is reinstalled, and another is replaced by one with a new address."""
+        self.hosts["host2"].run("dpkg --purge txvbcast")
+        self.assertEqual(self.changed(), ["host2"])
+        self.assertEqual(self.members(), {1: "192.0.2.1", 3: "192.0.2.3", 4: "192.0.2.2"})
+        self.hosts.pop("host3").run("systemctl stop txvbcast@node3")
+        self.variables["txvbcast_retired"] = [self.addresses.pop("host3")]
+        self.hosts["host4"], self.addresses["host4"] = self.boot("host4"), "192.0.2.4"
+        self.hosts["host4"].plug_into(self.hosts["host1"], "192.0.2.4")
+        self.assertEqual(self.changed(), ["host4"])
+        self.assertEqual(self.members(), {1: "192.0.2.1", 4: "192.0.2.2", 5: "192.0.2.4"})
+
+    def check_settings(self) -> None:
+        """An invalid setting is never written. Of the others, only one that needs it causes a restart."""
+        before, text = self.incarnations(), self.hosts["host1"].read("/etc/txvbcast/node1.yaml")
+        self.variables["txvbcast_settings"] = {**CALM, "kv": {"quota": "plenty"}}
+        self.assertIn("kv.quota", self.play(code=2))
+        self.variables["txvbcast_settings"] = {**CALM, "kv": {"quota": "1GiB"}}
+        self.assertEqual(self.changed("--check"), list(self.hosts))
+        self.assertEqual(self.hosts["host1"].read("/etc/txvbcast/node1.yaml"), text)
+        self.play()
+        self.assertEqual({each["kv_stores"][0]["quota_bytes"] for each in self.statuses()}, {1 << 30})
+        self.assertEqual(self.incarnations(), before)
+        self.variables["txvbcast_settings"]["snapshot_every"] = "32MiB"
+        self.play()
+        self.assertEqual(self.incarnations(), [each + 1 for each in before])
