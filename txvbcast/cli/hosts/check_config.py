@@ -28,6 +28,9 @@ def check_config(file: Path, as_json: bool) -> None:
     Reports the same errors as a node's startup, with file, line and key, including errors in plugins and their options.
     Exits with 1 if there are any. A missing program of a hook or an action is only a warning, as is a certificate that
     expires soon or lacks the node's address. Nothing is started or modified, and the node may be running.
+
+    Relative paths, such as those of the certificates, start at the directory of FILE. To check a new configuration
+    before it is in place, put it into the node's directory under another name.
     """
     try:
         config = Service.from_config(file).config
