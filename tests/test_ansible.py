@@ -126,15 +126,19 @@ class LifeCycleTests(AnsibleCase):
         self.assertEqual({(each["standing"], each["voter"]) for each in rows}, {("normal", True)})
         return {each["node_id"]: each["peer"].removesuffix(":8410") for each in rows}
 
+    def admin_certificate(self) -> str:
+        """Copy the administrator's credentials from the first host, and return the path of the certificate."""
+        for name in ("ca.pem", "admin.pem", "admin-key.pem"):
+            (self.folder / name).touch(0o600)
+            (self.folder / name).write_bytes(self.hosts["host1"].read(f"/etc/txvbcast/certs/{name}"))
+        return str(self.folder / "admin.pem")
+
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Put keys throughout the block, and check that no put fails and no key is lost."""
         first = self.hosts["host1"]
-        for name in ("ca.pem", "admin.pem", "admin-key.pem"):
-            (self.folder / name).touch(0o600)
-            (self.folder / name).write_bytes(first.read(f"/etc/txvbcast/certs/{name}"))
         endpoints = [f"{address}:8411" for address in self.addresses.values()]
-        command = first.in_network(sys.executable, "-m", "tests.steady_writer", str(self.folder / "admin.pem"))
+        command = first.in_network(sys.executable, "-m", "tests.steady_writer", self.admin_certificate())
         pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         writer = subprocess.Popen([*command, *endpoints], cwd=ROOT, text=True, **pipes)
         self.addCleanup(writer.wait)
@@ -163,7 +167,8 @@ class LifeCycleTests(AnsibleCase):
         self.assertEqual(self.members(), {1: "192.0.2.1", 2: "192.0.2.2", 3: "192.0.2.3"})
 
     def check_wait_against_the_last_release(self) -> None:
-        command = self.hosts["host2"].in_network(sys.executable, "-m", "txvbcast.cli.main", "wait", "--all")
+        words = ("--cert", self.admin_certificate(), "--node", self.addresses["host2"], "wait", "--all")
+        command = self.hosts["host2"].in_network(sys.executable, "-m", "txvbcast.cli.main", *words)
         done = child_timeouts.run(command, RUN_S, text=True, cwd=ROOT)
         self.assertEqual(done.returncode, 0, done.stderr)
 
