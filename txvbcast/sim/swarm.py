@@ -10,10 +10,11 @@ import attrs
 
 from txvbcast.config.settings import KvConfig, LeasesConfig, QueueConfig
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
-from txvbcast.errors import Committed
+from txvbcast.errors import Committed, SubmissionError
 from txvbcast.interfaces import Tx
 from txvbcast.sim.bookings.run import BookingRun
 from txvbcast.sim.checks import Violation
+from txvbcast.sim.checks.lasting_state import UNTIL_NEXT_WRITES
 from txvbcast.sim.checks.leaks import Leaks
 from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.checks.read_progress import ReadsProgress
@@ -21,6 +22,7 @@ from txvbcast.sim.checks.restarts import Recovery
 from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.copies.run import CopyRun
 from txvbcast.sim.faults.bad_reads import BadReads
 from txvbcast.sim.faults.chosen_masters import REINSTATEMENT, ChosenMasters
 from txvbcast.sim.faults.full_disks import FullDisks
@@ -48,6 +50,7 @@ from txvbcast.sim.workloads.lease_holders import Holders
 from txvbcast.sim.workloads.operators import Operators
 from txvbcast.sim.workloads.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.world import World
+from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 
 #: All nodes must be normal and caught up within this many heartbeat timeouts after the faults end.
@@ -71,6 +74,9 @@ POLL_INTERVAL_S = 0.05
 #: An idle node must release everything within this time, which exceeds its longest delay for a retry.
 RELEASE_S = 40.0
 LEAK_POLL_INTERVAL_S = 1.0
+#: What a node keeps until its next writes, it must release within this many. Each frees only a part of a large entry.
+RELEASE_WRITES = 200
+WRITES_PER_POLL = 20
 #: The delays after which a node releases what a peer or client might still ask for, shortened for that wait.
 IDLE_TIMERS = {
     "core.queue.catchup.SERVED_S": 0.5,
@@ -164,6 +170,8 @@ class Swarm:
         reads = (ReadsProgress(),) if loses_nothing else ()
         self.bookings = BookingRun(seed, options.bookings, CLIENT_CONDITIONS) if options.bookings else None
         bookings = self.bookings.watchers if self.bookings else ()
+        self.copies = CopyRun(seed, options.copies) if options.copies else None
+        watchers = (*watchers, *self.copies.watchers) if self.copies else watchers
         self._log_sizes = LogSizes()
         self._leaks = Leaks(self._kv_clients.services)
         clients = (self._log_sizes, self._clients, *remote, *compactions, *kv_clients, self._leaks, *bookings, *reads)
@@ -227,6 +235,8 @@ class Swarm:
     def _run_passing_faults(self) -> None:
         world, options, aimed = self.world, self.options, None
         world.clock.post(1.5, self._inject)
+        if self.copies:
+            self.copies.begin(self._injector)
         if options.aimed and not (options.must_commit or options.lossy):
             every_s = max(options.fault_every_s, AIMED_EVERY_S_MIN)
             aimed = AimedFaults(self._injector, Random(f"moments {self.seed}"), every_s, self._kv_clients)
@@ -269,6 +279,8 @@ class Swarm:
         self._operators.stop()
         for watcher in self._further_faults:
             watcher.stop_faults()
+        if self.copies:
+            self.copies.stop_faults()
         self._injector.stop_faults()
         self._windows.stop_faults()
         self._timers.stop_faults()
@@ -282,6 +294,8 @@ class Swarm:
         if self.bookings:
             self.bookings.buy_unopposed()
             self._check_idle()
+        if self.copies:
+            self.copies.check_last_report()
         self._check_leaks()
         if self.options.final_restart:
             self._check_restart()
@@ -340,25 +354,38 @@ class Swarm:
         yield from self._operators.unfinished()
         yield from self._databases.unfinished() if self._databases else ()
         yield from self.bookings.unfinished() if self.bookings else ()
+        yield from self.copies.unfinished() if self.copies else ()
         yield from (f"invariant 46: {log}" for log in self._log_sizes.oversized())
 
     def _check_leaks(self) -> None:
         """Require that the nodes release each thing that they hold. Some clients still renew their leases."""
-        world = self.world
+        world, omitting = self.world, self.world.omitted_managers
         self._kv_clients.close()
+        known = [each for each in world.alive if not (each.has_custom_managers or each.node_id in omitting)]
         for node in world.alive:
             node.driver.replica.server.served_s = IDLE_TIMERS["core.queue.catchup.SERVED_S"]
-            world.count_check("leaks", node.has_custom_managers)
-        until_s = world.clock.seconds() + RELEASE_S
-        held = self._leaks.find(node for node in world.alive if not node.has_custom_managers)
+            world.count_check("leaks", node not in known)
+        until_s, writes = world.clock.seconds() + RELEASE_S, 0
+        held = self._leaks.find(known)
         with shrunk(IDLE_TIMERS):
             while held:
                 if world.clock.seconds() >= until_s:
-                    raise Violation(f"invariant 46: long after the faults ended, {'; '.join(held.values())}")
+                    if writes >= RELEASE_WRITES or not UNTIL_NEXT_WRITES.issuperset(name for _, name in held):
+                        raise Violation(f"invariant 46: long after the faults ended, {'; '.join(held.values())}")
+                    self._write_keys(range(writes, writes + WRITES_PER_POLL))
+                    writes += WRITES_PER_POLL
                 world.run(LEAK_POLL_INTERVAL_S * self._random.random())  # so as not to keep in step with a timer
                 nodes = [node for node in world.alive if any(node is each for each, _ in held)]
                 held = {name: text for name, text in self._leaks.find(nodes).items() if name in held}
         self._settle("a settled cluster after the nodes have released everything")
+
+    def _write_keys(self, numbers: range) -> None:
+        """Write a key in one entry after another. Only a write with a request ID reaches the deduplication table."""
+        node, payload = next(iter(self.world.serving.values())), put_payload("release", b"")
+        for number in numbers:
+            written = node.driver.submit(node.kv_managers[0].name, payload, request_id=f"release {number}")
+            written.addErrback(lambda failure: failure.trap(SubmissionError))
+            self.world.run(POLL_INTERVAL_S)
 
     def _check_restart(self) -> None:
         """Cut the power of all machines, and check that each node recovers its state."""
