@@ -57,7 +57,7 @@ class AllTests(CliCase):
             (self.serving(has_joined=False), "node 2 has not joined yet"),
             (self.serving(linked=False), "node 2 is not connected to node 1"),
             (self.serving(up_ms=10), "node 2 has only just connected"),
-            (self.serving(has_named_disk=False), "node 2 has only just connected"),
+            (self.serving(has_named_disk=False), "node 2 has an unregistered disk"),
             (self.serving(everywhere=8, lag=1), "seq 9 is committed, but not yet stored by node 2"),
         ):
             await self.fails(3, "wait", "--all", "--timeout", "0s", node=node, says=reason)

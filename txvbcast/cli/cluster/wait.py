@@ -155,6 +155,8 @@ def why_not_normal(member: MemberStatus, status: NodeStatus) -> str:
         return f"{node} is {member['standing'].replace('_', ' ')}"
     if not member["linked"]:
         return f"{node} is not connected to node {status['node_id']}"
+    if not member["has_named_disk"]:
+        return f"{node} has an unregistered disk"
     ages_ms = (each["up_ms"] for each in status["links"] if each["node_id"] == member["node_id"])
     is_new = any(age_ms < NEW_LINK_INTERVALS * status["heartbeat_interval_ms"] for age_ms in ages_ms)
-    return f"{node} has only just connected" if is_new or not member["has_named_disk"] else ""
+    return f"{node} has only just connected" if is_new else ""
