@@ -71,7 +71,21 @@ class AllTests(CliCase):
 
         self.patch(wait._Check, "_status", always_behind)
         code, _, _ = await self.run_here("wait", "--all", node=self.serving())
-        self.assertEqual((code, next(committed)), (0, 13))
+        self.assertEqual((code, next(committed)), (0, 14))
+
+    async def test_watermark_that_rose_because_a_member_failed_does_not_end_the_wait(self) -> None:
+        """A follower learns the watermark at once, but the failure only when it applies that entry."""
+        nodes = self.serving(), self.serving(standing="failed")
+        get, reads = Api.get, []
+
+        def behind_until_the_second_read(api: Api, path: str, *words: Any, **options: Any) -> Any:
+            if path != "/v1/status":
+                reads.append(path)
+            return get(Api(nodes[len(reads) > 1]), path, *words, **options)
+
+        self.patch(Api, "get", behind_until_the_second_read)
+        code, _, _ = await self.run_here("wait", "--all", "--timeout", "0s", node=nodes[0])
+        self.assertEqual(code, 3)
 
 
 @extended

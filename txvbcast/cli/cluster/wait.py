@@ -124,19 +124,29 @@ class _Check:
         if reason := why_witness_not_ready(status) if status["witness"] else reason:
             raise _not_ready(reason)
 
-    def _check_members(self, target: int | None) -> None:
-        if target is None:
-            # This read is linearizable, so the status then has all that the master had committed. Unlike a read of
-            # keys, it is open to every user, and a witness serves it.
-            self.api.get("/v1/actions", {"timeout_ms": to_ms(self._limit_s)}, self._limit_s)
+    def _await_applied(self) -> None:
+        """Wait until the node has applied all that the master has committed, by means of a linearizable read."""
+        # Unlike a read of keys, this one is open to every user, and a witness serves it.
+        self.api.get("/v1/actions", {"timeout_ms": to_ms(self._limit_s)}, self._limit_s)
+
+    def _status_if_all_normal(self) -> NodeStatus:
         status = self._status()
         if reasons := [reason for each in status["members"] if (reason := why_not_normal(each, status))]:
             raise _not_ready("; ".join(reasons))
+        return status
+
+    def _check_members(self, target: int | None) -> None:
+        if target is None:
+            self._await_applied()
+        status = self._status_if_all_normal()
         # The master's watermark covers only normal members, so the target must include the entries that made them so.
         self.target = status["committed"] if target is None else target
         if status["everywhere"] < self.target:
             behind = ", ".join(f"node {each['node_id']}" for each in status["members"] if each["lag"] != 0)
             raise _not_ready(f"seq {self.target} is committed, but not yet stored by {behind or 'every member'}")
+        # The watermark also rises when a member stops being normal, which this node may not have applied yet.
+        self._await_applied()
+        self._status_if_all_normal()
 
 
 def why_witness_not_ready(status: NodeStatus) -> str:
