@@ -19,6 +19,7 @@ from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.builtin.users import UsersManager
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.elections.health import Concern
+from txvbcast.core.master.member_monitor import MemberMonitor
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, StoreError
 from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
@@ -324,7 +325,8 @@ class OutageTests(DatabaseCase):
         self.databases[3].release()
         self.settle()
 
-    def test_restarted_node_whose_database_lags_does_not_hold_up_votes(self) -> None:
+    def test_restarted_node_whose_database_lags_does_not_hold_up_votes_under_an_older_master(self) -> None:
+        self.patch(MemberMonitor, "_awaits_database", lambda *_: False)  # as in 0.10.0
         self.world.crash(3)
         self.write(1, 5, Mode.BROADCAST)
         self.databases[3].held.add("commit")
