@@ -40,7 +40,9 @@ class AnsibleCase(unittest.SynchronousTestCase):
         """Run ``ansible-playbook``, check its exit code, and return its output."""
         settings = {"ANSIBLE_HOME": str(self.folder), "ANSIBLE_PIPELINING": "1", "ANSIBLE_NOCOLOR": "1"}
         environment = {**os.environ, **settings, "LC_ALL": "C.UTF-8"}
-        done = child_timeouts.run(["ansible-playbook", *map(str, words)], RUN_S, text=True, env=environment)
+        command = ["ansible-playbook", *map(str, words)]
+        # Ansible refuses a non-blocking stdin, and the test runner's may be one.
+        done = child_timeouts.run(command, RUN_S, text=True, env=environment, stdin=subprocess.DEVNULL)
         output: str = done.stdout + done.stderr
         with (self.folder / "ansible.log").open("a") as log:
             log.write(output)

@@ -277,14 +277,16 @@ class Mariadb(ProcessServer):
         self.admin(f"SET GLOBAL read_only = {is_read_only:d}")
 
     def _options(self) -> list[str]:
-        return ["--no-defaults", f"--datadir={self.directory / 'data'}", "--innodb-log-file-size=16M"]
+        # A starting server deletes the temporary tables in its tmpdir, including those of another server.
+        folders = f"--datadir={self.directory / 'data'}", f"--tmpdir={self.directory}"
+        return ["--no-defaults", *folders, "--innodb-log-file-size=16M"]
 
     def _init_command(self) -> list[str]:
         program = _find("mariadb-install-db", "mariadb-server")
         return [program, *self._options(), "--auth-root-authentication-method=normal", "--skip-test-db", "--force"]
 
     def _server_command(self) -> list[str]:
-        options = [f"--socket={self.socket_path}", f"--tmpdir={self.directory}", "--character-set-server=utf8mb4"]
+        options = [f"--socket={self.socket_path}", "--character-set-server=utf8mb4"]
         return [_find("mariadbd", "mariadb-server", Path("/usr/sbin")), *self._options(), "--skip-networking", *options]
 
 
