@@ -46,6 +46,8 @@ PROFILES = {
         fault_every_s=0.12,
     ),
     "snapshots": mutants.PROFILES["frequent snapshots"],
+    "proxies": mutants.PROFILES["lost proxy announcements"],
+    "votes": mutants.PROFILES["absences and elections (4 nodes)"],
     "losses": LOSSES,
     # A crashed node misses very many epochs.
     "epochs": attrs.evolve(mutants.QUIET, seconds=15.0, rate=3.0, disk_s=(0.0002, 0.002), faults=("restless",)),

@@ -43,7 +43,7 @@ class HandbackTests(unittest.SynchronousTestCase):
 
     @extended
     def test_failed_handbacks_back_off_and_success_resets_the_delay(self) -> None:
-        world = World(1, 3)
+        world = World(3, 3)
         world.run_until(lambda: world.master() == 1 and world.quiet(), 30.0, "node 1 is master")
         away_and_back(world)
         world.disk_factor[1] = SLOW
