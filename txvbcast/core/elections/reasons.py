@@ -31,7 +31,7 @@ class Reason(enum.Enum):
     LOWEST_ID = "no member has a lower ID"
     NOT_STARVED = "it has not measured a lasting lack of CPU"
     DISABLED = "the configuration turns that off"
-    CHOSEN = "an operator, or a starved master of version 0.6.0, chose it"
+    CHOSEN = "it was chosen as master, as with vbcast master move"
     RELIEVED_STARVED = "it took over from a starved master"
     PROBATION = "it took over from a starved master, and has not yet led with enough CPU for {probation_s} s"
     MASTER_BUSY = "it is starting its term, handing over, or unable to order entries"
