@@ -1,4 +1,17 @@
-"""A replicated log and etcd-compatible key-value store for clusters whose nodes get paused by a hypervisor."""
+"""A replicated log and etcd-compatible key-value store for clusters whose nodes get paused by a hypervisor.
+
+Applications embed a node with :class:`~txvbcast.service.Service`, or connect to one with :mod:`txvbcast.client`.
+
+``docs/design/tour.md`` follows a two-phase commit and an announced pause through the source. The main parts are these:
+
+- The Automat state machines of the protocol are in ``core/node_states/standing.py`` (node states),
+  ``core/transactions/flight_machines.py`` (transaction phases) and ``core/terms/mastership.py`` (roles).
+- The driver, which performs all I/O for the core, is in ``node/driver.py``.
+- The TCP protocol is in ``wire/codec.py`` and ``net/link.py``, and the UDP protocol in ``wire/datagram.py`` and
+  ``net/datagrams.py``. Both carry the messages of ``wire/messages.py``.
+- The adapters, which learn of a pause from the virtualization layer, are in ``adapters/``.
+- The ``twistd vbcast`` plugin is in ``tap.py``, and ``twisted/plugins/txvbcast_plugin.py`` registers it.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
