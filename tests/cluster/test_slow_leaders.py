@@ -13,7 +13,7 @@ from tests.cluster.leader_gap import STANDBY
 from tests.cluster.running import ClusterCase, environment_of_clients
 from tests.docs.pages import DOCS, blocks
 from tests.patience import WAIT_S
-from tests.released.trees import tree_of
+from tests.released.trees import VERSION_0_10, tree_of
 from tests.tiers import exclusive, extended, thorough
 from txvbcast.cli.main import root
 
@@ -133,7 +133,7 @@ class HandoverTests(SlowLeaderCase):
     @thorough
     @exclusive
     def test_gaps_are_alike_with_nodes_of_version_0_10(self):
-        self.begin(release="62979ec3")
+        self.begin(release=VERSION_0_10)
         self.compare_gaps()
 
 

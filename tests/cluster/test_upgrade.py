@@ -24,6 +24,7 @@ from tests.released.trees import (
     VERSION_0_7,
     VERSION_0_8,
     VERSION_0_9,
+    VERSION_0_10,
     WITH_MEMBERS,
     unpack_earlier,
 )
@@ -195,15 +196,21 @@ class UpgradeFromLevel16Tests(UpgradeFromLevel7Tests):
     rolls_back = THOROUGH
 
 
-class UpgradeAndRollbackTests(UpgradeFromLevel7Tests):
-    """The same upgrade from version 0.9.0, to which all nodes then return."""
+class UpgradeFromVersion09Tests(UpgradeFromLevel16Tests):
+    """The same upgrade from version 0.9.0."""
 
     commit = VERSION_0_9
+
+
+class UpgradeAndRollbackTests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.10.0, to which all nodes then return."""
+
+    commit = VERSION_0_10
     rolls_back = True
 
     def check_cluster(self) -> None:
         super().check_cluster()
-        self.assertEqual([node.status()["version"] for node in self.cluster.nodes.values()], ["0.9.0"] * 3)
+        self.assertEqual([node.status()["version"] for node in self.cluster.nodes.values()], ["0.10.0"] * 3)
 
 
 @extended

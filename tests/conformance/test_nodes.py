@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.conformance.sample import SAMPLE
-from tests.released.trees import RELEASED_LEVEL, RELEASES, VERSION_0_1, VERSION_0_2, extract, tree_of
+from tests.released.trees import RELEASED_LEVEL, RELEASES, VERSION_0_1, VERSION_0_2, VERSION_0_9, extract, tree_of
 from tests.tiers import extended, sensitive, thorough
 from txvbcast.conformance.catalog import Case, all_cases, select
 from txvbcast.conformance.report import to_text
@@ -89,7 +89,7 @@ class SampleTests(NodeCase):
     def test_case_of_the_chosen_master_passes_and_is_skipped_for_a_node_without_the_field(self) -> None:
         cases = select([CHOSEN_MASTER])
         self.assert_all_pass(cases)
-        run = run_release(RELEASES[-1], cases, jobs=1)
+        run = run_release(VERSION_0_9, cases, jobs=1)
         self.assertEqual(len(run.having(Outcome.SKIPPED)), 1, to_text(run))
 
     @extended

@@ -20,6 +20,7 @@ from tests.released.trees import (
     VERSION_0_7,
     VERSION_0_8,
     VERSION_0_9,
+    VERSION_0_10,
     tree_of,
 )
 from tests.tiers import extended, thorough
@@ -102,8 +103,14 @@ class ReleasedClientTests(ClusterCase):
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 
+    @thorough
     def test_command_of_version_0_9_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_9)
+        self.check_hook()
+        self.assertEqual(self.result("check-corruption")["result"], "ok")
+
+    def test_command_of_version_0_10_uses_and_operates_the_cluster(self):
+        self.check_command(VERSION_0_10)
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 

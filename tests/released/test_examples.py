@@ -22,6 +22,7 @@ from tests.released.trees import (
     VERSION_0_7,
     VERSION_0_8,
     VERSION_0_9,
+    VERSION_0_10,
     tree_of,
 )
 from tests.tiers import extended, thorough
@@ -118,8 +119,13 @@ class OwnLibrary08Tests(OwnLibrary01Tests):
     commit = VERSION_0_8
 
 
+@thorough
 class OwnLibrary09Tests(OwnLibrary01Tests):
     commit = VERSION_0_9
+
+
+class OwnLibrary010Tests(OwnLibrary01Tests):
+    commit = VERSION_0_10
 
 
 class Counter01Tests(Version01, test_votes.CounterExampleTests):

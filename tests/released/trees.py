@@ -39,6 +39,7 @@ RELEASES = (
     VERSION_0_7,
     VERSION_0_8,
     VERSION_0_9,
+    VERSION_0_10,
 )
 #: The feature level of the last release.
 RELEASED_LEVEL = 16
