@@ -247,6 +247,15 @@ class OmittedManagerTests(CopyCase):
         self.outcome(self.driver(3).rewrite_snapshot())
         self.assertIn("lacks resource manager table", self.back_up())
 
+    def test_backup_that_still_has_an_omitted_manager_warns_if_its_database_differs(self):
+        self.difference()
+        self.without_table = {1}
+        self.restart_master()
+        self.world.run(1.0)
+        self.assertIn("table differs", self.back_up(1))
+        self.outcome(self.driver(1).rewrite_snapshot())
+        self.assertNotIn("table differs", self.back_up(1))
+
     def test_master_without_the_database_leaves_an_empty_one_to_another_member(self):
         self.without_table = {1}
         self.restart_master()
