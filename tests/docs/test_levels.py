@@ -1,4 +1,4 @@
-"""The manual's three tables of feature levels are generated from :mod:`txvbcast.wire.levels`."""
+"""The three tables of feature levels are generated from :mod:`txvbcast.wire.levels`."""
 
 from __future__ import annotations
 
@@ -43,16 +43,17 @@ def release_table() -> Iterator[str]:
 
 
 TABLES = {
-    DOCS / "protocol/README.md": protocol_table,
-    DOCS / "reference/file-formats.md": format_table,
-    DOCS / "operations/upgrading.md": release_table,
+    DOCS / "protocol/README.md": [protocol_table],
+    ROOT / "CHANGELOG.md": [release_table, format_table],
 }
 
 
 def regenerated(page: Path) -> str:
-    """Return the text of a page, with the current table after its marker."""
-    before, rest = page.read_text().split(MARKER)
-    return before + MARKER + "\n".join(TABLES[page]()) + rest[rest.index("\n\n") :]
+    """Return the text of a page, with the current table after each marker."""
+    text, *parts = page.read_text().split(MARKER)
+    for table, part in zip(TABLES[page], parts, strict=True):
+        text += MARKER + "\n".join(table()) + re.sub(r"\A(?:\|.*\n)+", "\n", part)
+    return text
 
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":

@@ -41,7 +41,7 @@ class FeatureLevelTests(unittest.SynchronousTestCase):
         self.assertEqual(level_mentions(page), ["feature\nlevel", "level 5"])
 
     def test_latest_release_has_the_current_version_and_level(self) -> None:
-        table = rows(UPGRADING.read_text(), "## Feature levels")
+        table = rows(CHANGELOG.read_text(), "## Feature levels")
         releases = [release for release, _, _ in table if release != "unreleased"]
         self.assertEqual((releases[-1], int(table[-1][1])), (__version__, LEVEL))
 
@@ -56,7 +56,7 @@ class ChangeListTests(unittest.SynchronousTestCase):
     """The changelog has each release's changes and upgrade steps. The upgrade guide has only the procedure."""
 
     def test_each_release_has_the_steps_from_the_one_before_it(self) -> None:
-        releases = [row[0] for row in rows(UPGRADING.read_text(), "## Feature levels")]
+        releases = [row[0] for row in rows(CHANGELOG.read_text(), "## Feature levels")]
         sections = dict(re.findall(r"(?ms)^## (\S+)$(.*?)(?=^## |\Z)", CHANGELOG.read_text()))
         for old, new in itertools.pairwise(releases):
             self.assertEqual(re.findall(r"(?m)^### Upgrading from (\S+)$", sections[new]), [old])

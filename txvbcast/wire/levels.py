@@ -26,8 +26,8 @@ class Feature(NamedTuple):
 
     :ivar level: the feature level that adds the feature.
     :ivar wire: what it adds to the protocol, for ``docs/protocol/README.md``.
-    :ivar store: how it changes a data directory, for ``docs/reference/file-formats.md``.
-    :ivar user: what becomes available to users, for ``docs/operations/upgrading.md``.
+    :ivar store: how it changes a data directory, for ``CHANGELOG.md``.
+    :ivar user: what becomes available to users, for ``CHANGELOG.md``.
     """
 
     level: int
@@ -98,11 +98,11 @@ HASH_CHAIN_LEVEL = _feature(
     wire="the hash chain (`parent`, `chain`, `starts_chain` and `log` in HELLO); `given_up`",
     store="The log has a hash chain, `meta` has a checksum over all rows, segments are created at full size, "
     "and the progress file exists.",
-    user="the log's [hash chain](../design/divergence.md)",
+    user="the log's [hash chain](docs/design/divergence.md)",
 )
-_feature(8, wire="`min_revision`", user="[revision jumps](recovery.md#the-revision-jump)")
+_feature(8, wire="`min_revision`", user="[revision jumps](docs/operations/recovery.md#the-revision-jump)")
 CORRUPTION_CHECK_LEVEL = _feature(
-    8, wire="`check_sum` and `check_sums`", user="[corruption checks](repair.md#corruption-check)"
+    8, wire="`check_sum` and `check_sums`", user="[corruption checks](docs/operations/repair.md#corruption-check)"
 )
 #: Backups have format version 3.
 BACKUP_VERSION_3_LEVEL = _feature(8)
@@ -115,10 +115,16 @@ KV_LIMITS_LEVEL = _feature(
 )
 
 ACTIONS_LEVEL = _feature(
-    10, wire="actions", store="The log and the snapshots hold the runs of actions.", user="[actions](actions.md)"
+    10,
+    wire="actions",
+    store="The log and the snapshots hold the runs of actions.",
+    user="[actions](docs/operations/actions.md)",
 )
 INVITATIONS_LEVEL = _feature(
-    10, wire="invitations", store="They also hold invitations.", user="[invitations](membership.md#invitations)"
+    10,
+    wire="invitations",
+    store="They also hold invitations.",
+    user="[invitations](docs/operations/membership.md#invitations)",
 )
 ADVERTISED_ADDRESSES_LEVEL = _feature(
     10,
@@ -130,7 +136,7 @@ PEER_ADDRESSES_LEVEL = _feature(10, wire="PEER_ADDRESSES", user="automatic addre
 LAG_REPORTS_LEVEL = _feature(10, wire="`lags` in heartbeats")
 BCRYPT_LEVEL = _feature(10, user="etcd's password hashes")
 AUTH_REVISION_LEVEL = _feature(10, user="etcd's `authRevision`")
-PRIVATE_RESULTS_LEVEL = _feature(10, user="[private results](../reference/security.md#what-limited-users-see)")
+PRIVATE_RESULTS_LEVEL = _feature(10, user="[private results](docs/reference/security.md#what-limited-users-see)")
 #: A node responds to DRAINING.
 DRAINING_LEVEL = _feature(10)
 #: READ has the sender's epoch, and so serves as its reply to the quorum check.
@@ -145,13 +151,13 @@ ANNOUNCE_PERMISSION_LEVEL = _feature(
     11,
     wire="the permission to announce",
     store="The log and the snapshots hold `announce` permissions.",
-    user="[the permission to announce](planned-pauses.md#announcing-from-another-machine)",
+    user="[the permission to announce](docs/operations/planned-pauses.md#announcing-from-another-machine)",
 )
 REVOCATION_LEVEL = _feature(
     11,
     wire="revoked keys and logouts",
     store="They hold revoked keys and logouts.",
-    user="[revoking keys and logging out](security.md#withdrawing-credentials)",
+    user="[revoking keys and logging out](docs/operations/security.md#withdrawing-credentials)",
 )
 SESSION_KEYS_LEVEL = _feature(11, wire="session keys", store="They hold the public keys that verify sessions.")
 STREAMS_LEVEL = _feature(11, wire="`window_bytes`", user="streamed catch-up")
@@ -159,22 +165,22 @@ SMALL_JUMP_LEVEL = _feature(
     11,
     wire="`small_jump`",
     store="The log holds small revision jumps.",
-    user="the [small revision jump](recovery.md#small-and-large-jumps)",
+    user="the [small revision jump](docs/operations/recovery.md#small-and-large-jumps)",
 )
 ENTRY_COST_LEVEL = _feature(
     11,
     wire="limits on what one entry may cost the key-value store",
-    user="[limits on the cost of a log entry](../development/key-value-store.md#rejected-commands)",
+    user="[limits on the cost of a log entry](docs/development/key-value-store.md#rejected-commands)",
 )
 ADDED_MANAGERS_LEVEL = _feature(
     11,
     wire="a command that begins an added store",
     store="The log holds the beginning of added stores. Snapshots record the feature levels, jumps and limits "
     "that an added resource manager needs.",
-    user="[adding resource managers](../development/resource-managers.md#adding-a-manager-to-a-running-cluster)",
+    user="[adding resource managers](docs/development/resource-managers.md#adding-a-manager-to-a-running-cluster)",
 )
 STAND_IN_LEVEL = _feature(
-    11, wire="an inactive master that stands in", user="the [stand-in master](../design/absences.md#stand-in-master)"
+    11, wire="an inactive master that stands in", user="the [stand-in master](docs/design/absences.md#stand-in-master)"
 )
 #: Backups have the restore guard.
 RESTORE_GUARD_LEVEL = _feature(11)
@@ -189,8 +195,8 @@ ABSENCE_TRAITS_LEVEL = _feature(
     12,
     wire="the `traits` of absences",
     store="They hold the traits of absences.",
-    user="[announcements that take no vote](planned-pauses.md#overlapping-pauses), "
-    "the rules for [copies](../design/absences.md#copies)",
+    user="[announcements that take no vote](docs/operations/planned-pauses.md#overlapping-pauses), "
+    "the rules for [copies](docs/design/absences.md#copies)",
 )
 OVERLAPPING_PROXIES_LEVEL = _feature(
     12, wire="overlapping proxy announcements", user="overlapping proxy announcements for one member"
@@ -215,7 +221,7 @@ DISCARDED_VALUES_LEVEL = _feature(
     13,
     wire="key-value compactions that discard values",
     store="Snapshots omit compacted key events.",
-    user="[erasing compacted values](../development/key-value-store.md#erasing-old-values)",
+    user="[erasing compacted values](docs/development/key-value-store.md#erasing-old-values)",
 )
 #: A learner remains a learner in a bootstrap entry.
 BOOTSTRAP_LEARNERS_LEVEL = _feature(13)
@@ -225,7 +231,7 @@ SHARED_STALLS_LEVEL = _feature(13)
 STARVATION_LEVEL = _feature(
     14,
     wire="`slow` in HEARTBEAT_REPLY; the handover of a [starved master](handover.md#starved-master)",
-    user="the handover of a [starved master](../design/slow-machines.md#starved-master)",
+    user="the handover of a [starved master](docs/design/slow-machines.md#starved-master)",
 )
 _feature(14, wire="bootstraps beside [newer logs](elections.md#newer-logs)")
 
@@ -233,18 +239,18 @@ COHORT_LEVEL = _feature(15, wire="the [cohort](replication.md#fencing)", store="
 ATTEMPTS_LEVEL = _feature(
     15,
     wire="[ASK_ATTEMPTS, ATTEMPTS](voting.md#resubmissions) and `attempts` in VOTE",
-    user="[final vetoes and aborts](../protocol/finality.md)",
+    user="[final vetoes and aborts](docs/protocol/finality.md)",
 )
 SAFE_EVICTION_LEVEL = _feature(
     15,
     wire="`since` in labels, and the [eviction of results](clients.md#deduplication-limits) without their sessions",
     store="Labels have `since`. Snapshots record forgotten sessions and dropped results.",
-    user="safe [eviction of request IDs](../protocol/clients.md#deduplication-limits)",
+    user="safe [eviction of request IDs](docs/protocol/clients.md#deduplication-limits)",
 )
 
 SETTLEMENTS_LEVEL = _feature(
     16,
     wire="[settlements](clients.md#settlements)",
     store="The log and the deduplication table hold settlements. The layout is unchanged.",
-    user="[settling a request ID](../protocol/clients.md#settlements)",
+    user="[settling a request ID](docs/protocol/clients.md#settlements)",
 )
