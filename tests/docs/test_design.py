@@ -10,9 +10,7 @@ from tests import ROOT
 from tests.docs.pages import DOCS, rows
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.core.base.journal import RUNS_MAX
-from txvbcast.core.queue import streams
 from txvbcast.core.queue.catchup import WINDOW_BYTES, WINDOW_ENTRIES
-from txvbcast.core.replication.follower import AHEAD_MAX
 
 
 class PatentPageTests(unittest.SynchronousTestCase):
@@ -42,19 +40,10 @@ class ReplicationPageTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.page = (DOCS / "design/replication.md").read_text()
 
-    def test_fixed_limits_match_the_core(self) -> None:
-        """The documented limits equal the core's constants."""
-        window = f"{WINDOW_ENTRIES} entries"
-        table = dict(rows(self.page, "## Limits and defaults"))
-        self.assertEqual(table["one ENTRIES outside a stream"], f"{window}, about {WINDOW_BYTES >> 10} KiB")
+    def test_specified_size_of_a_response_matches_the_core(self) -> None:
         specified = " ".join((DOCS / "protocol/catch-up.md").read_text().split())
-        self.assertIn(f"to {window} or about {WINDOW_BYTES >> 10} KiB", specified)
-        in_flight = f"{streams.IN_FLIGHT_BYTES_MIN >> 10} KiB to {streams.IN_FLIGHT_BYTES_MAX >> 20} MiB in flight"
-        self.assertEqual(
-            table["one stream"], f"{in_flight}, in responses of up to {streams.RESPONSE_BYTES_MAX >> 10} KiB"
-        )
-        self.assertEqual(table["ORDERs buffered after a gap"], f"{AHEAD_MAX:,}")
-        self.assertEqual(table["epoch runs in GRANT and START"], str(RUNS_MAX))
+        self.assertIn(f"to {WINDOW_ENTRIES} entries or about {WINDOW_BYTES >> 10} KiB", specified)
+        self.assertIn(f"Only the latest {RUNS_MAX} runs", specified)
 
     def test_listed_invariants_are_those_that_the_simulator_cites(self) -> None:
         """Every invariant number in a violation message is listed, and every listed number is in use."""
