@@ -56,7 +56,7 @@ class ConfigTests(unittest.SynchronousTestCase):
         self.assertEqual((settings["actions"]["a"]["apply"], words), (["x", "(redacted)"], ["secret"]))
 
     def test_documented_examples_and_limits_match_the_code(self) -> None:
-        text = (DOCS / "operations/actions.md").read_text()
+        text = (DOCS / "operations/actions.md").read_text() + (DOCS / "reference/actions.md").read_text()
         for example in blocks(text, "yaml"):
             self.assertTrue(parse(LEAST + example, "f").actions)
         for phrase in (

@@ -98,7 +98,7 @@ class SupportTests(unittest.TestCase):
 
     def check_contents(self, files: dict[str, str]) -> None:
         """Check that the bundle has the expected diagnostics, and that the manual lists each file."""
-        table = rows((ROOT / "docs/operations/troubleshooting.md").read_text(), "read it.")
+        table = rows((ROOT / "docs/reference/file-formats.md").read_text(), "## Support bundle")
         documented = [
             name.replace("nodeN", node) for row in table for name in code(row[0]) for node in ("node1", "node2")
         ]

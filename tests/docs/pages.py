@@ -17,6 +17,12 @@ def blocks(page: str, language: str = "") -> list[str]:
     return [text for marked, text in found if marked == language]
 
 
+def embedding_examples() -> list[str]:
+    """Return the examples of an embedded node: the script, the ``.tac`` file and the asyncio program."""
+    pages = DOCS / "development/embedding.md", DOCS / "reference/embedding.md"
+    return [block for page in pages for block in blocks(page.read_text(), "python")]
+
+
 def with_more_asyncio_work(example: str) -> str:
     """Return an asyncio example whose ``main`` is part of an application that keeps using the loop afterwards."""
     definitions, _ = example.split("asyncio.run(main(*sys.argv[1:]))")

@@ -42,7 +42,7 @@ GUIDES = {
     "action": "operations/actions.md",
     "platform": "operations/planned-pauses.md#set-up",
     "platform setup": "operations/planned-pauses.md#set-up",
-    "members add": "operations/membership.md#adding-a-node-without-a-signer",
+    "members add": "reference/membership.md#adding-a-node-without-a-signer",
     "members force-quorum": "operations/recovery.md#permanent-loss-of-a-majority",
     "members invite": "operations/membership.md#adding-a-node",
     "members remove": "operations/membership.md#removing-a-node",

@@ -17,7 +17,7 @@ from twisted.trial import unittest
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
-from tests.docs.pages import DOCS, EXAMPLES, blocks, rows, with_more_asyncio_work
+from tests.docs.pages import DOCS, EXAMPLES, blocks, embedding_examples, rows, with_more_asyncio_work
 from tests.tiers import extended, thorough
 from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
@@ -31,10 +31,10 @@ from txvbcast.wire.kv_operations import OPERATIONS_MAX
 
 
 class KeyValueTests(unittest.SynchronousTestCase):
-    """``docs/development/key-value-store.md``."""
+    """``docs/development/key-value-store.md`` and ``docs/reference/key-value-limits.md``."""
 
     def test_limits_table_matches_the_code(self) -> None:
-        table = dict(rows((DOCS / "development/key-value-store.md").read_text(), "## Limits"))
+        table = dict(rows((DOCS / "reference/key-value-limits.md").read_text(), "## Requests"))
         for name, expected in (
             ("key length", f"1 to {KEY_CHARS_MAX} characters"),
             ("conditions, `then` operations and `else` operations", f"{OPERATIONS_MAX} each"),
@@ -124,7 +124,7 @@ class EmbeddingTests(ClusterCase):
 
     def write_examples(self) -> Path:
         """Create a cluster, save the examples in its directory, and return that directory."""
-        script, tac, _ = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        script, tac, _ = embedding_examples()
         directory = self.make().directory
         (directory / "seats.py").write_text(script)
         (directory / "seats.tac").write_text(tac)
@@ -165,12 +165,12 @@ class EmbeddingTests(ClusterCase):
 
 @extended
 class EmbeddedAsyncioTests(ClusterCase):
-    """The asyncio example in ``docs/development/embedding.md``."""
+    """The asyncio example in ``docs/reference/embedding.md``."""
 
     has_other_clients = True
 
     def test_each_node_commits_serves_clients_and_exits_cleanly_on_sigterm(self) -> None:
-        *_, program = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        *_, program = embedding_examples()
         cluster = self.make()
         # With -c the node is not forked, so the example's own imports run.
         self.run_with(lambda node: ("-c", with_more_asyncio_work(program), node.config.name))
@@ -193,7 +193,7 @@ class EmbeddedFailureTests(unittest.SynchronousTestCase):
         cluster = ForkedCluster(Path(self.mktemp()).absolute(), 1)
         self.addCleanup(cluster.stop)
         directory, config = cluster.directory, cluster[1].config
-        script, tac, with_asyncio = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        script, tac, with_asyncio = embedding_examples()
         (directory / "seats.py").write_text(script)
         (directory / "seats.tac").write_text(tac)
         peer = load(config).listen.peer

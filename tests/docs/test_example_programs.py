@@ -166,7 +166,7 @@ class ExternalManagerTests(ManagerCase):
 
 @extended
 class AsyncioTests(ClusterCase):
-    """The two asyncio examples in ``docs/development/python-client.md``."""
+    """The two asyncio examples in ``docs/development/python-client.md`` and ``docs/reference/python-client.md``."""
 
     def test_examples_store_and_list_keys(self) -> None:
         cluster = self.start()
@@ -174,7 +174,7 @@ class AsyncioTests(ClusterCase):
         for node in cluster.nodes.values():
             address = load(node.config).listen.client
             arguments.append(f"tcp:{address.host}:{address.port}")
-        page = (DOCS / "development/python-client.md").read_text()
+        page = (DOCS / "development/python-client.md").read_text() + (DOCS / "reference/python-client.md").read_text()
         programs = [block for block in blocks(page, "python") if block.startswith("import asyncio")]
         keys = (["city/Bonn", "city/Köln", "city/Ulm"], ["tree/ash", "tree/elm", "tree/oak"])
         for program, stored in zip(programs, keys, strict=True):
@@ -191,7 +191,7 @@ class AsyncioTests(ClusterCase):
     def test_twisted_example_exits_after_an_error(self) -> None:
         """Resolving a name starts a thread in the reactor's pool, which the interpreter waits for."""
         cluster = self.make(1)  # never started
-        page = (DOCS / "development/python-client.md").read_text()
+        page = (DOCS / "reference/python-client.md").read_text()
         (program,) = (block for block in blocks(page, "python") if "installReactor" in block)
         port = load(cluster[1].config).listen.client.port
         command = [sys.executable, "-c", program, str(cluster.directory / "certs" / "admin.pem"), f"localhost:{port}"]

@@ -42,6 +42,8 @@ def examples() -> dict[str, str]:
     found = {}
     for page in PAGES:
         stem = re.sub(r"\W", "_", page.parent.name if page.stem == "README" else page.stem)
+        if page.parent.name == "reference":  # some of these pages have the name of a page of the guide
+            stem = f"reference_{stem}"
         for number, source in enumerate(blocks(page.read_text(), "python"), 1):
             found[MODULES.get(f"{stem}_{number}", f"{stem}_{number}")] = source
     # adapter.py is left out, because it calls methods of zope interfaces, which needs the mypy-zope plugin.

@@ -14,7 +14,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.forked import ForkedCluster
-from tests.docs.pages import DOCS, EXAMPLES, PAGES, blocks
+from tests.docs.pages import DOCS, EXAMPLES, PAGES, blocks, embedding_examples
 from tests.patience import WAIT_S
 from tests.polling import until
 from tests.tiers import extended
@@ -60,7 +60,7 @@ class RecipeTests(unittest.TestCase):
             connection.execute((EXAMPLES / "sql_seats/schema.sql").read_text())
         manager = f"{{name: sql, plugin: sql-seats, options: {{url: 'sqlite://{self.database}'}}}}"
         self.config.write_text(f"{self.config.read_text()}\nresource_managers: [{{name: kv, plugin: kv}}, {manager}]\n")
-        self.script, _, self.with_asyncio = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        self.script, _, self.with_asyncio = embedding_examples()
 
     def launch(self, program):
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}{os.pathsep}{EXAMPLES / 'sql_seats'}"}

@@ -2,5 +2,5 @@
 
 Each case starts the node under test as a child process, plays all other members and the clients over loopback, and
 judges only what crosses the wire. Run the cases with ``vbcast conformance`` or ``trial txvbcast.conformance``. See
-``docs/development/conformance.md``.
+``docs/reference/conformance.md``.
 """

@@ -165,12 +165,12 @@ SMALL_JUMP_LEVEL = _feature(
     11,
     wire="`small_jump`",
     store="The log holds small revision jumps.",
-    user="the [small revision jump](docs/operations/recovery.md#small-and-large-jumps)",
+    user="the [small revision jump](docs/reference/recovery.md#small-and-large-jumps)",
 )
 ENTRY_COST_LEVEL = _feature(
     11,
     wire="limits on what one entry may cost the key-value store",
-    user="[limits on the cost of a log entry](docs/development/key-value-store.md#rejected-commands)",
+    user="[limits on the cost of a log entry](docs/reference/key-value-limits.md#rejected-commands)",
 )
 ADDED_MANAGERS_LEVEL = _feature(
     11,

@@ -12,7 +12,7 @@ class CopyLimit(enum.Enum):
     NOT_REPORTED = "a source that no check has reported"
     FORGOTTEN = "a report that all nodes have forgotten"
     CATCH_UP = "a catch-up from a differing node"
-    # docs/development/database-managers.md, "When a database is dumped"
+    # docs/reference/database-dumps.md, "When a database is dumped"
     NO_HEALTHY_MEMBER = "no healthy third member"
     ALL_REPORTED = "all databases reported"
     VOTER_OR_CANDIDATE = "a new disk that is a voter or candidate"
