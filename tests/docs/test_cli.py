@@ -115,7 +115,11 @@ def command_reference() -> str:
         if name.startswith("vbcast bench "):
             continue
         text = command.get_help(inner)
-        lines += ["", f"## {name}", "", f"```text\n{text if command is root else without_common_options(text)}\n```"]
+        if command is not root:
+            text = without_common_options(text)
+            if name != "vbcast bench":  # any other group's commands follow it, each with its own summary
+                text = re.sub(r"\n\nCommands:(?:\n  .*)+", "", text)
+        lines += ["", f"## {name}", "", f"```text\n{text}\n```"]
         if guide := GUIDES.get(name.removeprefix("vbcast ")):
             lines += ["", f"See the [guide](../{guide})."]
     return "\n".join(lines) + "\n"
