@@ -114,11 +114,9 @@ def command_reference() -> str:
     for name, command, inner in _walk("vbcast", root, context):
         if name.startswith("vbcast bench "):
             continue
-        text = command.get_help(inner)
-        if command is not root:
-            text = without_common_options(text)
-            if name != "vbcast bench":  # any other group's commands follow it, each with its own summary
-                text = re.sub(r"\n\nCommands:(?:\n  .*)+", "", text)
+        text = without_common_options(command.get_help(inner))
+        if name not in ("vbcast", "vbcast bench"):  # any other group's commands follow it, each with its summary
+            text = re.sub(r"\n\nCommands:(?:\n  .*)+", "", text)
         lines += ["", f"## {name}", "", f"```text\n{text}\n```"]
         if guide := GUIDES.get(name.removeprefix("vbcast ")):
             lines += ["", f"See the [guide](../{guide})."]
