@@ -1,0 +1,80 @@
+"""The guide stays short, and the names that released messages give still lead to their text."""
+
+from __future__ import annotations
+
+import re
+
+from twisted.trial import unittest
+
+from tests.docs.pages import DOCS, anchors
+
+#: The most words that a new user is asked to read. Corner cases belong in the reference.
+WORD_LIMIT = 32_000
+
+#: The pages and headings that a released message, help text or alert names, each with words of the text that it means.
+#: Users keep running those releases, and keep their alert rules, so add to this list and never remove from it.
+RELEASED_NAMES = [
+    ("adapters/aws.md", "`aws` adapter"),
+    ("adapters/azure.md", "`azure` adapter"),
+    ("adapters/gce.md", "`gce` adapter"),
+    ("adapters/kubevirt.md", "`kubevirt` adapter"),
+    ("adapters/libvirt.md", "`libvirt` adapter"),
+    ("adapters/pause.md", "--vm-generation"),
+    ("adapters/proxmox.md", "`proxmox` adapter"),
+    ("adapters/vcenter.md", "`vcenter` adapter"),
+    ("adapters/vmware.md", "`vmware` adapter"),
+    ("client.md", "(development/python-client.md)"),
+    ("design/divergence.md", "recovery.md#diverged-logs"),
+    ("development/database-managers.md#initial-rows", "Load the same initial rows"),
+    ("development/python-client.md", "Credentials(cert="),
+    ("development/resource-managers.md", "Removing a manager"),
+    ("development/resource-managers.md#removing-a-manager", "Treat the removal as final"),
+    ("operating.md", "recovery.md#lost-data-directory"),
+    ("operations/actions.md#restarting-hosts", "systemctl reboot"),
+    ("operations/certificates.md", "vbcast cert renew"),
+    ("operations/certificates.md#expired-certificates", "--new-key"),
+    ("operations/certificates.md#the-signer", "ca_key"),
+    ("operations/disk-space.md", "sizing.md#disk-space"),
+    ("operations/install.md#host-requirements", "/etc/machine-id"),
+    ("operations/planned-pauses.md", "vbcast hook freeze"),
+    ("operations/planned-pauses.md", "inactive run --member"),
+    ("operations/platforms.md", "(planned-pauses.md)"),
+    ("operations/recovery.md", "## Diverged data"),
+    ("operations/recovery.md", "## Diverged logs"),
+    ("operations/recovery.md", "## Generations"),
+    ("operations/recovery.md#cloned-machine", "vbcast reset"),
+    ("operations/repair.md", "TxvbcastDatabaseNotCompared"),
+    ("operations/repair.md", "TxvbcastStateDiffers"),
+    ("operations/repair.md", "## Differing databases"),
+    ("operations/security.md", "## Client authentication"),
+    ("operations/security.md", "## Enabling TLS on a running cluster"),
+    ("operations/security.md", "[Expired certificates](certificates.md#expired-certificates)"),
+    ("operations/security.md", "[The signer](certificates.md#the-signer)"),
+    ("operations/sizing.md", "## Postponed merges"),
+    ("operations/troubleshooting.md", "recovery.md#diverged-data"),
+    ("operations/upgrading.md", "## The way back"),
+    ("reference/recovery.md", "../operations/recovery.md#generations"),
+    ("security.md", "(operations/security.md)"),
+    ("troubleshooting.md", "(operations/troubleshooting.md)"),
+]
+
+
+def text_at(name: str) -> str:
+    """Return the page or the section that ``PAGE#ANCHOR`` names, on one line. It is empty if there is none."""
+    path, _, anchor = name.partition("#")
+    page = (DOCS / path).read_text() if (DOCS / path).exists() else ""
+    sections = [each for each in re.split(r"(?m)^(?=##+ )", page) if not anchor or anchor in anchors(each)]
+    return " ".join("".join(sections).split())
+
+
+class GuideTests(unittest.SynchronousTestCase):
+    def test_guide_is_within_the_word_limit(self) -> None:
+        pages = [page for folder in (".", "operations", "development") for page in (DOCS / folder).glob("*.md")]
+        self.assertLessEqual(sum(len(page.read_text().split()) for page in pages), WORD_LIMIT)
+
+    def test_every_released_name_leads_to_its_text(self) -> None:
+        self.assertEqual([(name, words) for name, words in RELEASED_NAMES if words not in text_at(name)], [])
+
+    def test_words_of_another_section_or_a_missing_page_do_not_count(self) -> None:
+        self.assertNotIn("--new-key", text_at("operations/certificates.md#the-signer"))
+        self.assertEqual((text_at("missing.md"), text_at("README.md#missing")), ("", ""))
