@@ -42,7 +42,7 @@ GUIDES = {
     "action": "operations/actions.md",
     "platform": "operations/planned-pauses.md#set-up",
     "platform setup": "operations/planned-pauses.md#set-up",
-    "members add": "operations/membership.md#adding-a-node-without-a-signer",
+    "members add": "reference/membership.md#adding-a-node-without-a-signer",
     "members force-quorum": "operations/recovery.md#permanent-loss-of-a-majority",
     "members invite": "operations/membership.md#adding-a-node",
     "members remove": "operations/membership.md#removing-a-node",
@@ -114,8 +114,10 @@ def command_reference() -> str:
     for name, command, inner in _walk("vbcast", root, context):
         if name.startswith("vbcast bench "):
             continue
-        text = command.get_help(inner)
-        lines += ["", f"## {name}", "", f"```text\n{text if command is root else without_common_options(text)}\n```"]
+        text = without_common_options(command.get_help(inner))
+        if name not in ("vbcast", "vbcast bench"):  # any other group's commands follow it, each with its summary
+            text = re.sub(r"\n\nCommands:(?:\n  .*)+", "", text)
+        lines += ["", f"## {name}", "", f"```text\n{text}\n```"]
         if guide := GUIDES.get(name.removeprefix("vbcast ")):
             lines += ["", f"See the [guide](../{guide})."]
     return "\n".join(lines) + "\n"
