@@ -1,10 +1,11 @@
-"""The changelog's three tables of feature levels are generated from :mod:`txvbcast.wire.levels`."""
+"""The tables of feature levels are generated from :mod:`txvbcast.wire.levels`."""
 
 from __future__ import annotations
 
 import os
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 from twisted.trial import unittest
 
@@ -12,7 +13,6 @@ from tests import ROOT
 from txvbcast.wire import levels, messages
 from txvbcast.wire.levels import FEATURES, RELEASES
 
-CHANGELOG = ROOT / "CHANGELOG.md"
 COMMAND = "TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_levels"
 MARKER = f"<!-- Generated from wire/levels.py: {COMMAND} -->\n\n"
 LEVELS = range(1, messages.LEVEL + 1)
@@ -41,21 +41,26 @@ def release_table() -> Iterator[str]:
         before = level
 
 
-def regenerated() -> str:
-    """Return the text of the changelog, with the current table after each marker."""
-    text, *parts = CHANGELOG.read_text().split(MARKER)
-    for table, part in zip((release_table, protocol_table, format_table), parts, strict=True):
+TABLES = {ROOT / "CHANGELOG.md": (release_table, format_table), ROOT / "docs/protocol/README.md": (protocol_table,)}
+
+
+def regenerated(page: Path) -> str:
+    """Return the text of a page, with the current table after each marker."""
+    text, *parts = page.read_text().split(MARKER)
+    for table, part in zip(TABLES[page], parts, strict=True):
         text += MARKER + "\n".join(table()) + re.sub(r"\A(?:\|.*\n)+", "\n", part)
     return text
 
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-    CHANGELOG.write_text(regenerated())
+    for _page in TABLES:
+        _page.write_text(regenerated(_page))
 
 
 class LevelTableTests(unittest.SynchronousTestCase):
     def test_tables_are_up_to_date(self) -> None:
-        self.assertEqual(CHANGELOG.read_text(), regenerated(), f"regenerate the tables with {COMMAND}")
+        for page in TABLES:
+            self.assertEqual(page.read_text(), regenerated(page), f"regenerate the tables with {COMMAND}")
 
     def test_features_are_in_order_and_cover_every_level(self) -> None:
         listed = [each.level for each in FEATURES]

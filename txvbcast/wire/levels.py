@@ -1,7 +1,7 @@
 """The table of features, each with the feature level from which on a cluster or a peer has it.
 
 Code compares a level with the constant of the feature that it needs. The constants are plain integers. The descriptions
-generate the changelog's tables of levels: ``TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_levels``.
+generate the tables of levels: ``TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_levels``.
 """
 
 from typing import NamedTuple
@@ -26,9 +26,9 @@ class Feature(NamedTuple):
     """A feature's descriptions in Markdown. A table omits the feature if its description is empty.
 
     :ivar level: the feature level that adds the feature.
-    :ivar wire: what it adds to the protocol.
-    :ivar store: how it changes a data directory.
-    :ivar user: what becomes available to users.
+    :ivar wire: what it adds to the protocol, for ``docs/protocol/README.md``.
+    :ivar store: how it changes a data directory, for the changelog.
+    :ivar user: what becomes available to users, for the changelog.
     """
 
     level: int
@@ -208,8 +208,7 @@ STAND_IN_ABSENCE_LEVEL = _feature(12)
 
 REVERT_DETECTION_LEVEL = _feature(
     13,
-    wire="[detection of reverted nodes](docs/protocol/reverts.md): `chain` in HEARTBEAT_REPLY, "
-    "`tentative` and disk families",
+    wire="[detection of reverted nodes](reverts.md): `chain` in HEARTBEAT_REPLY, `tentative` and disk families",
 )
 FLIGHT_NONCE_LEVEL = _feature(
     13, wire="`nonce` in flight IDs", store="Flight IDs have a random part.", user="unique flight IDs after a VM revert"
@@ -233,30 +232,27 @@ SHARED_STALLS_LEVEL = _feature(13)
 
 STARVATION_LEVEL = _feature(
     14,
-    wire="`slow` in HEARTBEAT_REPLY; the handover of a [starved master](docs/protocol/handover.md#starved-master)",
+    wire="`slow` in HEARTBEAT_REPLY; the handover of a [starved master](handover.md#starved-master)",
     user="the handover of a [starved master](docs/design/slow-machines.md#starved-master)",
 )
-_feature(14, wire="bootstraps beside [newer logs](docs/protocol/elections.md#newer-logs)")
+_feature(14, wire="bootstraps beside [newer logs](elections.md#newer-logs)")
 
-COHORT_LEVEL = _feature(
-    15, wire="the [cohort](docs/protocol/replication.md#fencing)", store="Snapshots record `cohort_since`."
-)
+COHORT_LEVEL = _feature(15, wire="the [cohort](replication.md#fencing)", store="Snapshots record `cohort_since`.")
 ATTEMPTS_LEVEL = _feature(
     15,
-    wire="[ASK_ATTEMPTS, ATTEMPTS](docs/protocol/voting.md#resubmissions) and `attempts` in VOTE",
+    wire="[ASK_ATTEMPTS, ATTEMPTS](voting.md#resubmissions) and `attempts` in VOTE",
     user="[final vetoes and aborts](docs/protocol/finality.md)",
 )
 SAFE_EVICTION_LEVEL = _feature(
     15,
-    wire="`since` in labels, and the [eviction of results](docs/protocol/clients.md#deduplication-limits) "
-    "without their sessions",
+    wire="`since` in labels, and the [eviction of results](clients.md#deduplication-limits) without their sessions",
     store="Labels have `since`. Snapshots record forgotten sessions and dropped results.",
     user="safe [eviction of request IDs](docs/protocol/clients.md#deduplication-limits)",
 )
 
 SETTLEMENTS_LEVEL = _feature(
     16,
-    wire="[settlements](docs/protocol/clients.md#settlements)",
+    wire="[settlements](clients.md#settlements)",
     store="The log and the deduplication table hold settlements. The layout is unchanged.",
     user="[settling a request ID](docs/protocol/clients.md#settlements)",
 )
