@@ -1,6 +1,6 @@
 """A replicated log and etcd-compatible key-value store for clusters whose nodes get paused by a hypervisor.
 
-Applications embed a node with :class:`~txvbcast.service.Service`, or connect to one with :mod:`txvbcast.client`.
+Applications embed a node with :class:`Service`, or connect to one with :mod:`txvbcast.client`.
 
 ``docs/design/tour.md`` follows a two-phase commit and an announced pause through the source. The main parts are these:
 
