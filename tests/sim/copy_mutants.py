@@ -49,7 +49,7 @@ def backup_of_a_differing_node_is_silent() -> Iterator[None]:
     difference = SourceHealth.difference
     with (
         replaced(SourceHealth, "undumped", lambda self: []),
-        replaced(SourceHealth, "difference", lambda self: ""),
+        replaced(SourceHealth, "difference", lambda self, omitted=(): ""),
         replaced(SourceHealth, "fault", difference),  # new disks still avoid this node
     ):
         yield

@@ -187,7 +187,7 @@ class BackupTests(ScriptedCase):
         self.back_up(2)
         self.assert_excused(CopyLimit.NOT_REPORTED)
         self.check()
-        self.patch(SourceHealth, "differing", lambda health: [])
+        self.patch(SourceHealth, "_differing_on", lambda health, node, names: [])
         self.assert_found("has no warning, but the restored database has the stray row", self.back_up, 2)
 
     def report_and_restart(self, *node_ids):
@@ -205,7 +205,7 @@ class BackupTests(ScriptedCase):
 
     def test_report_that_one_restarted_node_forgets_is_found(self):
         self.report_and_restart(2)
-        self.patch(SourceHealth, "differing", lambda health: [])
+        self.patch(SourceHealth, "_differing_on", lambda health, node, names: [])
         self.assert_found("has the stray row", self.back_up, 2)
 
     def test_manager_that_every_node_omits_may_be_missing(self):
