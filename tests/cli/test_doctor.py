@@ -768,6 +768,7 @@ class RealNodeTests(unittest.SynchronousTestCase):
         api.send("DELETE", f"/v1/inactive/{begun['change_id']}", {"outcome": "done"})
         self.assertEqual(change["basis"], "learned")
         self.assertLess(begun["expected_ms"], history["absences"][0]["announced_ms"])
+        wait_for_lowest_master(self.cluster)  # a new master has no quorum until its term has opened
         self.cluster.wait_settled()
         code, found = self.vbcast("doctor")
         self.assertEqual((code, found["problems"]), (0, 0), found)
