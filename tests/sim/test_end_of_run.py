@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from random import Random
 
 import attrs
 from twisted.internet.task import LoopingCall
@@ -20,8 +21,10 @@ from txvbcast.sim.campaign import run_seed
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.lasting_state import COUNTERS, LASTING, PERIODIC, UNTIL_NEXT_WRITES
 from txvbcast.sim.checks.leaks import PACKAGES
+from txvbcast.sim.faults.bad_reads import BadReads
 from txvbcast.sim.machines.scarcity import Ballast
 from txvbcast.sim.watch import Watcher
+from txvbcast.sim.world import World
 
 SHORT = attrs.evolve(
     QUIET, seconds=2.0, rate=10.0, retries=1.0, disk_s=(0.0002, 0.002), state_bytes=10_000, final_restart=True
@@ -157,6 +160,20 @@ class OperatorTests(unittest.SynchronousTestCase):
         result = run_seed(1, options=self.options)
         self.assertEqual(result.violation, "")
         self.assertLessEqual({"disk_full", "bad_read"}, set(result.faults))
+
+    def test_log_is_spared_only_until_the_feature_level_permits_snapshots(self) -> None:
+        world = World(1, 3, upgraded=True)
+        BadReads(Random(1)).on_world(world)
+        world.crash(3)  # the level does not rise without a member
+
+        def has_bad_log() -> bool:
+            return any(node.store.fails_next_read for node in world.alive)
+
+        world.run(20.0)
+        self.assertEqual((world.nodes[1].driver.replica.journal.committed_table.level, has_bad_log()), (1, False))
+        world.restart(3)
+        world.run(20.0)
+        self.assertTrue(has_bad_log())
 
     def test_deletion_of_a_pinned_file_is_found(self) -> None:
         self.patch(SnapshotStorage, "pin", lambda storage: storage.latest)

@@ -7,6 +7,7 @@ from typing import Final
 
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.watch import Watcher
+from txvbcast.wire.levels import SNAPSHOTS_LEVEL
 
 #: The mean time between two such faults.
 FAULT_EVERY_S: Final = 2.0
@@ -16,7 +17,7 @@ class BadReads(Watcher):
     """A watcher that injects these faults. The disks stay intact, so that every node can still restart.
 
     A witness is spared, and so is a node with a database or a custom manager: if it cannot take a snapshot, it stops
-    for a repair.
+    for a repair. For the same reason, a node's log is spared while the feature level does not permit snapshots.
     """
 
     def __init__(self, random: Random) -> None:
@@ -39,8 +40,11 @@ class BadReads(Watcher):
         self.world.clock.post(self._random.expovariate(1 / FAULT_EVERY_S), self._inject)
         node = self._random.choice(list(self.world.serving.values()))
         if not (node.driver.resource_managers.databases.calls or node.has_custom_managers):
+            is_log = self._random.random() < 0.5
+            if is_log and node.driver.replica.journal.committed_table.level < SNAPSHOTS_LEVEL:
+                return
             self.world.note(f"bad_read at node {node.node_id}")
-            if self._random.random() < 0.5:
+            if is_log:
                 node.store.fails_next_read = True
             else:
                 node.store.snapshots.fails_next_read = True
