@@ -418,7 +418,8 @@ class MasterTests(ConformanceCase):
             )
             absent.expect_none(responses)
 
-            absent.acknowledge()
+            for follower in cluster.followers:  # a confirmation may wait for the remaining voter too (ABS-24)
+                follower.acknowledge()
             answer = absent.expect(responses, incarnation=absent.incarnation, change_id=absent.change_id)
             self.assertIsInstance(answer, response)
 
