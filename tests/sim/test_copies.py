@@ -181,6 +181,16 @@ class BackupTests(ScriptedCase):
         self.assertEqual((rows[0], len(rows), rows), (INITIAL_ROW, 5, self.hosts.databases[2].rows))
         self.assertEqual((self.world.checks_due["restored backup"], self.world.exemptions), (1, {}))
 
+    def test_backup_may_have_a_row_that_no_database_has_yet_but_only_once(self):
+        self.start()
+        self.write(2)
+        rows = list(self.hosts.databases[2].rows)
+        seq = rows[-1][0] + 1
+        later = (seq, *rows[-1][1:])
+        self.assertEqual(self.hosts.mismatch([*rows, later], seq, may_be_ahead=True), "")
+        self.assertIn("twice", self.hosts.mismatch([*rows, later, later], seq, may_be_ahead=True))
+        self.assertIn("twice", self.hosts.mismatch([*rows, later], seq))
+
     def test_stray_row_is_excused_only_until_it_is_reported(self):
         self.start()
         self.differ(2)

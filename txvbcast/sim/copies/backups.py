@@ -71,7 +71,7 @@ class Backups:
         hosts, limit = self._hosts, None
         try:
             rows = restored_rows(chunks)
-            problem = hosts.mismatch(rows, seq)
+            problem = hosts.mismatch(rows, seq, may_be_ahead=node.node_id not in hosts.ledgers)
         except Violation as stopped:
             if not isinstance(stopped.__cause__, StoreError):
                 raise

@@ -104,11 +104,18 @@ class DatabaseHosts(Watcher):
 
     # --- the rows ---
 
-    def mismatch(self, rows: list[Row], seq: int) -> str:
-        """Describe how the rows up to entry ``seq``, apart from stray ones, differ from those that are committed."""
+    def mismatch(self, rows: list[Row], seq: int, *, may_be_ahead: bool = False) -> str:
+        """Describe how the rows up to entry ``seq``, apart from stray ones, differ from those that are committed.
+
+        :param may_be_ahead: accept rows after the last one that any member's database has committed. The backup of a
+            node without the manager has them while the other members are behind.
+        """
         strays = strays_in(rows)
         found = [row for row in rows if row[0] <= seq and row not in strays]
         expected = [INITIAL_ROW, *sorted(row for row in self._committed if row[0] <= seq)]
+        if may_be_ahead:
+            last = max(self._committed, default=INITIAL_ROW)
+            expected += sorted({row for row in found if row > last})
         if lacking := sorted(set(expected).difference(found)):
             return f"lacks {len(lacking)} of {len(expected)} rows, beginning with {lacking[0]}"
         return "" if found == expected else "has rows twice or out of order"
