@@ -17,7 +17,7 @@ from txvbcast.node.databases.source_health import SourceHealth
 from txvbcast.sim import __main__ as command
 from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.copies.backups import Backups
+from txvbcast.sim.copies.backups import QUORUM_S, Backups
 from txvbcast.sim.copies.hosts import DatabaseHosts
 from txvbcast.sim.copies.ledgers import stray_row
 from txvbcast.sim.copies.limits import CopyLimit
@@ -212,6 +212,18 @@ class BackupTests(ScriptedCase):
         self.report_and_restart(1, 2, 3)
         self.back_up(2)
         self.assert_excused(CopyLimit.FORGOTTEN)
+
+    def test_report_may_be_unknown_to_a_node_that_has_had_no_master_since_its_restart(self):
+        self.report_and_restart()
+        self.write(2)  # a new dump needs entries after the snapshot
+        self.world.freeze(1)
+        self.world.freeze(3)
+        self.world.crash(2)
+        self.world.restart(2)
+        self.world.run(1.0)
+        self.back_up(2)
+        self.world.run(QUORUM_S)
+        self.assert_excused(CopyLimit.NO_MASTER_YET)
 
     def test_report_that_one_restarted_node_forgets_is_found(self):
         self.report_and_restart(2)

@@ -83,7 +83,7 @@ class Backups:
             holders = [each for each in hosts.databases.values() if strays_in(each.rows) == strays]
             if 2 * len(holders) <= len(hosts.databases):
                 problem = f"has the stray row {min(strays)}"
-                limit = hosts.reports.of(node.node_id).limit
+                limit = hosts.reports.limit_of_backup(node.node_id)
         hosts.world.count_check("restored backup", is_skipped=limit is not None)
         if limit is not None:
             hosts.world.exemptions[limit.value] += 1

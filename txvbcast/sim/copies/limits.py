@@ -10,8 +10,10 @@ class CopyLimit(enum.Enum):
 
     # docs/operations/repair.md, "Differing databases"
     NOT_REPORTED = "a source that no check has reported"
-    FORGOTTEN = "a report that all nodes have forgotten"
     CATCH_UP = "a catch-up from a differing node"
+    # docs/reference/recovery.md, "Reports of differing databases"
+    FORGOTTEN = "a report that all nodes have forgotten"
+    NO_MASTER_YET = "a restarted node that has had no master"
     # docs/reference/database-dumps.md, "When a database is dumped"
     NO_HEALTHY_MEMBER = "no healthy third member"
     ALL_REPORTED = "all databases reported"

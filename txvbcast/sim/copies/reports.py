@@ -61,10 +61,15 @@ class Reports(Watcher):
     def __init__(self, databases: Mapping[int, SimDatabase]) -> None:
         self._databases = databases
         self._known: dict[int, Knowledge] = defaultdict(Knowledge)
+        self._had_master: set[int] = set()
 
     def of(self, node_id: int) -> Knowledge:
         """Return what a node has been told."""
         return self._known[node_id]
+
+    def limit_of_backup(self, node_id: int) -> CopyLimit | None:
+        """Return why a node's backup cannot warn of its stray rows. Only a master repeats a report after a restart."""
+        return self.of(node_id).limit or (None if node_id in self._had_master else CopyLimit.NO_MASTER_YET)
 
     def is_intact(self, node_id: int) -> bool:
         """Return whether a node's database has no stray row."""
@@ -81,7 +86,12 @@ class Reports(Watcher):
         """Discard the knowledge of a node that has lost its data directory."""
         self._known.pop(node_id, None)
 
+    def on_life(self, node: SimNode) -> None:
+        self._had_master.discard(node.node_id)
+
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        if node.driver.view.master:
+            self._had_master.add(node.node_id)
         known, found = self._known[node.node_id], _latest_report(node)
         if found and found != known.latest:
             self._learn(node.node_id, known, found)
