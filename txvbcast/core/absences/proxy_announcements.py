@@ -247,9 +247,12 @@ class ProxyAnnouncements:
         self.end_requests[member] = [*others, request][-END_REQUESTS_MAX:]
 
     def end_for(self, event: MemberChangesEnded) -> None:
-        """End an inactive member's VM changes from one source, which the member or a third node has announced."""
+        """End a member's VM changes from one source, which the member or a third node has announced.
+
+        A failed member may still continue them, because its clock can stop during a pause.
+        """
         member, core = event.member, self.peers[event.member].core
-        if core.standing is not Standing.INACTIVE or 0 in core.absence:
+        if core.standing not in (Standing.INACTIVE, Standing.FAILED) or 0 in core.absence:
             return
         if self.journal.known_level >= END_CHANGES_LEVEL:  # only the member knows all of its sources
             request = EndChanges(*core.absence, event.source, event.outcome, owner=event.owner or UNSET)
@@ -282,12 +285,9 @@ class ProxyAnnouncements:
             is_logged = self.journal.committed_table[announcement.member].absence >= announcement.key
             if not is_logged or (announcement.member == peer and self._can_overlap):
                 self.context.send(peer, announcement.message)
-        core = self.peers[peer].core
+        # Whatever its standing, the member may be continuing a VM change until the log records its return.
         for request in self.end_requests.get(peer, ()):
-            # A member that has failed during a pause may still continue the VM change of its own job.
-            may_continue = core.standing is Standing.FAILED and isinstance(request, EndChanges)
-            is_absent = core.standing is Standing.INACTIVE or may_continue
-            if is_absent and (request.incarnation, request.change_id) > core.over:
+            if (request.incarnation, request.change_id) > self.peers[peer].core.over:
                 self.context.send(peer, request)
 
     def on_tick(self) -> None:

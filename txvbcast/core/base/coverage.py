@@ -189,6 +189,7 @@ class CoverageProbe(Enum):
     RESUMED_OF_EARLIER_ABSENCE = "A RESUMED arrives after the RESUMED of a later absence."
     BACK_WHILE_STILL_ANNOUNCED = "A member returns before the log has marked it inactive."
     ABSENCE_OVERDUE = "An announced absence is overdue, and the member is marked failed."
+    FAILURE_POSTPONED = "A silent member gets time to return after another node has ended its absence."
 
     # The membership table.
     STANDING_HELD_BACK = "A standing change waits until one about another member is committed."

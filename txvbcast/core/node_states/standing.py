@@ -7,6 +7,7 @@ takes effect at once, before the log records it. An entry about an older absence
 
 from __future__ import annotations
 
+from math import inf
 from typing import Protocol
 
 import attrs
@@ -21,6 +22,13 @@ from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.core.node_states.vm_changes import is_ended_by
 from txvbcast.events import CATCH_UP, UNNAMED_FAULT
 from txvbcast.wire.messages import NO_TRAITS, SELF, AbsenceOver, AbsenceTraits, Inactive, Standing, StandingEntry
+
+#: The least time that a member gets to return after another node has ended its absence. A hypervisor reports the end of
+#: a pause before the guest runs, and a restored guest needs about a second to reopen its links. A member that has died
+#: holds its leases and its absence slot for this long. The value is a rough choice.
+GRACE_S = 4.0
+#: That grace in heartbeat timeouts, if this is longer. Reopening a link may take half of it.
+GRACE_TIMEOUTS = 3
 
 # --- a member as others see it -----------------------------------------------------------
 
@@ -59,6 +67,8 @@ class PeerCore:
     :ivar revision: the revision of the latest announcement of that absence, or -1 if it is only known from the log.
     :ivar over: the latest absence that the log records as ended. Late announcements of it are ignored.
     :ivar deadline_s: when the current announcement becomes overdue, or None.
+    :ivar grace_until_s: until when the member may stay silent after another node has ended its latest absence. Unlike
+        ``deadline_s``, it only postpones the entry that marks the member failed.
     :ivar since_s: when the member entered this standing.
     :ivar seq: the seq of the latest entry about the member.
     :ivar traits: the traits of the latest absence, as announced. Those in the log may differ.
@@ -79,6 +89,7 @@ class PeerCore:
     expected_ms: int = 0
     announced_s: float = 0.0
     deadline_s: float | None = None
+    grace_until_s: float = -inf
     since_s: float = 0.0
     seq: int = 0
     traits: AbsenceTraits = NO_TRAITS
@@ -90,6 +101,16 @@ class PeerCore:
     def is_copying(self) -> bool:
         """Whether the member has announced nothing but a copy of its guest."""
         return self.standing is Standing.INACTIVE and self.traits.copying
+
+    @property
+    def is_in_grace(self) -> bool:
+        """Whether another node has ended the member's absence so recently that the member may not be running yet."""
+        return self.context.now_s < self.grace_until_s
+
+    def begin_grace(self, deadline_s: float) -> None:
+        """Give the member time to return, because another node has ended the announcement with this deadline."""
+        grace_s = max(GRACE_S, GRACE_TIMEOUTS * self.context.config.heartbeat.timeout_s)
+        self.grace_until_s = max(self.grace_until_s, min(deadline_s, self.context.now_s + grace_s))
 
     def enter(self, standing: Standing, entry: StandingEntry | None) -> None:
         """Set the member's standing, and signal if it has changed. All standing changes go through this method."""
@@ -106,6 +127,7 @@ class PeerCore:
         key = (entry.incarnation, entry.change_id)
         if key > self.absence:
             self.absence, self.revision, self.stalled_disk, self.fault = key, -1, False, ""
+            self.grace_until_s = -inf
         return key
 
     def remember_end(self, entry: StandingEntry) -> None:
@@ -167,7 +189,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
             core.fault = "" if reported == CATCH_UP else reported
         core.kind, core.source, core.expected_ms = message.kind, message.source, message.expected_ms
         core.announced_s = core.context.now_s
-        core.deadline_s = deadline_s
+        core.deadline_s, core.grace_until_s = deadline_s, -inf
         core.enter(Standing.INACTIVE, None)
 
     @normal.upon(PeerInputs.ordered_inactive).to(inactive)
@@ -177,7 +199,9 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
     def on_ordered_inactive(inputs: PeerInputs, core: PeerCore, entry: StandingEntry, deadline_s: float) -> None:
         before = core.absence
         core.kind, core.source = entry.kind, entry.source
-        if core.remember(entry) > before or core.deadline_s is None:  # the announcement did not reach this node
+        is_new = core.remember(entry) > before
+        has_ended = core.is_in_grace and entry.source != SELF  # the end has overtaken the entry
+        if is_new or (core.deadline_s is None and not has_ended):  # the announcement did not reach this node
             core.context.reach(CoverageProbe.ABSENCE_KNOWN_FROM_LOG_ALONE)
             core.expected_ms = entry.expected_ms
             core.announced_s = core.context.now_s
@@ -283,12 +307,17 @@ class Peer:
     def on_over(self, message: AbsenceOver) -> None:
         """End an absence that another node announced for the member, unless the member has also announced it."""
         core, key = self.core, (message.incarnation, message.change_id)
-        names = list(core.overlapping) or ([(core.absence, core.source)] if self._is_proxy_announced else [])
-        for name in names:
-            if name[0] == key and is_ended_by(name[1], message):
+        deadlines_s = {name: deadline_s for name, (deadline_s, _) in core.overlapping.items()}
+        if not deadlines_s and core.deadline_s is not None and self._is_proxy_announced:
+            deadlines_s = {(core.absence, core.source): core.deadline_s}
+        for (ended, source), deadline_s in deadlines_s.items():
+            if ended == key and is_ended_by(source, message):
                 core.context.reach(CoverageProbe.PROXY_ENDED)
-                core.overlapping.pop(name, None)
+                core.overlapping.pop((key, source), None)
                 core.combine()
+                # A proxy changes the duration by announcing again and ending its earlier announcement.
+                if not any(later > key and same == source for later, same in core.overlapping):
+                    core.begin_grace(deadline_s)
 
     def on_tick(self, logged: Standing) -> None:
         """Return the member to normal if another node announced its absence, which ended before it was logged."""
