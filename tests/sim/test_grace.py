@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.config import ProtocolConfig, QuorumConfig
+from txvbcast.config import MasterConfig, ProtocolConfig, QuorumConfig
 from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.workloads.lease_holders import TTL_S, Holders
@@ -236,10 +236,10 @@ class LostEndTests(GraceCase):
         self.disconnect()
         return absence
 
-    def disconnect(self):
-        self.world.freeze(3, loses_packets=True)
-        for other in (1, 2):
-            self.world.network.break_link(3, other, "the guest was saved")
+    def disconnect(self, member=3):
+        self.world.freeze(member, loses_packets=True)
+        for other in self.world.nodes.keys() - {member}:
+            self.world.network.break_link(member, other, "the guest was saved")
 
     def resume(self):
         self.assertIs(self.table[3].standing, Standing.FAILED)
@@ -278,3 +278,25 @@ class LostEndTests(GraceCase):
         world.thaw(3, clock_stood=True)
         world.run_until(world.quiet, 3.0, "the return of node 3", 0.05)
         self.assertTrue(world.nodes[3].driver.replica.own.is_normal)
+
+    def test_failed_member_that_learns_of_the_end_and_is_then_elected_becomes_normal(self):
+        """The end raises the member's key, so that it ignores the entries that mark it absent."""
+        for recording_s in (0.0, 0.001):  # whether the first announcement reaches the master
+            world = self.start(master=MasterConfig(handback=False))
+            world.nodes[1].driver.move_master(3)
+            world.run_until(lambda: self.world.quiet() and self.world.master() == 3, 5.0, "node 3 is master", 0.05)
+            self.disconnect(1)
+            world.run(1.0)
+            first = self.announce(1)
+            world.run(recording_s)
+            world.crash(3)
+            world.run(1.0)
+            first.end("done")
+            second = self.announce(1)
+            world.run(0.1)
+            second.end("done")
+            world.thaw(1, clock_stood=True)
+            self.wait_for(Standing.NORMAL, 2.0, member=1)
+            self.assert_commits(2)
+            self.assertEqual(world.master(), 1)
+            self.assertNotIn(Standing.CATCHING_UP, self.standings(1), "node 1 must return as the master")
