@@ -48,6 +48,9 @@ EVACUATION_FAULT = "evacuated"
 #: The faults that affect links but not datagrams, and the fraction of runs that have some in addition to their others.
 LINK_FAULTS = ("connections_dropped", "small_mtu", "tcp_blocked")
 LINK_SHARE = 0.3
+#: The fault that ends an absence before its member resumes, and the fraction of runs with passing faults that add it.
+WATCHED_FAULT = "watched"
+WATCHED_SHARE = 0.3
 #: The fraction of the runs with lasting faults that have the usual cluster sizes and quorum rules.
 DEFAULTS_SHARE = 0.7
 #: The fraction of runs whose absences have traits, apart from those that always have them.
@@ -260,7 +263,8 @@ class Options:
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
         most = min((rate for least, rate in RATE_MAX.items() if nodes >= least), default=100.0)
-        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT, CONFIRMED_FAULT, EVACUATION_FAULT, *LINK_FAULTS})
+        special = {LOSSY_FAULT, CONFIRMED_FAULT, EVACUATION_FAULT, WATCHED_FAULT, *LINK_FAULTS}
+        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - special)
         return cls(
             nodes=nodes,
             seconds=random.uniform(1500.0, 2500.0) if soak else random.choice([8.0, 15.0, 15.0, 40.0]),
@@ -312,6 +316,8 @@ class Options:
         options = attrs.evolve(options, full_disks=full_disks, bad_reads=bad_reads, operators=operators)
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
             options = options.with_scarcity(Scarcity.draw(scarce, self.nodes))
+        if Random(f"watchers {seed} {soak}").random() < WATCHED_SHARE:
+            options = attrs.evolve(options, faults=(*options.faults, WATCHED_FAULT))
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
             return attrs.evolve(options, faults=(*options.faults, *links.sample(LINK_FAULTS, links.randint(1, 3))))
         return options

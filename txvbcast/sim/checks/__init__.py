@@ -61,6 +61,7 @@ from txvbcast.sim.checks.bounds import EqualSnapshots, LimitCheck
 from txvbcast.sim.checks.choices import ChoiceCheck
 from txvbcast.sim.checks.confirmations import Confirmations
 from txvbcast.sim.checks.duties import Duties
+from txvbcast.sim.checks.ended_absences import EndedAbsences
 from txvbcast.sim.checks.entry_holders import EntryHolders
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
@@ -100,6 +101,7 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]
         LimitCheck(facts),
         StarvationCheck(facts),
         ChoiceCheck(facts),
+        *((EndedAbsences(facts),) if strict else ()),
         *((Confirmations(facts), EntryHolders(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
     watchers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from random import Random
 
 from twisted.python.failure import Failure
 
+from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.core.base.journal import RUNS_MAX
 from txvbcast.core.base.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
@@ -529,6 +531,42 @@ def told(injector: FaultInjector, node_id: int) -> None:
     if after_s:
         injector.freeze(node_id, away_s or after_s, clock_stands=clock_stands)
     injector.later(after_s, injector.announce, proxy, expected_s, True, go, node_id)
+
+
+@_fault
+def watched(injector: FaultInjector, node_id: int) -> None:
+    """Make another node announce this node's pause as it begins, and end the absence before this node resumes.
+
+    Sometimes the node adopts the announcement first, and sometimes its links break, as when its guest is saved.
+    """
+    world, random, others = injector.world, injector.random, injector.others(node_id)
+    proxy, ender, source = random.choice(others), random.choice(others), f"host {random.randrange(2)}"
+    if not injector.knows(proxy, node_id) or not injector.able(node_id):
+        return
+    ends_s, lag_s = random.choice([0.0, 0.01, 0.5, 1.0]), random.choice([0.2, 1.0, 3.0, 5.0, 5.0])
+    outcome, policy = random.choice(CHANGE_OUTCOMES), requested_policy(injector.draw_trait(), injector.draw_trait())
+    notice = Notice("suspend", {}, source, False, member=node_id, expected_s=random.choice([2.0, 6.0]), policy=policy)
+    held = world.nodes[proxy].driver.absences.hold(notice)
+    injector.held.append(held)
+
+    def pause() -> None:
+        injector.freeze(node_id, ends_s + lag_s, clock_stands=random.random() < 0.5)
+        for other in others if random.random() < 0.5 and not injector.faults_stopped else ():
+            world.network.break_link(node_id, other, "the guest was saved")
+        injector.later(ends_s, end)
+
+    def end() -> None:
+        if random.random() < 0.5:
+            injector.end(proxy, held.change_id, outcome)
+        elif injector.knows(ender, node_id):
+            with suppress(Unsafe):
+                world.nodes[ender].driver.absences.end_from(node_id, source, outcome)
+
+    if random.random() < 0.5:
+        pause()
+    else:
+        injector.cut([(node_id, other) for other in others])  # no other node learns of an adoption
+        injector.later(2 * world.network.conditions.delay_max_s, pause)
 
 
 # --- unannounced pauses ------------------------------------------------------------------------------
