@@ -40,6 +40,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "action": ("txvbcast.cli.action", "action"),
     "inactive": ("txvbcast.cli.absences.inactive", "inactive"),
     "hook": ("txvbcast.cli.absences.hook", "hook"),
+    "watch": ("txvbcast.cli.watcher.command", "watch"),
     "platform": ("txvbcast.cli.hosts.platform", "platform"),
     "members": ("txvbcast.cli.cluster.members", "members"),
     "master": ("txvbcast.cli.cluster.master", "master"),
@@ -63,7 +64,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 SECTIONS: dict[str, tuple[str, ...]] = {
     "Setup": ("demo", "create", "join", "init", "check-config", "reset"),
     "Data": ("kv", "submit", "settle"),
-    "Planned pauses": ("inactive", "hook", "platform"),
+    "Planned pauses": ("inactive", "hook", "watch", "platform"),
     "Cluster": ("status", "wait", "members", "master", "reload", "action"),
     "Security": ("cert", "user", "role"),
     "Backup and recovery": ("backup", "restore", "verify", "new-disk"),

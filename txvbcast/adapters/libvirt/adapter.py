@@ -12,16 +12,19 @@ from typing import Any
 import attrs
 import libvirt
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.logger import Logger
 from zope.interface import implementer
 
 from txvbcast.adapters.libvirt.connection import DomainEvent, GuestState, LibvirtConnection
 from txvbcast.adapters.libvirt.settings import LibvirtSettings, read_settings
 from txvbcast.adapters.libvirt.threads import EventQueue, Lane, event_thread
-from txvbcast.adapters.libvirt.tracker import ChangeTracker
+from txvbcast.adapters.libvirt.tracker import ChangeTracker, PollObserver
 from txvbcast.adapters.libvirt.translation import HOTPLUG_KINDS, PAUSES
 from txvbcast.adapters.platform_adapter import GuessingAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
+
+log = Logger()
 
 #: Number of guests inspected concurrently. A daemon that has 5 outstanding requests on a connection (its default
 #: limit) stops reading from it, including keepalive messages.
@@ -47,7 +50,8 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 class LibvirtAdapter(GuessingAdapter):
     """An adapter that reports the VM changes of one libvirt daemon's guests."""
 
-    def __init__(self, settings: LibvirtSettings, reactor: Any) -> None:
+    def __init__(self, settings: LibvirtSettings, reactor: Any, observer: PollObserver | None = None) -> None:
+        self._observer = observer
         self.kinds = PAUSES + HOTPLUG_KINDS if settings.hotplug else PAUSES
         self._settings = settings
         self._reactor = reactor
@@ -58,7 +62,7 @@ class LibvirtAdapter(GuessingAdapter):
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        self._tracker = ChangeTracker(self._settings, self._reactor, sink)
+        self._tracker = ChangeTracker(self._settings, self._reactor, sink, self._observer)
         event_thread.acquire()
         self._poller.start()
 
@@ -77,6 +81,7 @@ class LibvirtAdapter(GuessingAdapter):
             if session is None:
                 session = self._session = self._new_session()
                 session.host = await session.lane.call(session.connection.open)
+                _warn_of_write_access(session.connection)
             query = self._tracker.begin_query(_ALL, "all guests")
             guests = await session.lane.call(session.connection.list_guests)
         except libvirt.libvirtError as error:
@@ -119,7 +124,7 @@ class LibvirtAdapter(GuessingAdapter):
                 f"{self._settings.uri}: {len(self._abandoned)} calls are hung; not reconnecting until one returns"
             )
         events = EventQueue(self._reactor, self._on_event)
-        connection = LibvirtConnection(self._settings.uri, self._settings.keepalive_s, events)
+        connection = LibvirtConnection(self._settings.uri, self._settings.keepalive_s, events, self._settings.may_write)
         return _Session(Lane(self._reactor), Lane(self._reactor, INSPECTIONS_AT_ONCE), connection, events)
 
     def _disconnect(self) -> None:
@@ -148,6 +153,16 @@ class LibvirtAdapter(GuessingAdapter):
                 self._tracker.on_guest_state(seen, query.superseded)
 
         session.inspections.call(lambda: session.connection.inspect(guest)).addCallback(on_state)
+
+
+def _warn_of_write_access(connection: LibvirtConnection) -> None:
+    if connection.read_only_error:
+        log.warn(
+            "connected to {uri} with write access, because a read-only connection failed: {error}; "
+            "enable libvirt's read-only socket, which is all that this adapter needs",
+            uri=connection.uri,
+            error=connection.read_only_error,
+        )
 
 
 @attrs.define(eq=False)

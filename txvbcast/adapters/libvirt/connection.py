@@ -61,11 +61,15 @@ class LibvirtConnection:
 
     :param events: the queue that receives each :class:`DomainEvent`, and the reason as a string when the connection is
         lost.
+    :param may_write: whether to open a read-write connection if no read-only one is available. No call writes.
+    :ivar read_only_error: why the connection is read-write, or an empty string if it is read-only.
     :ivar refused: the :data:`EVENTS` that the daemon rejected, for example because it is older than the library.
     """
 
-    def __init__(self, uri: str, keepalive_s: float, events: EventQueue) -> None:
+    def __init__(self, uri: str, keepalive_s: float, events: EventQueue, may_write: bool = True) -> None:
         self.uri = uri
+        self.read_only_error = ""
+        self._may_write = may_write
         self._keepalive_s = max(round(keepalive_s), 1)
         self._events = events
         self._connection: libvirt.virConnect | None = None
@@ -78,7 +82,7 @@ class LibvirtConnection:
 
         :raises libvirt.libvirtError: the connection failed.
         """
-        connection = self._connection = libvirt.open(self.uri)
+        connection = self._connection = self._connect()
         try:
             connection.setKeepAlive(self._keepalive_s, KEEPALIVE_COUNT)
         except libvirt.libvirtError as error:
@@ -91,6 +95,15 @@ class LibvirtConnection:
                 self._register(connection, name, number)
         host: str = connection.getHostname()  # this fails if events were refused because the connection is gone
         return host
+
+    def _connect(self) -> libvirt.virConnect:
+        try:
+            return libvirt.openReadOnly(self.uri)
+        except libvirt.libvirtError as error:
+            if not self._may_write:
+                raise
+            self.read_only_error = str(error)
+        return libvirt.open(self.uri)
 
     def _register(self, connection: libvirt.virConnect, name: str, number: int) -> None:
         try:

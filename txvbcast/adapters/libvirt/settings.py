@@ -33,6 +33,7 @@ class LibvirtSettings:
 
     :ivar hosted: names or UUIDs of the guests that this node hosts, or ``*`` for all guests.
     :ivar member_guests: the node that runs inside each guest, by guest name or UUID.
+    :ivar may_write: whether to use the daemon's read-write socket if its read-only socket is unavailable.
     """
 
     uri: str
@@ -43,6 +44,7 @@ class LibvirtSettings:
     settle_s: float
     keepalive_s: float
     hotplug: bool
+    may_write: bool = True
 
     def subject(self, uuid: str, name: str) -> Subject | None:
         """Return the node that a guest's changes affect, or None if the guest is not configured."""
@@ -58,7 +60,19 @@ def read_settings(options: Mapping[str, object], context: AdapterContext) -> Lib
     :raises ValueError: an option is unknown or invalid.
     """
     given = AdapterOptions(options)
-    member_guests = dict(_parse_member(text, context) for text in given.texts("members"))
+    return _read(given, dict(_parse_member(text, context) for text in given.texts("members")))
+
+
+def watcher_settings(uri: str, members: Mapping[str, int]) -> LibvirtSettings:
+    """Return the settings of an adapter that runs outside any node, and never has write access.
+
+    :param members: by guest name or UUID, the number under which the adapter reports that guest's member.
+    """
+    guests = {guest: Subject(is_host=False, member=member) for guest, member in members.items()}
+    return attrs.evolve(_read(AdapterOptions({"uri": uri, "domains": []}), guests), may_write=False)
+
+
+def _read(given: AdapterOptions, member_guests: Mapping[str, Subject]) -> LibvirtSettings:
     within = any(subject.member is None for subject in member_guests.values())
     settings = LibvirtSettings(
         uri=given.text("uri", "qemu:///system"),

@@ -10,7 +10,7 @@ is therefore reported only if libvirt sends an event for it.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import attrs
 import libvirt
@@ -50,6 +50,20 @@ _STOPPED_FOR_NOW = (libvirt.VIR_DOMAIN_EVENT_STOPPED_SAVED, libvirt.VIR_DOMAIN_E
 _RESUMED_POSTCOPY_FAILED = getattr(libvirt, "VIR_DOMAIN_EVENT_RESUMED_POSTCOPY_FAILED", 4)
 
 
+class PollObserver(Protocol):
+    """A receiver of the polls' results about other members' guests.
+
+    The tracker ends only the VM changes that its sink has begun. An observer can end those of an earlier process or of
+    another host.
+    """
+
+    def on_listed(self, members: Container[int | None]) -> None:
+        """Note the members whose guests are on this host, whether they run or are paused."""
+
+    def on_inspected(self, member: int, is_paused: bool) -> None:
+        """Note that the sink has all VM changes in progress on a member's guest."""
+
+
 @attrs.frozen(eq=False)
 class GuestQuery:
     """An outstanding query to libvirt.
@@ -71,7 +85,10 @@ class ChangeTracker:
     time.
     """
 
-    def __init__(self, settings: LibvirtSettings, reactor: Any, sink: IChangeSink) -> None:
+    def __init__(
+        self, settings: LibvirtSettings, reactor: Any, sink: IChangeSink, observer: PollObserver | None = None
+    ) -> None:
+        self._observer = observer
         self._settings = settings
         self._reactor = reactor
         self._sink = sink
@@ -148,6 +165,9 @@ class ChangeTracker:
                 self._end_gone(kind, uuid)
         before = self._guests
         self._guests = {uuid: before.get(uuid, guest) for uuid, guest in running.items()}
+        if self._observer is not None:
+            subjects = (self._settings.subject(guest.uuid, guest.name) for guest in guests)
+            self._observer.on_listed({subject.member for subject in subjects if subject is not None})
 
     def on_guest_state(self, guest: GuestState, superseded: Container[str]) -> None:
         """Update the tracked VM changes to match a guest's polled state.
@@ -159,8 +179,11 @@ class ChangeTracker:
             return
         if subject.is_own_guest and guest.paused and not guest.incoming:
             return  # this node is running, so its guest has resumed, here or on another host
+        is_current = not any(f"{kind} {guest.uuid}" in superseded for kind in PAUSES)
         self._reconcile(guest, subject, superseded)
         self._guests[guest.uuid] = self._compare_sizes(guest, subject, superseded)
+        if self._observer is not None and subject.member is not None and is_current:
+            self._observer.on_inspected(subject.member, guest.paused)
 
     def _end_gone(self, kind: str, uuid: str) -> None:
         if kind != "suspend":  # a suspended guest may have been saved to a file, and may resume later

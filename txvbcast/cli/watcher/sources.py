@@ -1,0 +1,46 @@
+"""The sources under which watchers announce absences.
+
+Ending by source ends all of a member's absences from that source, so each kind of VM change has its own. The sources of
+migrations and VM snapshots also name the host, because both hosts announce a migration. All hosts share the source of
+suspensions, because a guest that was saved on one host can be restored on another.
+
+Watchers of different versions end each other's absences, so these strings must not change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Final
+
+from txvbcast.wire import released_text
+
+DEFAULT_URI: Final = "qemu:///system"
+SUSPEND: Final = "suspend"
+
+_PREFIX: Final = "libvirt-watcher"
+#: A node accepts a source of 64 characters, without a bracket. That leaves room for the prefix, a digest and a kind.
+_HOST_CHARS_MAX: Final = 26
+
+
+def host_label(hostname: str, uri: str) -> str:
+    """Return a short name for one libvirt daemon, which stays the same when the watcher restarts."""
+    name = re.sub("[^A-Za-z0-9.-]", "-", hostname)[:_HOST_CHARS_MAX]
+    if name == hostname and uri == DEFAULT_URI:
+        return name
+    return f"{name}-{hashlib.sha256(ascii((hostname, uri)).encode()).hexdigest()[:8]}"
+
+
+def source_of(kind: str, host: str) -> str:
+    """Return the source for a kind of VM change on the host with this :func:`host_label`."""
+    return f"{_PREFIX} {kind}" if kind == SUSPEND else f"{_PREFIX} {host} {kind}"
+
+
+def given_source(announced: str) -> str:
+    """Return the source that a caller gave, without the node and the user that the cluster has added to it."""
+    return (announced.partition(": ")[2] if released_text.names_proxy(announced) else announced).partition(" [")[0]
+
+
+def is_watcher(announced: str) -> bool:
+    """Return whether a source in a node's status or absence history is that of a watcher."""
+    return given_source(announced).startswith(f"{_PREFIX} ")
