@@ -143,7 +143,16 @@ class Daemon:
         daemon = shlex.join(["env", "-i", *variables, *DROP_CAPABILITIES, "libvirtd", "-f", configuration])
         hook = shlex.quote(str(self.hook))
         install_hook = f"if [ -e {hook} ]; then cp {hook} /etc/libvirt/hooks/qemu.d/vbcast; fi"
-        return f"{EMPTY_HOOKS}; {install_hook}; {daemon}; exit $?"  # the shell stays as PID 1
+        again = f"while rm {shlex.quote(str(self.directory / 'restart'))} 2>/dev/null; do {daemon}; done"
+        return f"{EMPTY_HOOKS}; {install_hook}; {daemon}; {again}; exit $?"  # the shell stays as PID 1
+
+    def restart(self) -> None:
+        """Stop the daemon and start it again, once. Its guests keep running."""
+        pid = self.pid
+        (self.directory / "restart").touch()
+        os.kill(pid, signal.SIGTERM)
+        self.wait("the daemon has exited", lambda: not Path(f"/proc/{pid}").exists())
+        self.wait("the daemon accepts connections", self._accepts_connections)
 
     def _accepts_connections(self) -> bool:
         if not self.socket.exists():
