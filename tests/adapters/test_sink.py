@@ -252,6 +252,7 @@ class SinkTests(unittest.SynchronousTestCase):
                 "kinds": ["freeze", "migrate_out"],
                 "under_way": [],
                 "generation_sources": None,
+                "own_kinds": None,
                 "counters": {"lost": 3},
             },
         )

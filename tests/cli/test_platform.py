@@ -16,6 +16,7 @@ from unittest import mock
 from twisted.trial import unittest
 
 from tests.tiers import extended
+from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.absences.installation import own_program, owner_of
 from txvbcast.cli.main import main
 from txvbcast.cli.platform import coverage, guest_agents, setup
@@ -126,6 +127,34 @@ class ReportTests(PlatformCase):
         self.assertRegex(out, r"(?s)^Platform: QEMU.*backups +no +unknown")
         self.assertIn(f"For backups, snapshots: {RUN_SETUP}", out)
         self.assertIn("For migrations: on Proxmox VE, configure the proxmox adapter", out)
+        self.assertRegex(" ".join(out.split()), "run 'vbcast watch libvirt' on each hypervisor .* may be invisible")
+
+    def test_libvirt_adapter_counts_only_for_what_it_sees_of_this_node(self) -> None:
+        put(self.machine, "/sys/class/dmi/id/sys_vendor", "QEMU\n")
+        text = self.config.read_text()
+        for options, expected in [
+            ("{members: [web1=node1]}", ["no", "best effort"]),
+            ("{members: [web1=node1], domains: [web9]}", ["no", "best effort"]),
+            ("{members: [web2=node2], domains: []}", ["no", "no"]),
+            ("{}", ["best effort", "best effort"]),
+        ]:
+            self.config.write_text(f"{text}adapters: [{{plugin: libvirt, options: {options}}}]\n")
+            found = json.loads(self.vbcast("platform", "--json"))["pauses"]
+            self.assertEqual([each["announced"] for each in found[1:3]], expected, options)
+
+    def test_running_adapter_in_own_guest_counts_only_for_migrations(self) -> None:
+        make_qemu_guest(self.machine)
+        adapter = {"adapter": "libvirt-2", "kinds": ["snapshot", "migrate_out"], "own_kinds": ["migrate_out"]}
+        found = self.pauses(*coverage.running_adapters(complete({"adapters": [adapter]})))
+        self.assertEqual((found["snapshots"].by, found["migrations"].by), ("", "the libvirt adapter"))
+
+    def test_watcher_counts_for_the_pauses_that_this_node_has_seen_it_announce(self) -> None:
+        make_qemu_guest(self.machine)
+        source = "node 2: libvirt-watcher host1 migrate_out [hypervisor]"
+        found = self.pauses(absences=[{"kind": "migrate_out", "source": source, "began": 1.0, "outcome": "done"}])
+        self.assertEqual(
+            (found["snapshots"].announced, found["migrations"].verdict), ("no", "best effort (seen working)")
+        )
 
     def test_adapter_counts_only_for_its_kinds_and_while_it_is_connected(self) -> None:
         make_qemu_guest(self.machine)

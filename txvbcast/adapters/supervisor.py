@@ -12,6 +12,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.adapters import BUILT_IN, pause
+from txvbcast.adapters.own_kinds import own_kinds
 from txvbcast.adapters.sink import ChangeSink, SinkHost
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory
@@ -139,6 +140,7 @@ class AdapterSupervisor:
 
     def _status(self, loaded: LoadedAdapter) -> AdapterStatus:
         status = self._started[loaded].to_json()
+        status["own_kinds"] = own_kinds(loaded.config, self._context.node_name)
         if isinstance(loaded.adapter, pause.PauseAdapter):
             status["generation_sources"] = loaded.adapter.generation_sources
         return status

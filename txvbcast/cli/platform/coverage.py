@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import attrs
 
+from txvbcast.adapters.own_kinds import own_kinds
 from txvbcast.admin_client.status_fields import outcome_of
 from txvbcast.cli.absences.freeze_hook import SOURCE
 from txvbcast.cli.platform.guest_agents import (
@@ -22,6 +23,7 @@ from txvbcast.cli.platform.guest_agents import (
 from txvbcast.cli.platform.hook_check import HookCheck, check_hook
 from txvbcast.cli.platform.hook_script import SETUP
 from txvbcast.cli.platform.machine import Machine, Platform
+from txvbcast.cli.watcher.sources import is_watcher
 from txvbcast.config import Config
 from txvbcast.wire.status import NodeStatus
 
@@ -61,6 +63,10 @@ _API_ADAPTER: Final = {
 }
 _FOR_REMOVALS: Final = "removing the VM snapshot runs no hook; configure the vcenter adapter (docs/adapters/vcenter.md)"
 _FROM_HOST: Final = f"wrap the operation in 'vbcast inactive run --keep-vote --member'; see {MANUAL}"
+_WATCHER: Final = (
+    "on libvirt, run 'vbcast watch libvirt' on each hypervisor (docs/adapters/libvirt.md); "
+    "a watcher that already runs there may be invisible from this guest"
+)
 
 
 @attrs.frozen
@@ -69,15 +75,18 @@ class AdapterView:
 
     :ivar kinds: the kinds of VM change that it reports, or None if they are not restricted.
     :ivar problem: why it is not connected, or an empty string.
+    :ivar own_kinds: the only kinds that it can announce for this node, or None if there is no such limit.
     """
 
     plugin: str
     kinds: Sequence[str] | None = None
     problem: str = ""
+    own_kinds: Sequence[str] | None = None
 
     def covers(self, pause: str) -> str:
         """Return how well the adapter covers a pause while it is connected."""
         kinds = ("freeze",) if (self.plugin, pause) == ("azure", MIGRATIONS) else _KINDS[pause]
+        kinds = tuple(kind for kind in kinds if self.own_kinds is None or kind in self.own_kinds)
         if not any(self.kinds is None or kind in self.kinds for kind in kinds) or self.plugin == "pause":
             return NO
         return _ADAPTERS[self.plugin].get(pause, NO) if self.plugin in _ADAPTERS else BEST_EFFORT
@@ -85,12 +94,16 @@ class AdapterView:
 
 def configured_adapters(config: Config) -> list[AdapterView]:
     """Return the adapters in a node's configuration."""
-    return [AdapterView(each.plugin, each.kinds or None) for each in config.adapters]
+    name = config.node_name
+    return [AdapterView(each.plugin, each.kinds or None, own_kinds=own_kinds(each, name)) for each in config.adapters]
 
 
 def running_adapters(status: NodeStatus) -> list[AdapterView]:
     """Return the adapters of a running node."""
-    return [AdapterView(_plugin_of(each["adapter"]), each["kinds"], each["problem"]) for each in status["adapters"]]
+    return [
+        AdapterView(_plugin_of(each["adapter"]), each["kinds"], each["problem"], each["own_kinds"])
+        for each in status["adapters"]
+    ]
 
 
 def _plugin_of(adapter: str) -> str:
@@ -210,6 +223,8 @@ def report(
         past = [each for each in absences if _belongs(each, pause)]
         seen = {_plugin_of(str(each.get("source"))) for each in past}
         sources = [*(each for each in hook if each.pause == pause), *_adapter_coverage(adapters, pause, seen)]
+        if any(is_watcher(str(each.get("source"))) for each in past):  # only an adopted absence shows a watcher
+            sources.append(Coverage(pause, BEST_EFFORT, "a watcher on the hypervisor", evidence=SEEN))
         best = min(sources, key=lambda each: (YES, BEST_EFFORT, PARTLY, NO).index(each.announced), default=None)
         best = best or Coverage(pause, NO)
         if best.announced == NO and not best.remedy and platform is Platform.NONE and pause != REBOOTS:
@@ -281,7 +296,7 @@ def _remedy(machine: Machine, platform: Platform, pause: str, adapters: Sequence
             missing = _missing(machine, plugin)
             return f"install {missing}, and {RUN_SETUP}" if missing else RUN_SETUP
         advice = f"configure the {plugin} adapter (docs/adapters/{plugin}.md)"
-        return f"on Proxmox VE, {advice}; otherwise {_FROM_HOST}" if platform is Platform.QEMU else advice
+        return f"on Proxmox VE, {advice}; {_WATCHER}; otherwise {_FROM_HOST}" if platform is Platform.QEMU else advice
     if pause == MIGRATIONS and platform is Platform.AWS:
         return ""  # EC2 gives no notice, and its users do not start migrations
     return _FROM_HOST
