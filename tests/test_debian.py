@@ -16,15 +16,20 @@ import click
 from twisted.trial import unittest
 
 from tests import ROOT, container
+from tests.adapters.libvirt_daemons import libvirt
 from tests.blackbox import machine
 from tests.tiers import extended
 
 UUID: Final = "/sys/class/dmi/id/product_uuid"
+WATCHER: Final = "txvbcast-watch-libvirt.service"
+WATCHER_RECIPE: Final = (ROOT / "docs/adapters/libvirt.md").read_text().partition("## Set-up")[2].partition("\n## ")[0]
 
 
 def lack() -> str:
     """Return why this machine cannot run the test, or an empty string if it can."""
     missing = [name for name in ("dpkg-deb", "adduser", "py3compile", "pkaction") if shutil.which(name) is None]
+    if libvirt is None:
+        missing.append("the Python module libvirt")
     if missing:
         return f"not installed: {', '.join(missing)}"
     return container.lack() or machine.failure(["/usr/bin/python3", "-c", "import ensurepip, venv"])
@@ -112,6 +117,7 @@ class DebianTests(unittest.TestCase):
         self.host.run(f"mount -t tmpfs tmpfs /sys/class; install -D -m 400 <(echo first-uuid) {UUID}")
         self.check_installation()
         self.check_upgrade()
+        self.check_watcher()
         self.check_sandbox_and_logind()
         self.check_clone()
         self.check_container_image()
@@ -148,6 +154,25 @@ class DebianTests(unittest.TestCase):
         self.assertEqual(self.disk_id(), disk)
         self.assertEqual(self.service("ActiveState", "txvbcast@stopped"), "inactive")
         run("systemctl disable txvbcast@stopped")
+
+    def check_watcher(self) -> None:
+        """The watcher is off, until the manual's commands start it. It runs on through the following steps."""
+        run = self.host.run
+        self.assertEqual(
+            [self.service(each, WATCHER) for each in ("UnitFileState", "ActiveState")], ["disabled", "inactive"]
+        )
+        self.assertIn("libvirt-guests.service", self.service("Before", WATCHER).split())
+        grant, settings, start = re.findall("(?s)```(?:ini)?\n(.*?)```\n", WATCHER_RECIPE)
+        token = max(run(grant).split(), key=len)
+        settings = re.sub("(?m)^WATCH=.*", "WATCH=--uri test:///default test=node1", settings)
+        settings = re.sub("(?m)^VBCAST_NODE=.*", "VBCAST_NODE=127.0.0.1", settings).replace("=TOKEN", f"={token}")
+        run(f"mkdir /etc/txvbcast-watch; printf %s {shlex.quote(settings)} >/etc/txvbcast-watch/libvirt.env")
+        run("cp /etc/txvbcast/certs/ca.pem /etc/txvbcast-watch; mkdir -p /usr/lib/python3/dist-packages")
+        for module in Path(libvirt.__file__).parent.glob("libvirt*.*[yo]"):  # in place of python3-libvirt
+            self.host.copy_in(module, f"/usr/lib/python3/dist-packages/{module.name}")
+        run(re.sub("(?m)^sudo apt.*", "", start).replace("sudo ", ""))
+        self.host.wait(f"journalctl --unit {WATCHER} | grep 'connected to libvirt'")
+        self.assertEqual(run(f"ps -o user= -p {self.service('MainPID', WATCHER)}"), "txvbcast\n")
 
     def disk_id(self) -> str:
         return str(json.loads(self.host.run("vbcast status --json"))["disk_id"])
@@ -196,6 +221,7 @@ class DebianTests(unittest.TestCase):
         self.assertNotIn("warning", run("dpkg --remove txvbcast"))
         self.assertEqual(self.service("ActiveState"), "inactive")
         self.assertEqual(self.service("ActiveState", "txvbcast-renew@node1.timer"), "inactive")
+        self.assertEqual(self.service("ActiveState", WATCHER), "inactive")
         run("test ! -e /usr/lib/txvbcast; test -e /etc/txvbcast/node1.yaml; test -e /var/lib/txvbcast/node1/log.sqlite")
         self.install(self.package)
         self.assert_serves()

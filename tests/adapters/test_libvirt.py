@@ -16,6 +16,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock, deferLater
 from twisted.internet.threads import deferToThread
+from twisted.logger import capturedLogs, formatEvent
 from twisted.trial import unittest
 
 from tests import ROOT
@@ -34,8 +35,8 @@ LIFECYCLE = "LIFECYCLE"
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
     from txvbcast.adapters.libvirt.connection import DomainEvent, GuestState, LibvirtConnection
-    from txvbcast.adapters.libvirt.settings import Subject, read_settings
-    from txvbcast.adapters.libvirt.threads import EVENTS_MAX, EventQueue, EventThread, Lane
+    from txvbcast.adapters.libvirt.settings import Subject, read_settings, watcher_settings
+    from txvbcast.adapters.libvirt.threads import EVENTS_MAX, EventQueue, EventThread, Lane, event_thread
     from txvbcast.adapters.libvirt.tracker import GUESTS_PER_POLL_MAX, ChangeTracker
     from txvbcast.adapters.libvirt.translation import device_kind, job_facts, job_kind
 
@@ -126,7 +127,7 @@ class DocsTests(LibvirtCase):
 
     def test_documented_examples_are_valid(self) -> None:
         examples = blocks(self.page, "yaml")
-        self.assertEqual(len(examples), 3)
+        self.assertEqual(len(examples), 2)
         for example in examples:
             for wanted in yaml.safe_load(example)["adapters"]:
                 read_settings(wanted["options"], adapter_context(None))
@@ -728,6 +729,34 @@ class TestDriverTests(LibvirtCase):
         await self.do(lambda guest: guest.resume())
         await sink.until_called("end")
         self.assertEqual([call[0] for call in sink.of("begin")], ["suspend"])
+
+    async def test_connection_is_read_only(self) -> None:
+        connection = LibvirtConnection("test:///default", 1.0, EventQueue(reactor, print))
+        event_thread.acquire()
+        self.addCleanup(event_thread.release)
+        self.addCleanup(connection.close)
+        connection.open()
+        (guest,) = connection._connection.listAllDomains()
+        refused = self.assertRaises(libvirt.libvirtError, guest.suspend)
+        self.assertEqual(refused.get_error_code(), libvirt.VIR_ERR_OPERATION_DENIED)
+
+    def remove_read_only_socket(self) -> None:
+        missing = libvirt.openReadOnly
+        self.patch(libvirt, "openReadOnly", lambda uri: missing("qemu+unix:///session?socket=/nonexistent/sock-ro"))
+
+    async def test_node_without_read_only_socket_connects_for_writing_and_warns(self) -> None:
+        self.remove_read_only_socket()
+        with capturedLogs() as logged:
+            await self.listen()
+        self.assertRegex("".join(map(formatEvent, logged)), "with write access, because .*/nonexistent/sock-ro")
+
+    async def test_watcher_without_read_only_socket_does_not_connect(self) -> None:
+        self.remove_read_only_socket()
+        sink, instance = RecordingSink(), adapter.LibvirtAdapter(watcher_settings("test:///default", {"a": 1}), reactor)
+        instance.start(sink)
+        self.addCleanup(instance.stop)
+        await sink.until_called("lost")
+        self.assertEqual(sink.of("connected"), [])
 
     async def test_stop_leaves_no_threads_or_timers(self) -> None:
         sink = RecordingSink()
