@@ -224,7 +224,7 @@ class WatcherTests(WatcherCase):
         cases = [
             (self.spawn("test:///default", "web1=node9"), 2, "no member is named 'node9'; the members are: node1, "),
             (self.spawn("test:///default", "web1=node1", "web2=1"), 2, "member node1 is listed twice"),
-            (self.spawn("test:///default", "web2=node2"), 1, "run 'vbcast role allow ROLE announce node2'"),
+            (self.spawn("test:///default", "web2=node2"), 1, "may not announce absences of node 2"),
             (self.spawn("test:///default", token=self.token[:-4] + "AAAA"), 1, "check $VBCAST_TOKEN"),
         ]
         for watcher, code, text in cases:

@@ -21,7 +21,7 @@ async def check_cluster(cluster: WatchedCluster, members: Collection[str]) -> No
     await _until(cluster, lambda: bool(cluster.members()) or _rejection(cluster) is not None)
     if not cluster.members() and (error := _rejection(cluster)):
         raise error.with_detail(f"the cluster rejected the watcher: {error.message}; check $VBCAST_TOKEN and --ca")
-    ids: dict[int, str] = {}
+    ids: list[int] = []
     for name in members:
         member = cluster.member(name)
         if member is None:
@@ -29,21 +29,20 @@ async def check_cluster(cluster: WatchedCluster, members: Collection[str]) -> No
             raise CommandError("bad-request", f"no member is named {name!r}; the members are: {known}")
         if member["node_id"] in ids:
             raise CommandError("bad-request", f"member {member['name']} is listed twice; it runs in only one guest")
-        ids[member["node_id"]] = member["name"]
+        ids.append(member["node_id"])
     await _until(cluster, lambda: _are_all_polled(cluster) or all(cluster.announcers(each) for each in ids))
-    for node_id, name in ids.items():
-        await _check_permission(cluster, node_id, name)
+    for node_id in ids:
+        await _check_permission(cluster, node_id)
 
 
-async def _check_permission(cluster: WatchedCluster, member: int, name: str) -> None:
+async def _check_permission(cluster: WatchedCluster, member: int) -> None:
     """Make a dry run. If only the member's own node responds, the first announcement reports a lack of permission."""
     for node in cluster.announcers(member)[:1]:
         try:
             await cluster.send(node, "POST", "/v1/inactive", {}, {"kind": "suspend", "member": member, "dry_run": True})
         except CommandError as error:
             if is_rejection(error):
-                remedy = f"run 'vbcast role allow ROLE announce {name}' for a role of the token's user"
-                raise error.with_detail(f"the cluster rejected the watcher: {error.message}; {remedy}") from error
+                raise error.with_detail(f"the cluster rejected the watcher: {error.message}") from error
 
 
 def _are_all_polled(cluster: WatchedCluster) -> bool:
