@@ -168,7 +168,7 @@ class DebianTests(unittest.TestCase):
         settings = re.sub("(?m)^VBCAST_NODE=.*", "VBCAST_NODE=127.0.0.1", settings).replace("=TOKEN", f"={token}")
         run(f"mkdir /etc/txvbcast-watch; printf %s {shlex.quote(settings)} >/etc/txvbcast-watch/libvirt.env")
         run("cp /etc/txvbcast/certs/ca.pem /etc/txvbcast-watch; mkdir -p /usr/lib/python3/dist-packages")
-        for module in Path(libvirt.__file__).parent.glob("libvirt*.*[yo]"):  # in place of python3-libvirt
+        for module in (Path(libvirt.__file__), Path(libvirt.libvirtmod.__file__)):  # in place of python3-libvirt
             self.host.copy_in(module, f"/usr/lib/python3/dist-packages/{module.name}")
         run(re.sub("(?m)^sudo apt.*", "", start).replace("sudo ", ""))
         self.host.wait(f"journalctl --unit {WATCHER} | grep 'connected to libvirt'")

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 import attrs
 from twisted.internet.defer import Deferred, execute
 from twisted.internet.task import Clock
-from twisted.logger import capturedLogs, formatEvent
+from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial import unittest
 
 from tests import ROOT
@@ -271,6 +271,15 @@ class AnnouncingTests(WatcherCase):
         self.rows[1] = {"standing": "normal"}
         self.begin()
         self.assertEqual(self.sent(), ["POST 2"])
+
+    def test_only_unannounced_silence_of_node_is_warned_of(self):
+        self.start_running()
+        self.rows[2] = {"standing": "inactive"}
+        self.advance(2)
+        self.down = {"2", "3"}
+        self.advance(5)
+        warnings = [each["url"] for each in self.logged if each["log_level"] is LogLevel.warn]
+        self.assertEqual(warnings, ["3"])
 
     def test_revoked_token_is_logged_once(self):
         self.start_running()

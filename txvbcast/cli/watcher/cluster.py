@@ -195,6 +195,8 @@ class WatchedCluster:
             return
         if is_rejection(error):
             log.error("{url} rejected the watcher: {error}", url=endpoint.api.url, error=error.message)
+        elif (member := self.member(str(endpoint.node_id))) and member["standing"] == "inactive":
+            log.info("not using {url} while its node is absent", url=endpoint.api.url)
         else:
             log.warn("not using {url} until it responds: {error}", url=endpoint.api.url, error=error.message)
 
