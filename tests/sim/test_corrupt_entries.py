@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.errors import CorruptStore
 from txvbcast.sim.base.recorder import Recorder
 from txvbcast.sim.base.violations import Violation
@@ -52,6 +53,15 @@ class CorruptEntryTests(unittest.SynchronousTestCase):
         world.crash(2)
         self.write_and_corrupt()
         self.assertLess(world.nodes[1].driver.applied, self.corrupt)
+        world.restart(2)
+        self.assert_recovers()
+
+    def test_entry_is_replaced_while_a_bootstrap_waits_for_it(self) -> None:
+        world = self.start(2)
+        saved = world.disks[2].backup()
+        self.write_and_corrupt()
+        world.revert(2, saved.copy(next_disk_id(saved.disk_id, "restored")))
+        world.run(3.0)
         world.restart(2)
         self.assert_recovers()
 

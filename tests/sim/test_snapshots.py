@@ -7,6 +7,7 @@ from collections import Counter
 from twisted.trial import unittest
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
+from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.core.queue.catchup import SERVED_S
 from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.sim.watch import Watcher
@@ -164,6 +165,7 @@ class CorruptSnapshotTests(SnapshotCase):
 
     def corrupt(self, *node_ids: int) -> World:
         world = self.world(queue=QueueConfig(max_bytes=50_000))
+        self.saved = {node_id: world.disks[node_id].backup() for node_id in (2, 3)}
         world.crash(3)
         self.write(world, 150)
         world.run(1)
@@ -189,3 +191,12 @@ class CorruptSnapshotTests(SnapshotCase):
 
     def test_every_source_replaces_its_snapshot(self) -> None:
         self.assert_recovers(self.corrupt(1, 2), [1, 2])
+
+    def test_snapshot_is_replaced_while_a_bootstrap_waits_for_it(self) -> None:
+        world = self.corrupt(1)
+        world.crash(2)
+        world.run(3)
+        for node_id, disk in self.saved.items():
+            world.revert(node_id, disk.copy(next_disk_id(disk.disk_id, "restored")))
+        world.restart(2)
+        self.assert_recovers(world, [1])

@@ -238,6 +238,14 @@ class Journal:
         """Whether the cluster is bootstrapped: the log is not empty and does not end with a bootstrap entry."""
         return self.tail > 0 and self._bootstrap_seqs[-1:] != [self.tail]
 
+    @property
+    def may_snapshot(self) -> bool:
+        """Whether a snapshot can be taken now. One that ended with a pending bootstrap would make it look complete.
+
+        The entries before that bootstrap do not wait for it, because its members may need them as a snapshot.
+        """
+        return self.is_bootstrapped or self.dispatched not in (0, *self._bootstrap_seqs)
+
     def may_snapshot_after(self, seq: int) -> bool:
         """Return whether a snapshot can be taken now that covers an entry after ``seq``, and after the bootstrap."""
         return self.is_bootstrapped and self.dispatched > max(seq, BOOTSTRAP_SEQ)

@@ -88,7 +88,7 @@ class Compaction:
 
     def on_snapshot_wanted(self) -> None:
         """Replace this node's snapshot by taking a new one or, on a witness, by copying another member's."""
-        if self.journal.is_bootstrapped:
+        if self.journal.may_snapshot:
             self._take_snapshot(needs_copy=True)
 
     def _take_snapshot(self, needs_copy: bool = False) -> None:

@@ -53,7 +53,7 @@ class LogRecovery:
 
     def _cover(self) -> None:
         context, journal = self.context, self.journal
-        may_compact = journal.committed_table.level >= SNAPSHOTS_LEVEL and journal.is_bootstrapped
+        may_compact = journal.committed_table.level >= SNAPSHOTS_LEVEL and journal.may_snapshot
         if may_compact and journal.snapshot_seq > journal.begin:
             journal.drop(journal.snapshot_seq, is_recovery=True)
         elif not may_compact or context.config.witness:
