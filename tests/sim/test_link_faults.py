@@ -219,6 +219,24 @@ class FollowerTests(LinkCase):
         members = status(world.nodes[1].driver.replica)["members"]
         self.assertEqual([member["link_fault"] for member in members], [False, False, True])
 
+    def test_member_that_loses_its_link_after_an_unrecorded_absence_is_not_waited_for(self):
+        world = self.start(5)
+        self.announce(2, holdable=False)
+        world.run_until(lambda: self.view(1).table[2].standing is Standing.INACTIVE, 1.0, "an entry", 0.00001)
+        for node_id in (2, 4, 5):  # that entry cannot commit, and holds back the next one
+            world.freeze(node_id)
+        self.announce(3, holdable=False)
+        world.run(0.01)
+        world.nodes[3].driver.absences.end(1)
+        world.run(0.01)
+        self.block(3)
+        world.network.break_link(1, 3, "the connection was reset")
+        world.run(0.01)
+        self.assertIs(self.view(1).table[3].standing, Standing.NORMAL)
+        for node_id in (2, 4, 5):
+            world.thaw(node_id)
+        self.assert_commits(4, 2.0, Mode.TWO_PHASE)
+
     def test_link_fault_takes_no_vote_until_the_member_is_silent_too(self):
         world = self.start(last_man_standing=True)
         self.block(3)
