@@ -67,6 +67,18 @@ class HomeTests(SessionCase):
         self.assertEqual(self.polls(self.receive(2, wire.Pong(0, NODES[1:]))), [(2, False)])
         self.assertEqual(self.of(Dial, self.wait(10.0)), [])
 
+    def test_home_that_replays_an_old_member_list_does_not_count_as_removed(self) -> None:
+        self.leave_home()
+        self.assertEqual(self.polls(self.welcome(self.next_dial_home(), 1, serving=False, nodes=NODES[1:])), [])
+        link = self.next_dial_home()
+        self.assertEqual(self.polls(self.welcome(link, 1)), [(link, False)])
+
+    def test_standby_with_an_old_member_list_does_not_end_the_search_for_home(self) -> None:
+        self.leave_home()
+        self.assertEqual(self.polls(self.receive(3, wire.Pong(0, NODES[1:]))), [])
+        link = self.next_dial_home()
+        self.assertEqual(self.polls(self.welcome(link, 1)), [(link, False)])
+
     def test_session_that_serves_nothing_stays_where_it_is(self) -> None:
         self.connect()
         self.receive(1, wire.Leaving("snapshot"))

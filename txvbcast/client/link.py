@@ -41,7 +41,8 @@ class NodeLink:
     :ivar pinged_s: the time at which the unanswered Ping was sent, or None.
     :ivar no_quorum_until_s: the time until which other nodes are preferred, because this one reported having no quorum.
     :ivar standby: whether the client has told the node that this connection is only kept open for failover.
-    :ivar is_guest: whether the client serves an external resource manager whose home is another node.
+    :ivar is_guest: whether the client serves an external resource manager whose home is another member.
+    :ivar members: the IDs in the node's member list, which is outdated while that node is behind.
     :ivar outstanding: the number of transactions that the node has not answered.
     :ivar newest: the highest message type number that the node understands.
     :ivar applied: the highest committed seq that the node has reported.
@@ -62,6 +63,7 @@ class NodeLink:
     no_quorum_until_s: float = 0.0
     standby: bool = False
     is_guest: bool = False
+    members: frozenset[int] = frozenset()
     outstanding: int = 0
     outstanding_max: int = 0
     payload_bytes_max: int = 0
@@ -80,6 +82,10 @@ class NodeLink:
     def idle(self) -> bool:
         """Whether no transaction or query on this connection is waiting for a response. Long polls do not count."""
         return not self.outstanding and not any(query.awaited for query in self.queries.values())
+
+    def omits(self, target: DialTarget) -> bool:
+        """Return whether the node at ``target`` is not a member, according to this link's node."""
+        return bool(target.node_id and self.members) and target.node_id not in self.members
 
     def check_s(self) -> float:
         """Return the time at which this connection must be pinged or dropped if the node stays silent."""

@@ -14,7 +14,7 @@ unanswered for half that time. Time during which this process was paused does no
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -24,7 +24,7 @@ from txvbcast.client.link import SILENCE_TIMEOUT_S, LinkState, NodeLink
 from txvbcast.client.replacement import ReplacementEvidence, is_later_generation
 from txvbcast.client.targets import DialTarget, DialTargets
 from txvbcast.wire import released_text
-from txvbcast.wire.client_messages import ClientHello, Leaving, Ping, Refused, Welcome
+from txvbcast.wire.client_messages import ClientHello, Leaving, NodeLine, Ping, Refused, Welcome
 from txvbcast.wire.limits import VERSION
 
 #: While there is no link, another address is dialled after this delay, in parallel with the pending dials.
@@ -93,7 +93,7 @@ class LinkPool:
         problem = self._mismatch(welcome)
         if not problem:
             self.cluster_id = welcome.cluster_id
-            self.targets.learn(welcome.nodes)
+            self.on_nodes(link, welcome.nodes)
             problem = self._unusable(welcome)
         if problem:
             link.target.failed(now_s, problem)
@@ -108,6 +108,11 @@ class LinkPool:
         link.newest = welcome.newest
         link.applied, link.takes_since = welcome.applied or 0, welcome.applied is not msgspec.UNSET
         link.target.answered(welcome.node_id)
+
+    def on_nodes(self, link: NodeLink, nodes: Sequence[NodeLine]) -> None:
+        """Record the member list that the node on ``link`` has reported."""
+        link.members = frozenset(line.node_id for line in nodes)
+        self.targets.learn(nodes)
 
     def _on_identified(self, now_s: float, cluster_id: str) -> None:
         if cluster_id == self.cluster_id:
@@ -190,13 +195,14 @@ class LinkPool:
         recently reported having no quorum. Such a node is not kept as the standby either. That frees a slot for another
         node, because the new choice may be on the same side of a partition.
         """
+        home = self.targets.home
 
         def worse(link: NodeLink) -> tuple[bool, bool, bool, int]:
-            return now_s < link.no_quorum_until_s, link.is_guest, link is not self.in_use, link.number
+            is_away = home is not None and link.node_id != home.node_id
+            return now_s < link.no_quorum_until_s, is_away, link is not self.in_use, link.number
 
-        home = self.targets.home
         for link in self._links.values():
-            link.is_guest = home is not None and link.node_id != home.node_id
+            link.is_guest = home is not None and link.node_id != home.node_id and not link.omits(home)
         ready = self.of_state(LinkState.READY)
         usable = sorted(ready or self._last_resort(), key=worse)
         self.in_use = usable[0] if usable else None
@@ -259,9 +265,12 @@ class LinkPool:
         self._out.append(Dial(self._newest, target.address))
 
     def _missing_home(self) -> DialTarget | None:
-        """Return the address of the client's home, unless it has none or is already connected or connecting to it."""
+        """Return the address of the client's home, unless it has none or is already connected or connecting to it.
+
+        Only the node in use can report that the home was removed, because it also sends each correction of its list.
+        """
         home = self.targets.home
-        if home is None:
+        if home is None or (self.in_use is not None and self.in_use.omits(home)):
             return None
         taken, node_ids = self._taken()
         return None if home in taken or home.node_id in node_ids else home

@@ -316,7 +316,7 @@ class Session:
             case wire.Pong(nodes=nodes):
                 link.applied = max(link.applied, message.applied or 0)
                 if nodes:
-                    self._links.targets.learn(nodes)
+                    self._links.on_nodes(link, nodes)
                     return self._update_links(now_s)
             case wire.Welcome():
                 self._payload_bytes_max = message.payload_bytes_max

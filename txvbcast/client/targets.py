@@ -116,7 +116,6 @@ class DialTargets:
         if not self._all:
             raise ValueError("at least one endpoint is required, such as 192.0.2.1:8411; pass one, or set $VBCAST_NODE")
         self._first = next(iter(self._all.values()))
-        self._members: set[int] = set()
 
     @property
     def has_adopted_home(self) -> bool:
@@ -130,10 +129,8 @@ class DialTargets:
 
     @property
     def home(self) -> DialTarget | None:
-        """The address of the client's home, or None if it has none or that node was removed from the cluster."""
-        first = self._first
-        is_removed = first.node_id and self._members and first.node_id not in self._members
-        return first if first.is_home and not is_removed else None
+        """The address of the client's home, or None if it has none."""
+        return self._first if self._first.is_home else None
 
     def forget_standby_rejections(self) -> None:
         """End the backoff of nodes that had no slot for a standby, because they may have one for an active client."""
@@ -153,7 +150,6 @@ class DialTargets:
 
         No address is added for a node that is reachable at an address that the application supplied.
         """
-        self._members = {line.node_id for line in lines}
         known = {target.node_id for target in self._all.values() if target.given and not target.problem}
         discovered = {endpoint(line.client): line.node_id for line in lines if line.client}
         for address, node_id in discovered.items():
