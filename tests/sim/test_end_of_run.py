@@ -104,6 +104,7 @@ class LeakTests(unittest.SynchronousTestCase):
 
     def test_what_the_next_writes_should_release_is_found_if_they_do_not(self) -> None:
         self.patch(swarm, "RELEASE_S", 3.0)
+        self.patch(swarm, "RELEASE_WRITES", 200)
         self.patch(KeyHistory, "free_some", lambda history: False)
         violation = run_seed(1, options=SHORT, watchers=[LeftForWrites()]).violation
         self.assertRegex(violation, "^invariant 46: [^;]* node 2 has KeyHistory._garbage[^;]*$")

@@ -12,6 +12,7 @@ from txvbcast.config.settings import KvConfig, LeasesConfig, QueueConfig
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.interfaces import Tx
+from txvbcast.kv.watches.cursor import CHANGES_AT_ONCE
 from txvbcast.sim.bookings.run import BookingRun
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.lasting_state import UNTIL_NEXT_WRITES
@@ -74,8 +75,9 @@ POLL_INTERVAL_S = 0.05
 #: An idle node must release everything within this time, which exceeds its longest delay for a retry.
 RELEASE_S = 40.0
 LEAK_POLL_INTERVAL_S = 1.0
-#: What a node keeps until its next writes, it must release within this many. Each frees only a part of a large entry.
-RELEASE_WRITES = 200
+#: What a node keeps until its next writes, it must release within this many. With the smallest capacities, each
+#: frees only four key events, and a bulk put and its deletion can leave twice ``CHANGES_AT_ONCE`` of them.
+RELEASE_WRITES = CHANGES_AT_ONCE
 WRITES_PER_POLL = 20
 #: The delays after which a node releases what a peer or client might still ask for, shortened for that wait.
 IDLE_TIMERS = {
