@@ -49,7 +49,9 @@ class StarvationCheck(Check):
         if event["kind"] != "mastership" or event.get("role") != "handing_over" or term is None or term.plan is None:
             return
         now_s = self.world.clock.seconds()
-        if term.plan.to in self.world.witnesses or term.plan.to not in self.facts.views[node.node_id].members.voters:
+        members = self.facts.views[node.node_id].members
+        # A log that lists no members is older than any release, and has no roles.
+        if (term.plan.to in self.world.witnesses and members.are_named) or term.plan.to not in members.voters:
             raise Violation(f"invariant 49: node {node.node_id} hands over to node {term.plan.to}, which cannot lead")
         if term.plan.why is HandoverWhy.HANDBACK and term.epoch in self._accepted:
             raise Violation(f"invariant 49: node {node.node_id} hands back, although it was chosen to stay")
