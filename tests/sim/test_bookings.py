@@ -11,7 +11,7 @@ from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settle
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.bookings.checks import BookingCheck, SessionAges
+from txvbcast.sim.bookings.checks import LATE_RETURN, BookingCheck, SessionAges
 from txvbcast.sim.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, SeenSettlement, taken_by
 from txvbcast.sim.bookings.options import Hosting
 from txvbcast.sim.options import Options
@@ -71,6 +71,19 @@ class CheckTests(unittest.SynchronousTestCase):
         self.commit(self.attempt(UNKNOWN))
         self.attempt(VETOED)
         self.assertEqual(self.violated, [51])
+
+    def test_own_reservation_is_excused_only_after_a_return_near_the_deadline(self):
+        cases = (True, "2.1.1", 0.05, []), (False, "2.1.1", 0.05, [52]), (True, "1.1.2", 0.05, [52])
+        for has_rival_queues, flight, timeout_s, expected in (*cases, (True, "2.1.1", 0.2, [52])):
+            self.setUp()
+            self.check.has_rival_queues = has_rival_queues
+            booking = self.attempt(None)
+            for each in "1.1.1", flight:
+                self.check.prepared(2, booking, self.tx(booking, each))
+            request = self.check.requests[1]
+            request.attempts[0].answer, request.attempts[0].timeout_s = Aborted(taken_by(1)), timeout_s
+            self.check.check(request)
+            self.assertEqual((self.violated, self.world.exemptions[LATE_RETURN]), (expected, int(not expected)))
 
     def test_abort_without_a_rival_or_a_deadline_is_a_violation(self):
         self.attempt(Aborted(taken_by(1)))

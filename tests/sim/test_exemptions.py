@@ -14,6 +14,7 @@ from txvbcast.core.terms.pace import Pace
 from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.campaign import Result, skipped_checks
+from txvbcast.sim.checks.catch_up import OneSnapshot
 from txvbcast.sim.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
 from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.checks.verdict import Exemption, Verdict
@@ -24,7 +25,7 @@ from txvbcast.sim.machines.impairments import Machines
 from txvbcast.sim.machines.scarcity import Ballast
 from txvbcast.sim.options import ROTATION, SITUATIONS, Options
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import ChangeMember, MemberChange, Role
+from txvbcast.wire.messages import ChangeMember, MemberChange, Role, SnapshotChunk
 
 
 def start(**options):
@@ -261,6 +262,28 @@ class ShortLogTests(unittest.SynchronousTestCase):
         self.patch(Pace, "has_caught_up", lambda *arguments: False)
         self.start()
         self.assertEqual(self.assertRaises(Violation, self.verdict.check).invariant, 29)
+
+
+class QueuedSnapshotTests(unittest.SynchronousTestCase):
+    def start_over(self, waited_s, replaced_after_s):
+        """Deliver the first chunks of a snapshot that has waited on the link, and then of the one that replaced it."""
+        world = self.world = start()
+        world.run(10.0)
+        machines = Machines(world)
+        check, sent_s = OneSnapshot(machines, Verdict(world, machines).allowances), world.clock.seconds() - waited_s
+        check.on_world(world)
+        for name, offset, at_s in ("2:a", 0, sent_s), ("2:a", 1, sent_s), ("2:b", 0, sent_s + replaced_after_s):
+            chunk = SnapshotChunk(1, 1, name, 1, 1, 100, offset, b"x")
+            check.on_delivery(2, 3, at_s, chunk, True)
+            check._check(3, chunk)
+
+    def test_snapshot_that_is_replaced_on_a_congested_link_is_counted(self):
+        self.start_over(9.0, 1.0)
+        self.assertEqual(self.world.exemptions, {Exemption.QUEUED_SNAPSHOT.value: 1})
+
+    def test_short_wait_or_replacement_after_the_arrival_is_a_violation(self):
+        for times_s in (2.0, 1.0), (9.0, 9.5):
+            self.assertEqual(self.assertRaises(Violation, self.start_over, *times_s).invariant, 39)
 
 
 class SummaryTests(unittest.SynchronousTestCase):

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 
+from txvbcast.core.transactions.retries import FIRST_DELAY_S, MARGIN_S
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.interfaces import Tx
 from txvbcast.sim.base.violations import Violation
@@ -30,6 +31,8 @@ from txvbcast.wire.problems import FailureCode
 
 #: Parts of the reasons for a manager's veto, for a node's veto in place of its instances, and for a deadline.
 _CAUSES_OF_ABORTS = ("has this seat", "that serve", "timed out", "never sent", "not sent again")
+#: The name under which a campaign counts a limit that ``docs/design/group-commit.md`` states.
+LATE_RETURN = "a return too late for a retry"
 
 
 class SessionAges(Watcher):
@@ -67,6 +70,7 @@ class BookingCheck(Watcher):
     :ivar on_vote: called with a node's ID when its copy of a manager is asked for a seat.
     :ivar on_result: called with a node's ID when a caller has the response to a direct call of that node.
     :ivar early_commits: the number of transactions that copies have committed in an earlier one's group.
+    :ivar has_rival_queues: whether the managers have group commit, and refuse a reserved seat only temporarily.
     """
 
     def __init__(self, ages: SessionAges) -> None:
@@ -75,7 +79,9 @@ class BookingCheck(Watcher):
         self.on_vote: Callable[[int], None] = lambda node_id: None
         self.on_result: Callable[[int, BookingRequest, BookingAttempt], None] = lambda node_id, request, attempt: None
         self.early_commits = 0
+        self.has_rival_queues = False
         self._ages = ages
+        self._returned_late: set[int] = set()
 
     def prepared(self, node_id: int, booking: Booking, tx: Tx) -> None:
         """Record that a node's copy of a manager is asked to vote."""
@@ -118,6 +124,10 @@ class BookingCheck(Watcher):
         if was_applied or any(_had_reached_a_voter(request, booking, last.began_s) for booking in request.applied):
             self._fail("invariant 51: a resubmission was aborted, but an earlier attempt committed", request)
         elif taken_by(request.buyer) in last.answer.reason:
+            if self.has_rival_queues and _was_returned_late(request):
+                self.world.exemptions[LATE_RETURN] += request.buyer not in self._returned_late
+                self._returned_late.add(request.buyer)
+                return
             self._fail("invariant 52: a request was aborted because its own attempt has the seat", request)
         elif not any(cause in last.answer.reason for cause in _CAUSES_OF_ABORTS):
             self._fail("invariant 52: a request was aborted without a veto or a timeout", request)
@@ -160,3 +170,10 @@ def _had_reached_a_voter(request: BookingRequest, booking: Booking, before_s: fl
     is_single = sum(attempt.booking == booking and not attempt.has_failed for attempt in request.attempts) == 1
     peers_flights = (vote.flight for vote in votes if vote.node_id != int(origin))
     return is_single and any(each.startswith(f"{origin}.{incarnation}.") for each in peers_flights)
+
+
+def _was_returned_late(request: BookingRequest) -> bool:
+    """Return whether two nodes proposed the last attempt, and it was aborted when no time was left for a retry."""
+    last = request.attempts[-1]
+    coordinators = {vote.flight.partition(".")[0] for vote in request.votes if vote.at_s >= last.began_s}
+    return len(coordinators) > 1 and last.began_s + last.timeout_s - last.ended_s <= MARGIN_S + FIRST_DELAY_S

@@ -35,6 +35,7 @@ class BookingRun:
         self.own_results = OwnResults()
         self.watchers: tuple[Watcher, ...] = (ages, self.check, self._links, self._copies, self._callers)
         if options.group_commit:
+            self.check.has_rival_queues = True
             self.check.on_result = self.own_results.on_result
             self.watchers += (self.own_results, Pauses())
 

@@ -10,14 +10,17 @@ from txvbcast.core.base.inputs import Input
 from txvbcast.core.queue.fetch_sources import SOURCE_PAUSE_S
 from txvbcast.core.replication.compaction import SERVED_TIMES
 from txvbcast.sim.base.violations import Violation
+from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.machines.allowances import Allowances, log_bytes
 from txvbcast.sim.machines.impairments import Machines
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.messages import Entry, SnapshotChunk, Standing
+from txvbcast.wire.messages import Entry, Message, SnapshotChunk, Standing
 
 #: The faults that a transfer must survive: a handover, and a pause of its receiver for 10 s or its source for 2 s.
 INTERRUPTED = "interrupted"
+#: A link that delays a chunk for this many heartbeat timeouts is congested.
+CONGESTED_TIMEOUTS = 10
 
 
 class NormalIsCurrent(Watcher):
@@ -69,6 +72,16 @@ class OneSnapshot(Watcher):
         self._received: dict[int, SnapshotChunk] = {}
         self._times_s: dict[int, tuple[float, float]] = {}  # of the first and the latest chunk
         self._calm_s = 0.0
+        self._offers_s: dict[tuple[int, str], tuple[float, float]] = {}  # when a first chunk was sent, and arrived
+
+    def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
+        if type(message) is SnapshotChunk and not message.offset:
+            self._offers_s.setdefault((to, message.name), (sent_s, self.world.clock.seconds()))
+
+    def _was_replaced_in_transit(self, node_id: int, earlier: str, later: str) -> bool:
+        """Return whether the source sent a later snapshot while a congested link held up the earlier one."""
+        (sent_s, arrived_s), (replaced_s, _) = self._offers_s[node_id, earlier], self._offers_s[node_id, later]
+        return max(replaced_s, sent_s + CONGESTED_TIMEOUTS * self.world.config.heartbeat.timeout_s) <= arrived_s
 
     def on_fault(self, what: str) -> None:
         if what.startswith(INTERRUPTED):
@@ -115,6 +128,9 @@ class OneSnapshot(Watcher):
         grown_bytes = log_bytes(world, before.seq)
         is_retained = grown_bytes < (SERVED_TIMES - 1) * world.config.queue.max_bytes
         is_skipped = not (is_retained and self._can_transfer(is_restarted))
+        if not is_skipped and is_restarted and self._was_replaced_in_transit(node_id, before.name, chunk.name):
+            world.exemptions[Exemption.QUEUED_SNAPSHOT.value] += 1
+            is_skipped = True
         world.count_check("second snapshot", is_skipped)
         if not is_skipped:
             raise Violation(
