@@ -138,14 +138,31 @@ class DifferenceTests(CopyCase):
         self.until(lambda: self.databases[4].rows == [b"wrong"], 3.0)
         self.assertIn("table differs", self.served(4))
 
-    def test_new_dump_serves_after_a_tie_of_four_databases(self):
+    def test_last_snapshot_serves_after_a_tie_of_two_contents(self):
         self.join()
         self.settle()
         self.databases[2].rows[0] = b"wrong"
         self.difference()
         dumps = self.dumps(1)
-        self.assertIn("table differs", self.back_up(1))
-        self.assertEqual(self.dumps(1), dumps + 1)
+        self.assertIn("takes no dump while its database differs", self.back_up(1))
+        self.assertEqual(self.dumps(1), dumps)
+
+    def test_one_corrupt_database_overwrites_none_if_an_outage_leaves_no_majority(self):
+        self.join()
+        self.settle()
+        self.world.crash(3)
+        self.difference()
+        self.assertIn("takes no dump while its database differs", self.back_up(1))
+        self.copy_by_self_repair()
+        self.assertEqual(self.databases[3].rows, self.databases[2].rows)
+
+    def test_new_dump_serves_if_all_databases_differ_and_a_later_check_misses_one(self):
+        self.databases[2].rows.append(b"stray")
+        self.difference()
+        self.world.crash(3)
+        self.check()
+        self.assertNotIn("takes no dump", self.back_up(1))
+        self.assertEqual(self.dumps(1), 2)
 
     def test_last_snapshot_serves_if_only_two_databases_were_compared(self):
         self.world.crash(3)

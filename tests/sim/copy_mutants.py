@@ -25,6 +25,7 @@ def copies(**options: object) -> Options:
 COPY_PROFILES: Mapping[str, Options] = {
     "a differing database": copies(new_disks=(NewDisk.KEPT,) * 2),
     "a differing database and snapshots": attrs.evolve(copies(new_disks=(NewDisk.KEPT,) * 2), state_bytes=5_000),
+    "a difference during an outage": attrs.evolve(copies(during_outage=True), nodes=5),
     "an omitted manager": copies(difference=Difference.NONE, omission=Omission.FROM_THE_START, new_disks=()),
 }
 
@@ -33,6 +34,13 @@ COPY_PROFILES: Mapping[str, Options] = {
 def tie_replaces_a_verdict() -> Iterator[None]:
     """A check that misses a compared member also blames the databases that an earlier check found intact."""
     with replaced(database_results, "_still_intact", lambda earlier, sums: set()):
+        yield
+
+
+@mutant(59, profile="a difference during an outage")
+def two_contents_are_dumped() -> Iterator[None]:
+    """A node dumps its database whenever all are blamed, although one fault can explain that."""
+    with replaced(database_results, "MANY_CONTENTS_MIN", 2):
         yield
 
 

@@ -56,7 +56,7 @@ EXEMPT = {
         node.absence.pause_history RECENT_DAYS
         node.absence.shedding SEVERE_SAMPLES
         node.corruption_check REST_HEARTBEATS REST_TIMES
-        node.databases.source_health ALL_DIFFER_MIN
+        core.replication.database_results MANY_CONTENTS_MIN
         node.link_monitor BACKLOG_BYTES_MIN CONGESTED_FACTOR POLLS_PER_TIMEOUT RESPONSE_ROUND_TRIPS SILENT_RESPONSES
         node.progress HALT_AFTER REPORT_AFTER
         node.slowness KEPT_SAMPLES PACKET_BYTES QUIET_PACKETS SLOW_SAMPLES_MIN

@@ -12,6 +12,7 @@ from tests.sim import mutant_seeds
 from tests.sim.copy_mutants import COPY_PROFILES, copies
 from tests.sim.mutants import MUTANTS
 from tests.tiers import FIRST_SEED, extended, thorough
+from txvbcast.core.replication import database_results
 from txvbcast.core.replication.database_results import DatabaseResults
 from txvbcast.node.databases.source_health import SourceHealth
 from txvbcast.sim import __main__ as command
@@ -134,12 +135,27 @@ class TransferTests(ScriptedCase):
         self.report_two_without_a_majority()
         self.assert_found("it dumped them on request", self.rebuild, 3)
 
-    def test_requested_dump_may_spread_a_difference_if_all_of_three_are_reported(self):
-        self.start()
-        self.differ(1, 2, 3)
+    def test_requested_dump_may_spread_a_difference_if_all_are_reported_with_three_contents(self):
+        for is_missed_later in (False, True):
+            self.start()
+            self.differ(1, 2, 3)
+            self.check()
+            if is_missed_later:
+                self.world.crash(3)
+                self.world.run(1.0)
+                self.check()
+                self.world.restart(3)
+            self.rebuild(3)
+            self.assert_excused(CopyLimit.ALL_REPORTED)
+
+    def test_requested_dump_is_found_if_all_are_reported_with_two_contents(self):
+        self.patch(database_results, "MANY_CONTENTS_MIN", 2)
+        self.start(nodes=4)
+        self.differ(1)
+        self.world.freeze(4)
+        self.world.run(1.0)
         self.check()
-        self.rebuild(3)
-        self.assert_excused(CopyLimit.ALL_REPORTED)
+        self.assert_found("it dumped them on request", self.rebuild, 4)
 
 
 class MemberTests(ScriptedCase):
@@ -248,6 +264,10 @@ class OptionsTests(unittest.SynchronousTestCase):
         self.assertEqual({disk for each in drawn for disk in each.new_disks}, set(NewDisk))
         self.assertEqual({each.group_commit for each in drawn}, {False, True})
 
+    def test_seeds_draw_a_difference_during_an_outage_for_four_and_five_members(self):
+        drawn = [Options.draw_copies(seed) for seed in range(100)]
+        self.assertLessEqual({4, 5}, {each.nodes for each in drawn if each.copies.during_outage and not each.witness})
+
 
 @extended
 class RandomRunTests(unittest.SynchronousTestCase):
@@ -272,6 +292,7 @@ class RandomRunTests(unittest.SynchronousTestCase):
     def test_recorded_seeds_fail_only_with_their_mutants(self):
         expected = {
             "tie_replaces_a_verdict": "intact database of node . takes the stray rows",
+            "two_contents_are_dumped": "intact database of node . takes the stray rows",
             "differing_node_serves_a_new_disk": "intact database of node . takes the stray rows",
             "backup_of_a_differing_node_is_silent": "no warning, but the restored database has the stray row",
             "backup_without_a_manager_is_silent": "no warning, but the restored database (lacks|stays empty)",

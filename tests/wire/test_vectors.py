@@ -29,6 +29,7 @@ _LINE_BYTES = 32
 #: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
 LATER_FIELDS = {
     "ClientHello.wants_applied",
+    "DatabaseDifference.many_contents",
     "DatabaseResult.incomplete",
     "DatabaseResult.scan_seqs",
     "EndChanges.owner",

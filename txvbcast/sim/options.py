@@ -234,7 +234,7 @@ class Options:
     def draw_copies(cls, seed: int) -> Options:
         """Draw the options of a copy run. These runs have their own series of seeds."""
         random = Random(f"copy mode {seed}")
-        nodes = random.choice([2, 3, 3, 3, 3, 3, 3, 4, 4, 5])
+        nodes = random.choice([2, 3, 3, 3, 3, 4, 5, 4, 4, 5])
         options = attrs.evolve(
             cls._draw_common(seed, soak=False).with_default_quorum(nodes),
             witness=nodes > 2 and random.random() < 0.2,

@@ -20,6 +20,8 @@ NEW_DISK_S: Final = (5.0, 10.0)
 NEXT_DISK_S: Final = 4.0
 #: The times for which a member is down after it has lost its data directory. Checks fall within the longer ones.
 DOWN_S: Final = (0.05, 3.0, 6.0)
+#: The time for which members are down if the stray rows appear meanwhile.
+OUTAGE_S: Final = 4.0
 #: The interval between the restarts that remove the manager from all nodes.
 ROLLING_S: Final = 0.7
 POLL_INTERVAL_S: Final = 0.1
@@ -35,6 +37,7 @@ class CopyFaults:
         self._hosts = hosts
         self._world = injector.world
         self._new_disks = list(options.new_disks)
+        self._differing_later: list[int] = []
 
     def begin(self) -> None:
         """Schedule the faults."""
@@ -44,7 +47,10 @@ class CopyFaults:
             members.sort(key=lambda node_id: node_id != 1)
         at_s = random.uniform(*BEGINS_S)
         count = {Difference.NONE: 0, Difference.ONE: 1, Difference.TWO: 2, Difference.ALL: len(members)}
-        for node_id in members[: count[options.difference]]:
+        differing = members[: count[options.difference]]
+        if options.during_outage:
+            self._differing_later, differing = differing, []
+        for node_id in differing:
             self._later(at_s, self._add_stray_row, node_id)
             at_s += random.uniform(0.0, NEW_DISK_S[1]) if options.difference is Difference.TWO else 0.0
         at_s = random.uniform(*BEGINS_S)
@@ -111,4 +117,18 @@ class CopyFaults:
         hosts.transfers.forget(node_id)
         if kind is NewDisk.EMPTIED:
             hosts.databases[node_id] = SimDatabase(disk)
-        self._injector.revive(node_id, self._random.choice(DOWN_S))
+        if self._differing_later:
+            self._differ_during_outage(node_id)
+        else:
+            self._injector.revive(node_id, self._random.choice(DOWN_S))
+
+    def _differ_during_outage(self, lost: int) -> None:
+        """Keep the largest minority down, including the node ``lost``, and add the stray rows."""
+        world, differing, self._differing_later = self._world, self._differing_later, []
+        others = [node_id for node_id in world.serving if node_id not in (lost, *differing)]
+        for node_id in [lost, *others[: max(0, (len(world.serving) - 3) // 2)]]:
+            if world.nodes[node_id].running:
+                world.crash(node_id)
+            self._injector.revive(node_id, OUTAGE_S)
+        for node_id in differing:
+            self._add_stray_row(node_id)

@@ -18,7 +18,7 @@ class Dump(msgspec.Struct, frozen=True):
     """The rows of a database.
 
     :ivar is_requested: whether it was taken for a backup or a new disk, by a node that was reported as differing.
-    :ivar are_all_reported: whether the same report blamed all of three or more databases.
+    :ivar are_all_reported: whether the same report blamed all databases, with three or more contents.
     """
 
     rows: list[Row]

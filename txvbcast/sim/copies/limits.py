@@ -16,7 +16,7 @@ class CopyLimit(enum.Enum):
     NO_MASTER_YET = "a restarted node that has had no master"
     # docs/reference/database-dumps.md, "When a database is dumped"
     NO_HEALTHY_MEMBER = "no healthy third member"
-    ALL_REPORTED = "all databases reported"
+    ALL_REPORTED = "all databases reported, with three contents"
     VOTER_OR_CANDIDATE = "a new disk that is a voter or candidate"
     # docs/development/database-managers.md, "Initial rows"
     SOURCE_OMITS = "a source that omits the manager"

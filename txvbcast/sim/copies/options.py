@@ -41,6 +41,8 @@ class CopyOptions:
     :ivar new_disks: the new data directories, in their order.
     :ivar check_every_s: the mean time between two corruption checks.
     :ivar outage_every_s: the mean time between two outages or hangs of a database.
+    :ivar during_outage: whether the stray rows appear only when a member loses its data directory, while so many are
+        down that the intact databases are no majority.
     """
 
     difference: Difference = Difference.ONE
@@ -49,6 +51,7 @@ class CopyOptions:
     check_every_s: float = 2.0
     outage_every_s: float = 10.0
     group_commit: bool = False
+    during_outage: bool = False
 
     @classmethod
     def draw(cls, random: Random) -> CopyOptions:
@@ -61,4 +64,5 @@ class CopyOptions:
             check_every_s=random.choice([1.5, 1.5, 4.0]),
             outage_every_s=random.choice([5.0, 20.0]),
             group_commit=random.random() < 0.4,
+            during_outage=random.random() < 0.3,
         )

@@ -8,14 +8,14 @@ from collections.abc import Mapping, Sequence
 import attrs
 
 from txvbcast.core.base.effects import Effect
-from txvbcast.core.base.inputs import Input
+from txvbcast.core.base.inputs import Input, ScanChanged
 from txvbcast.core.replication.database_results import database_id
 from txvbcast.sim.copies.ledgers import strays_in
 from txvbcast.sim.copies.limits import CopyLimit
 from txvbcast.sim.machines.databases import Ledger, SimDatabase
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.messages import DatabaseDifference, Standing
+from txvbcast.wire.messages import DatabaseDifference, SnapshotChecksum, Standing
 
 _LEDGER_ID = database_id(Ledger.name)
 
@@ -32,12 +32,14 @@ class Knowledge:
     :ivar is_reported: whether a report has blamed its database for stray rows that it still has.
     :ivar blamed: the members that the reports blame. A check that misses a compared member adds none that is intact.
     :ivar is_forgotten: whether such a report was lost, because all nodes that knew it were down at once.
+    :ivar has_many_contents: whether the latest report rests on three or more different contents.
     """
 
     latest: DatabaseDifference | None = None
     is_reported: bool = False
     blamed: set[int] = attrs.field(factory=set)
     is_forgotten: bool = False
+    has_many_contents: bool = False
 
     @property
     def limit(self) -> CopyLimit | None:
@@ -48,8 +50,8 @@ class Knowledge:
 
     @property
     def are_all_reported(self) -> bool:
-        """Whether three or more databases were compared, and all are blamed."""
-        return self.latest is not None and len(self.latest.compared) > 2 and self.blamed >= set(self.latest.compared)
+        """Whether all compared databases are blamed, and one fault cannot explain their contents."""
+        return self.latest is not None and self.has_many_contents and self.blamed >= set(self.latest.compared)
 
 
 class Reports(Watcher):
@@ -62,6 +64,8 @@ class Reports(Watcher):
         self._databases = databases
         self._known: dict[int, Knowledge] = defaultdict(Knowledge)
         self._had_master: set[int] = set()
+        self._contents: dict[int, set[SnapshotChecksum]] = defaultdict(set)  # by the seq of the check
+        self._with_many_contents: set[DatabaseDifference] = set()
 
     def of(self, node_id: int) -> Knowledge:
         """Return what a node has been told."""
@@ -92,6 +96,8 @@ class Reports(Watcher):
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         if node.driver.view.master:
             self._had_master.add(node.node_id)
+        if type(event) is ScanChanged and (own := dict(event.sums).get(Ledger.name)):
+            self._contents[own.seq].add(own)
         known, found = self._known[node.node_id], _latest_report(node)
         if found and found != known.latest:
             self._learn(node.node_id, known, found)
@@ -113,4 +119,13 @@ class Reports(Watcher):
             known.is_reported = False
         if blamed != known.blamed and self.world.nodes[node_id].driver.view.term is not None:
             self.world.note(f"{'reported' if blamed else 'repaired'} at seq {found.seq}: {sorted(blamed)}")
+        known.has_many_contents = self._has_many_contents(found, known)
         known.latest, known.blamed, known.is_forgotten = found, blamed, False
+
+    def _has_many_contents(self, found: DatabaseDifference, known: Knowledge) -> bool:
+        """Judge a report by the nodes' scans instead of its own field. The master learns it first."""
+        is_kept = known.has_many_contents and found.checksums < len(found.compared)
+        is_found = min(found.checksums, len(self._contents[found.seq])) > 2
+        if found.differing == found.compared and (is_kept or is_found):
+            self._with_many_contents.add(found)
+        return found in self._with_many_contents
