@@ -99,8 +99,34 @@ class ReturnTests(ReturnCase):
         self.assertTrue(self.driver(3).view.is_normal)
 
 
+class TakenVoteTests(ReturnCase):
+    def test_members_with_lagging_databases_survive_a_crash_of_the_former_sole_voter(self):
+        change_ids = {node: self.announce(node) for node in (2, 3)}
+        for node in (2, 3):
+            self.world.freeze(node)
+            self.databases[node].held.add("commit")
+        self.assertEqual(self.driver(1).view.table.voters, (1,))
+        self.write(1, 3)
+        for node, change_id in change_ids.items():
+            self.world.thaw(node)
+            self.driver(node).absences.end(change_id)
+        self.world.run(5.0)
+        self.assertEqual(self.driver(1).view.table.voters, (1, 2, 3))
+        self.world.crash(1)
+        for node in (2, 3):
+            self.databases[node].release()
+        self.until(lambda: self.driver(2).view.is_normal and self.driver(2).view.master in (2, 3), 10.0)
+        self.world.run(2.0)
+        self.write(2)
+
+
 class PairTests(ReturnCase):
     nodes = 2
+
+    def test_member_waits_although_its_vote_was_taken(self):
+        self.return_from_pause(2)
+        self.world.run(WHILE_S)
+        self.assertEqual((self.standing(2), self.driver(1).view.table.voters), (Standing.CATCHING_UP, (1,)))
 
     def test_master_hands_over_to_the_waiting_member(self):
         self.assert_confirmed_beside(2, 1)

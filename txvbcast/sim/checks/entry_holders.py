@@ -81,6 +81,8 @@ class EntryHolders(Check):
             member = standing.node_id
             if standing.standing is not Standing.NORMAL or member in (node.node_id, *self._without_database):
                 continue
+            if member in view.members.taken_votes and not node.driver.view.table.is_pair:
+                continue
             returned = _return_seq(view.changes, member)
             if self._applied[member] < returned and self._can_do_without(node, view.members):
                 raise Violation(
