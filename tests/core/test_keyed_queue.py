@@ -49,7 +49,7 @@ class KeyedQueueTests(unittest.SynchronousTestCase):
     def remove_some(self, queue, waiting, now_s, chance):
         """Return the transactions that an operation should remove, and those that it has removed."""
         if chance < 0.7:
-            return search_all(waiting, 3), self.rivals.choose(queue, None)
+            return search_all(waiting, 3), self.rivals.choose(queue, False)
         if chance < 0.9:
             return [each for each in waiting if each.deadline_s <= now_s], queue.remove_overdue(now_s)
         return [each for each in waiting if each.tx_slice.traits.peer], queue.remove_of_peers()
@@ -79,20 +79,18 @@ class KeyedQueueTests(unittest.SynchronousTestCase):
     def test_search_moves_a_limited_number_of_transactions_and_loses_none(self):
         self.patch(keyed_queue, "MOVES_MAX", 5)
         queue, examined = queue_of("a", "b", "b", *["ab"] * 100, "a"), []
-        self.assertEqual(tickets(self.rivals.choose(queue, None)), [0, 1])
-        uses = Counter()
-        taken = queue.take(lambda tx, lane: examined.append(tx) or uses.keys() & tx.traits.keys, uses, 128)
+        self.assertEqual(tickets(self.rivals.choose(queue, False)), [0, 1])
+        used = set()
+        taken = queue.take(lambda tx: examined.append(tx) or used & tx.traits.keys, used, 128)
         self.assertEqual(tickets(taken), [2])
         self.assertLess(len(examined), 10)
-        rest = [ticket for _ in range(101) for ticket in tickets(self.rivals.choose(queue, None))]
+        rest = [ticket for _ in range(101) for ticket in tickets(self.rivals.choose(queue, False))]
         self.assertEqual(rest, list(range(3, 104)))
 
-    def test_forward_with_two_busy_keys_waits_for_only_one(self):
-        self.patch(rival_queues, "FORWARDED_PER_KEY", 2)
-        queue = queue_of("ab", "a", "b", "c", "c", "c")
-        self.assertEqual(tickets(self.rivals.choose(queue, Counter("aabb"))), [3, 4])
-        self.assertFalse(self.rivals.has_candidate(queue, Counter("aabbcc")))
-        self.assertEqual(tickets(self.rivals.choose(queue, Counter("abbcc"))), [0])
+    def test_forward_takes_all_rivals_in_order_also_from_their_lanes(self):
+        queue = queue_of("a", "ab", "a", "b", "c", "c", "c")
+        self.assertEqual(tickets(self.rivals.choose(queue, False)), [0, 3, 4])
+        self.assertEqual(tickets(self.rivals.choose(queue, True)), [1, 2, 5, 6])
 
     def test_removed_transactions_do_not_accumulate(self):
         queue = queue_of("a")

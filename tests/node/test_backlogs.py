@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 
 from tests.node.group_commit_case import ClusterCase
 from txvbcast.core.base.coverage import CoverageProbe
-from txvbcast.core.transactions import admission, rival_queues
+from txvbcast.core.transactions import admission, queue_forwarding
 from txvbcast.errors import Committed
 from txvbcast.wire.messages import Mode
 
@@ -41,11 +42,35 @@ class BacklogTests(ClusterCase):
 
     def test_other_keys_commit_if_the_backlog_has_filled_the_masters_queue(self):
         self.patch(admission, "OVERLOAD_PENDING_MIN", 2 * 160)
-        for node, window in (1, 32), (2, 32), (2, 1000):
-            self.patch(rival_queues, "FORWARDED_PER_KEY", window)
+        for node in 1, 2:
             self.start()
             self.flood(node, 300)
             self.assert_others_commit()
+
+    def test_other_keys_commit_if_the_backlog_exceeds_the_limit_on_forwarded_transactions(self):
+        self.patch(queue_forwarding, "FORWARDED_MAX", 100)
+        self.start()
+        self.flood(2, 600)
+        self.assert_others_commit()
+
+    def test_followers_backlog_leaves_half_of_the_masters_limit_to_its_clients(self):
+        self.start(pending=200)
+        self.flood(2, 190)
+        self.assertLessEqual(self.drivers[1].view.pending, 100)
+        for _ in range(100):
+            self.send(1, b"a", 60.0)
+        self.assert_all_commit()
+
+    def test_rivals_of_all_nodes_take_turns(self):
+        self.start()
+        origins = {}
+        for _ in range(80):
+            for node in 1, 2, 3:
+                origins[self.send(node, b"h", 60.0)] = node
+            self.world.run(0.001)
+        self.assert_all_commit()
+        early = Counter(origins[payload] for payload in self.databases[1].rows[:180])
+        self.assertLessEqual(max(early.values()) - min(early.values()), 4, early)
 
     def test_other_keys_commit_in_another_mode(self):
         for node in 1, 2:
@@ -88,11 +113,9 @@ class BacklogTests(ClusterCase):
             self.assertLess(self.tables[1].refusals, 30)
             self.assert_reached(1, CoverageProbe.RIVAL_WAITS_FOR_RESERVATION)
 
-    def test_backlog_stays_on_its_node_and_commits_in_order(self):
-        self.patch(rival_queues, "FORWARDED_PER_KEY", 4)
+    def test_forwarded_backlog_commits_in_order(self):
         self.start()
         self.flood(2, 40)
-        self.assertLessEqual(self.drivers[1].view.pending, 4)
         self.assert_all_commit()
         self.assertEqual(self.databases[2].rows[1:], list(self.outcomes)[1:])
 
@@ -122,6 +145,7 @@ class WorkTests(ClusterCase):
 
     def test_work_per_flight_does_not_grow_with_the_backlog(self):
         self.patch(admission, "OVERLOAD_PENDING_MIN", 100_000)
+        self.patch(queue_forwarding, "FORWARDED_MAX", 256)  # a node beyond it also proposes, so both backlogs exceed it
         for node in 1, 2:
             small, large = (self.calls_per_flight(node, backlog) for backlog in (1000, 10_000))
             self.assertLess(large / small, 1.05, (node, small, large))

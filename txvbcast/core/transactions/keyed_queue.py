@@ -21,8 +21,8 @@ from txvbcast.wire.messages import Label
 #: could move for every flight. With a much lower one, flights would miss transactions. The value is a rough choice.
 MOVES_MAX: Final = 128
 
-#: Returns the keys for which a transaction must wait. The second argument has the key of its lane, if any.
-BusyKeys = Callable[[SubmissionSlice, tuple[Hashable, ...]], Collection[Hashable]]
+#: Returns the keys for which a transaction must wait.
+BusyKeys = Callable[[SubmissionSlice], Collection[Hashable]]
 
 
 def traits_of(tx_slice: SubmissionSlice) -> RivalTraits:
@@ -110,7 +110,7 @@ class KeyedQueue:
     @property
     def first(self) -> QueuedSubmission:
         """The first transaction, whether or not its keys are free."""
-        return self._members[next(self._search(lambda tx_slice, lane: (), {}))]
+        return self._members[next(self._search(lambda tx_slice: (), {}))]
 
     def has_free(self, busy_keys: BusyKeys) -> bool:
         """Return whether :meth:`take` would find a transaction."""
@@ -119,10 +119,10 @@ class KeyedQueue:
         self._reopen(closed)
         return found is not None
 
-    def take(self, busy_keys: BusyKeys, uses: Counter[Hashable], count_max: int) -> list[QueuedSubmission]:
+    def take(self, busy_keys: BusyKeys, used: set[Hashable], count_max: int) -> list[QueuedSubmission]:
         """Remove and return the oldest transactions without a busy key.
 
-        :param uses: gets the keys of each transaction that is taken, before the next one is examined.
+        :param used: gets the keys of each transaction that is taken, before the next one is examined.
         """
         taken: list[QueuedSubmission] = []
         closed: dict[Hashable, None] = {}
@@ -133,8 +133,7 @@ class KeyedQueue:
                 self._next_taken.add((rank.ticket, rank.offset))
             self._reopen(self._lane_of(rank))
             taken.append(self._remove(rank))
-            for key in traits_of(taken[-1].tx_slice).keys:
-                uses[key] += 1
+            used.update(traits_of(taken[-1].tx_slice).keys)
             if len(taken) == count_max:
                 break
         self._reopen(closed)
@@ -150,7 +149,7 @@ class KeyedQueue:
         while self._candidates:
             rank, busy = self._candidates[0], None
             if (waiting := self._members.get(rank)) is not None:
-                busy = busy_keys(waiting.tx_slice, (self._heads[rank],) if rank in self._heads else ())
+                busy = busy_keys(waiting.tx_slice)
                 if not busy:
                     yield rank
                     continue

@@ -6,8 +6,7 @@ fail them nor hold them up. The sender finds their commits in its own log, and n
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 import attrs
@@ -84,7 +83,6 @@ class QueueForwarding:
     :ivar sent: the transactions without a result, by forward and offset.
     :ivar by_label: the same transactions by label. Two attempts of a request can have equal labels.
     :ivar by_seq: those that have a ``seq``.
-    :ivar keys: by manager, the number of transactions with each key.
     :ivar size_bytes: the size of their payloads.
     :ivar everywhere: the latest dispatched entry that every normal member has stored.
     :ivar cohort_since: the seq at which the cohort of the latest forward began.
@@ -97,7 +95,6 @@ class QueueForwarding:
     sent: dict[FlightId, dict[int, ForwardedTx]] = attrs.field(factory=dict)
     by_label: dict[Label, list[ForwardedTx]] = attrs.field(factory=dict)
     by_seq: dict[int, list[ForwardedTx]] = attrs.field(factory=dict)
-    keys: dict[str, Counter[Hashable]] = attrs.field(factory=dict)
     count: int = 0
     size_bytes: int = 0
     everywhere: int = 0
@@ -142,10 +139,6 @@ class QueueForwarding:
     def _add(self, tx: ForwardedTx) -> None:
         self.sent.setdefault(tx.forward, {})[tx.at] = tx
         self.by_label.setdefault(tx.label, []).append(tx)
-        if tx.traits.keys and tx.label.rm not in self.keys:
-            self.keys[tx.label.rm] = Counter()
-        for key in tx.traits.keys:
-            self.keys[tx.label.rm][key] += 1
         self.count += 1
         self.size_bytes += len(tx.payload)
 
@@ -157,12 +150,6 @@ class QueueForwarding:
         if not self.by_label[tx.label]:
             del self.by_label[tx.label]
         self._forget_entry(tx)
-        for key in tx.traits.keys:
-            uses = self.keys[tx.label.rm]
-            if left := uses.pop(key) - 1:
-                uses[key] = left
-            elif not uses:
-                del self.keys[tx.label.rm]
         self.count -= 1
         self.size_bytes -= len(tx.payload)
         self.context.need_turn()  # it may return to its queue, or others may have waited for it

@@ -6,8 +6,7 @@ go to the master's while they meet others. The master **returns** those that the
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Protocol
 
 import attrs
@@ -178,23 +177,20 @@ class Routing:
 
     def _waits(self, key: QueueKey) -> bool:
         """Return whether a rival queue can send nothing now."""
-        forwarded, flights = self._forwarded_keys(key.rm), self.host.in_progress.values()
-        if forwarded is None and any(each.core.rm == key.rm and each.core.awaits_commit for each in flights):
+        if self._is_forwarded(key.rm):
+            return False
+        if any(each.core.rm == key.rm and each.core.awaits_commit for each in self.host.in_progress.values()):
             return True
-        return not self.rivals.has_candidate(self.queues.rival_queue(key), forwarded)
-
-    def _forwarded_keys(self, rm: str) -> Counter[Hashable] | None:
-        """Return the keys of a manager's forwarded transactions, or None if this node proposes the next ones."""
-        return (self.queue_forwarding.keys.get(rm) or Counter()) if self._is_forwarded(rm) else None
+        return not self.rivals.has_candidate(self.queues.rival_queue(key))
 
     def _send_rivals(self, key: QueueKey) -> None:
         """Propose or forward one flight from a rival queue."""
-        forwarded, committed, session = self._forwarded_keys(key.rm), self.journal.committed, self.forwarding.session
-        if forwarded is not None:
+        is_forwarded, committed, session = self._is_forwarded(key.rm), self.journal.committed, self.forwarding.session
+        if is_forwarded:
             self.queue_forwarding.renew_session(self.journal.dispatched_table.cohort_since)
             session.prepare(committed, self.host.pending_tickets(session.firsts) if session.firsts else ())
-        batch = self.queues.take_rivals(key, forwarded)
-        if forwarded is not None:
+        batch = self.queues.take_rivals(key, is_forwarded)
+        if is_forwarded:
             self.queue_forwarding.send(self.host.master, self.host.next_id(), batch, committed)
         else:
             self.host.propose(batch)

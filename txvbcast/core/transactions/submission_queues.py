@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import filterfalse
 from operator import attrgetter
 from typing import NamedTuple
@@ -189,12 +189,12 @@ class SubmissionQueues:
         unanswered, deadline_s = slices.placed([waiting.tx_slice for waiting in taken]), min(map(_deadline_s, taken))
         return PendingFlight(key.mode, key.timeout_s, deadline_s, tuple(items), tuple(labels), unanswered)
 
-    def take_rivals(self, key: QueueKey, forwarded: Counter[Hashable] | None) -> PendingFlight:
+    def take_rivals(self, key: QueueKey, is_forwarded: bool) -> PendingFlight:
         """Remove and return the next flight of a rival queue; see :meth:`RivalQueues.choose`."""
         queue = self.queued.pop(key)
         assert isinstance(queue, KeyedQueue)
-        chosen = deque(self.rivals.choose(queue, forwarded))
-        batch = rival_flight(self._take(chosen, is_numbered=forwarded is not None))
+        chosen = deque(self.rivals.choose(queue, is_forwarded))
+        batch = rival_flight(self._take(chosen, is_numbered=is_forwarded))
         queue.put_back(chosen)
         if queue:
             self.queued[key] = queue  # at the end, so that the other mode has its turn

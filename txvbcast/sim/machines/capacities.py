@@ -102,7 +102,6 @@ LIMITS: Final = {
     "node.managers.resource_managers.PASSED_MAX": (1, 2),
     "core.transactions.queue_forwarding.FORWARDED_MAX": (2, 8),
     "core.transactions.keyed_queue.MOVES_MAX": (1, 2),
-    "core.transactions.rival_queues.FORWARDED_PER_KEY": (1, 2),
 }
 #: A run shrinks one of these fractions of the capacities.
 SHARES: Final = (0.0, 0.3, 0.6, 0.9)
