@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from tests.node.group_commit_case import POLICY, ClusterCase
+from txvbcast.config import ProtocolConfig
 from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
+from txvbcast.core.replica import Replica
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.wire.messages import Mode
@@ -103,7 +106,9 @@ class PauseTests(ClusterCase):
         notice = Notice("migrate_out", {}, "test", holdable=holdable, expected_s=30.0, policy=POLICY)
         self.drivers[1].absences.hold(notice)
         view = self.drivers[2].view
-        self.world.run_until(lambda: 1 not in view.dispatched_table.normal and view.master > 1, 5, "the absence", 1e-4)
+        self.world.run_until(lambda: 1 not in view.dispatched_table.normal, 5, "the absence", 1e-4)
+        self.absent_s = self.world.clock.seconds()
+        self.world.run_until(lambda: view.master > 1, 5, "another master", 1e-4)
         self.world.freeze(1)
 
     def assert_ends_soon(self, payload):
@@ -150,6 +155,48 @@ class PauseTests(ClusterCase):
     def test_veto_of_a_resubmitted_forward_is_no_abort(self):
         for request_id in None, "chosen":
             self.assertIsInstance(self.assert_ends_soon(self.lose_forward(b"!", request_id=request_id)), OutcomeUnknown)
+
+    def hold_refusal(self, age_s):
+        """Keep the master's refusal of a forward in transit. Return the payload, and a function that delivers it."""
+        self.start()
+        self.contend()
+        held, send = [], self.drivers[1].submissions._send
+        self.patch(self.drivers[1].submissions, "_send", lambda peer, message: held.append(message))
+        payload = self.send(2, b"!")
+        self.world.run(0.02)
+        self.databases[3].release()
+        self.world.run(age_s)
+        return payload, lambda: [send(2, message) for message in held]
+
+    def test_refusal_that_arrives_within_an_interval_after_the_absence_is_an_abort(self):
+        heartbeat = ProtocolConfig(1, ()).heartbeat
+        for age_s in 0.02, 2 * heartbeat.interval_s, 2 * heartbeat.timeout_s:
+            payload, deliver = self.hold_refusal(age_s)
+            self.pause_master()
+            self.world.run(0.7 * heartbeat.interval_s)
+            deliver()
+            self.assertIsInstance(self.assert_ends_soon(payload), Aborted, f"{age_s} s")
+
+    def test_old_forward_is_not_recalled_by_a_handover_whose_absence_is_not_applied_yet(self):
+        payload, deliver = self.hold_refusal(2 * ProtocolConfig(1, ()).heartbeat.timeout_s)
+        view, dispatch = self.drivers[2].view, Replica._dispatch
+        self.patch(Replica, "_dispatch", lambda replica: replica.context.me == 2 or dispatch(replica))
+        self.drivers[1].absences.hold(Notice("migrate_out", {}, "test", holdable=False, expected_s=30.0, policy=POLICY))
+        self.until(lambda: view.master > 1)
+        self.world.run(2 * self.world.config.heartbeat.interval_s)
+        self.assertIn(1, view.dispatched_table.normal)
+        deliver()
+        self.assertIsInstance(self.assert_ends_soon(payload), Aborted)
+
+    def test_forward_is_recalled_an_interval_and_at_most_a_tick_after_the_absence(self):
+        heartbeat = ProtocolConfig(1, ()).heartbeat
+        for age_s in 0.02, 2 * heartbeat.timeout_s:
+            self.hold_refusal(age_s)
+            self.pause_master()
+            reached = self.drivers[2].replica.context.reached
+            self.world.run_until(lambda r=reached: CoverageProbe.RIVAL_FORWARD_RECALLED in r, 1, "the recall", 1e-4)
+            intervals = (self.world.clock.seconds() - self.absent_s) / heartbeat.interval_s
+            self.assertTrue(0.99 <= intervals <= 1.01 + 1 / TICKS_PER_HEARTBEAT, (age_s, intervals))
 
     def test_duplicate_without_a_result_is_submitted_again_if_the_master_has_left_meanwhile(self):
         self.start()

@@ -50,6 +50,7 @@ class ForwardedTx:
     :ivar seq: the dispatched entry that contains it, or 0 while only the master can report its result.
     :ivar index: its offset in that entry.
     :ivar result: this node's own result, while a 3PC transaction waits until that entry is stored everywhere.
+    :ivar recall_s: when it is recalled, or None until this node has applied an absence of its master.
     :ivar is_recalled: whether the master's response is no longer expected.
     """
 
@@ -64,6 +65,7 @@ class ForwardedTx:
     seq: int = 0
     index: int = 0
     result: OwnResult | None = None
+    recall_s: float | None = None
     is_recalled: bool = False
 
     @property
@@ -250,8 +252,14 @@ class QueueForwarding:
                 self._recall(tx)
 
     def recall_from_absent(self, normal: Collection[int]) -> None:
-        """Recall the transactions of each master that is not ``normal``, because it may be paused at any moment."""
-        self.recall(lambda tx: tx.master not in normal)
+        """Plan to recall the transactions of each master that is not ``normal``, because it may be paused.
+
+        They first wait for a heartbeat interval, because the master's refusals may be in transit. A recall leaves a
+        transaction in doubt, so a veto would then give an unknown outcome.
+        """
+        for tx in self:
+            if tx.master not in normal and tx.recall_s is None:
+                tx.recall_s = self.context.now_s + self.context.config.heartbeat.interval_s
 
     def _recall(self, tx: ForwardedTx) -> None:
         self.context.reach(CoverageProbe.RIVAL_FORWARD_RECALLED)
@@ -260,12 +268,13 @@ class QueueForwarding:
         self.queues.add_rivals((tx.queued(replace(tx.tx_slice, in_doubt=True, has_chosen_ids=False)),))
 
     def on_tick(self) -> None:
-        """End the wait for each forwarded transaction at its own deadline."""
+        """End the wait for each forwarded transaction at its own deadline, or when its recall is due."""
         now_s = self.context.now_s
         for tx in [tx for tx in self if now_s >= tx.traits.deadline_s]:
             self.context.reach(CoverageProbe.RIVAL_FORWARD_TIMED_OUT)
             self.rivals.avoid(tx.traits.rm, tx.master)
             self._reply_from_own_log(tx, TIMED_OUT, (tx.master,))
+        self.recall(lambda tx: tx.recall_s is not None and now_s >= tx.recall_s)
 
     def _reply_from_own_log(self, tx: ForwardedTx, reason: str, who: tuple[int, ...]) -> None:
         """Report the result from this node's own log, or else an unknown outcome.

@@ -23,7 +23,7 @@ from txvbcast.core.transactions import admission
 from txvbcast.core.transactions.flight_machines import CoordinatedFlight
 from txvbcast.core.transactions.forwarding import Forwarding, PendingFlight
 from txvbcast.core.transactions.keyed_queue import KeyedQueue, traits_of
-from txvbcast.core.transactions.queue_forwarding import QueueForwarding
+from txvbcast.core.transactions.queue_forwarding import ForwardedTx, QueueForwarding
 from txvbcast.core.transactions.rival_queues import RivalQueues
 from txvbcast.core.transactions.submission_queues import QueueKey, SubmissionQueues
 from txvbcast.wire.levels import FORWARD_SESSIONS_LEVEL, SAFE_EVICTION_LEVEL
@@ -208,8 +208,16 @@ class Routing:
         if self.forwarding.in_progress:
             self._resubmit(self.forwarding.recall(self.host.absent_s, master))
         if self.queue_forwarding.count:
-            is_overdue, absent = self.forwarding.is_overdue, self.host.absent_s
-            self.queue_forwarding.recall(lambda tx: is_overdue(tx.master, tx.forwarded_s, absent, master))
+            self.queue_forwarding.recall(lambda tx: self._is_overdue(tx, master))
+
+    def _is_overdue(self, tx: ForwardedTx, master: int) -> bool:
+        """Return whether a forward to a rival queue is overdue; see :meth:`Forwarding.is_overdue`.
+
+        It may have waited there for long, so a master that hands over gets the whole timeout from its announcement.
+        """
+        absent_s = self.host.absent_s
+        since_s = max(tx.forwarded_s, absent_s.get(tx.master) or tx.forwarded_s)
+        return self.forwarding.is_overdue(tx.master, since_s, absent_s, master)
 
     def _resubmit(self, batches: Sequence[PendingFlight]) -> None:
         for batch in reversed(batches):  # each goes to the front of its queue

@@ -1,17 +1,19 @@
 """Invariants 62 and 63: with group commit, a client depends on its own node, and not on the master.
 
-Neither check uses a time limit, so both hold under every fault.
+Neither check limits the time that a node takes, so both hold under every fault.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import count
+from math import inf
 
 import attrs
 
+from txvbcast.core.base.context import TICK
 from txvbcast.core.base.effects import Effect, Send, SubmissionSlice
-from txvbcast.core.base.inputs import Input, Submitted
+from txvbcast.core.base.inputs import Input, Submitted, TimerFired
 from txvbcast.errors import Committed
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.sim.base.violations import Violation
@@ -63,12 +65,14 @@ class _Forwarded:
     """A payment that a master has, and that its node has neither answered nor sent again.
 
     :ivar dispatched: the seq that the node had dispatched when it forwarded the payment.
-    :ivar due: the number of the first submission after the node had applied that master's absence, or None.
+    :ivar due_s: one heartbeat interval after the node has applied that master's absence, by the node's clock.
+    :ivar due: the number of the first submission after the first tick from then on, or None.
     """
 
     master: int
     mode: Mode
     dispatched: int
+    due_s: float = inf
     due: int | None = None
 
 
@@ -82,10 +86,11 @@ class _Payments:
 
 
 class Pauses(Watcher):
-    """Invariant 63: once a normal node has applied a master's absence, none of its payments waits for that master.
+    """Invariant 63: a normal node's payments wait only briefly for a master whose absence it has applied.
 
-    A pause is confirmed only after that entry. Payments have no rivals, and leave their queue in order. So by the time
-    the node sends one that was submitted after the entry, it must have answered the earlier ones or sent them again.
+    The wait ends at the first tick that is a heartbeat interval later. Payments have no rivals, and leave their queue
+    in order. So by the time the node sends one that was submitted after that tick, it must have answered the earlier
+    ones or sent them again.
     """
 
     def __init__(self) -> None:
@@ -101,6 +106,10 @@ class Pauses(Watcher):
             for offset, payload in enumerate(event.items, event.offset):
                 payments.by_ticket[event.ticket, offset] = payload
                 payments.numbers.setdefault(payload, next(self._numbers))
+        elif isinstance(event, TimerFired) and event.key == TICK:
+            for each in payments.forwarded.values():
+                if each.due is None and node.driver.replica.context.now_s >= each.due_s:
+                    each.due = next(self._numbers)
         for effect in effects:
             if isinstance(effect, Send) and isinstance(message := effect.message, Forward):
                 self._on_sent(node, message.items, message.mode)
@@ -133,9 +142,10 @@ class Pauses(Watcher):
                 if payload in forwarded and forwarded[payload].mode is Mode.THREE_PHASE:
                     del forwarded[payload]  # it waits for all normal members
         elif entry.standing is not None and entry.standing.standing is not Standing.NORMAL:
+            context = node.driver.replica.context
             for each in forwarded.values():
-                if each.master == entry.standing.node_id and each.dispatched < entry.seq and each.due is None:
-                    each.due = next(self._numbers)
+                if each.master == entry.standing.node_id and each.dispatched < entry.seq:
+                    each.due_s = min(each.due_s, context.now_s + context.config.heartbeat.interval_s)
 
 
 def _slices_of(effect: Effect) -> Sequence[SubmissionSlice]:
