@@ -10,9 +10,9 @@ from twisted.trial import unittest
 from tests.core.samples import context
 from txvbcast.core.base.effects import RivalTraits, SubmissionSlice
 from txvbcast.core.transactions import keyed_queue, rival_queues
-from txvbcast.core.transactions.keyed_queue import KeyedQueue, traits_of
+from txvbcast.core.transactions.keyed_queue import RivalQueue, traits_of
 from txvbcast.core.transactions.queued_submission import QueuedSubmission
-from txvbcast.core.transactions.rival_queues import RivalQueues
+from txvbcast.core.transactions.rival_queues import Contention
 from txvbcast.wire.messages import Label, Mode
 
 
@@ -23,7 +23,7 @@ def queued(ticket, keys, deadline_s=100.0, peer=0):
 
 
 def queue_of(*keys):
-    queue = KeyedQueue()
+    queue = RivalQueue()
     for ticket, each in enumerate(keys):
         queue.add(queued(ticket, each))
     return queue
@@ -42,9 +42,9 @@ def search_all(waiting, count_max):
     return chosen
 
 
-class KeyedQueueTests(unittest.SynchronousTestCase):
+class RivalQueueTests(unittest.SynchronousTestCase):
     def setUp(self):
-        self.rivals = RivalQueues(context())
+        self.rivals = Contention(context())
 
     def remove_some(self, queue, waiting, now_s, chance):
         """Return the transactions that an operation should remove, and those that it has removed."""
@@ -57,7 +57,7 @@ class KeyedQueueTests(unittest.SynchronousTestCase):
     def test_random_operations_match_a_search_of_the_whole_queue(self):
         self.patch(rival_queues, "CANDIDATES_MAX", 3)
         for random in map(Random, range(60)):
-            queue, waiting, returning = KeyedQueue(), [], []
+            queue, waiting, returning = RivalQueue(), [], []
             for step in range(40):
                 for ticket in range(8 * step, 8 * step + random.randrange(8)):
                     keys = random.sample("abcde", random.randrange(3))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import attrs
 
 from tests.sim.mutants import bookings, mutant, replaced
-from txvbcast.core.transactions.queue_forwarding import QueueForwarding
+from txvbcast.core.transactions.queue_forwarding import MasterQueueForwards
 from txvbcast.node import forwarded_results
 from txvbcast.node.forwarded_results import ForwardedResults
 
@@ -34,20 +34,20 @@ def node_reports_the_masters_result() -> Iterator[None]:
 @mutant(63, profile=PROFILE)
 def node_waits_for_a_paused_masters_result() -> Iterator[None]:
     """A node finds its transaction in its log, but still waits for the master's response."""
-    with replaced(QueueForwarding, "on_own_results", lambda self, event: None):
+    with replaced(MasterQueueForwards, "on_own_results", lambda self, event: None):
         yield
 
 
 @mutant(63, profile=PROFILE)
 def absent_master_keeps_the_forwards() -> Iterator[None]:
     """A node does not resubmit its forwards when the log shows their master as absent."""
-    with replaced(QueueForwarding, "recall_from_absent", lambda self, normal: None):
+    with replaced(MasterQueueForwards, "recall_from_absent", lambda self, normal: None):
         yield
 
 
 @mutant(10, profile=SLOW_DISKS)
 def forwarded_3pc_is_reported_when_applied() -> Iterator[None]:
     """A node reports its own result of a forwarded 3pc transaction before every member has stored the entry."""
-    on_everywhere = QueueForwarding.on_everywhere
-    with replaced(QueueForwarding, "on_everywhere", lambda self, seq: on_everywhere(self, max(self.by_seq))):
+    on_everywhere = MasterQueueForwards.on_everywhere
+    with replaced(MasterQueueForwards, "on_everywhere", lambda self, seq: on_everywhere(self, max(self.by_seq))):
         yield

@@ -41,7 +41,9 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
         self._nodes = AsyncFailover(nodes, loop)
         self._node_count = len(nodes.all)
         self._node_ids: dict[Api, int] = {}
-        self._left: set[int] = set()  # the absent members that were left once; another node may fail over to them
+        # The absent members from which this client has already moved away. It does so once per absence, because a later
+        # failover may have to use them again.
+        self._left: set[int] = set()
 
     def new_lease(self, ttl_s: int) -> Lease:
         return Lease(self, new_lease_id(), ttl_s, TIMEOUT_S, RM)

@@ -308,7 +308,7 @@ class AbsenceProtocol:
     def _is_handing_over(self, term: MasterTerm) -> bool:
         """Advance an absent master's handover, and return whether the node must keep waiting for it."""
         successor = self.election.successor()
-        if not successor and self.context.now_s < self._leave_by_s and self._is_successor_returning():
+        if not successor and self.context.now_s < self._leave_by_s and self._make_successor_normal():
             return True
         if successor and self.election.plan is None:
             self._depart(term, successor)
@@ -318,8 +318,11 @@ class AbsenceProtocol:
             return False
         return True
 
-    def _is_successor_returning(self) -> bool:
-        """End the wait of members for their databases, and return whether a successor is only a commit away."""
+    def _make_successor_normal(self) -> bool:
+        """Mark as normal the members that the handover needs, even if their databases are behind.
+
+        :returns: whether one of them can take over once that entry is committed.
+        """
         if self.monitor.returning_databases:
             self.ordering.reconcile()
         table, known = self.journal.table, {self.context.me, *self.journal.dispatched_table.normal}

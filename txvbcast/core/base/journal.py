@@ -187,7 +187,7 @@ class Journal:
         self._is_promise_postponed = False
         self._ordered_after: int | None = None  # set while the log is that of a term of this process
 
-    # --- queries --------- ---------------------------------------------------------
+    # --- queries -------------------------------------------------------------------
 
     @property
     def applied(self) -> int:

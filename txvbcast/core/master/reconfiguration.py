@@ -159,7 +159,7 @@ class Reconfiguration:
             role=change.role,
         )
 
-    # --- validation ----- -------------------------------------------------------------------
+    # --- validation -------------------------------------------------------------------------
 
     def _why_not(self, change: ChangeMember, table: MembershipTable) -> str:
         """Return the reason to reject ``change``, or an empty string if it is allowed or already fulfilled."""

@@ -44,7 +44,7 @@ class _Rank(NamedTuple):
 
 
 @attrs.define(eq=False)
-class KeyedQueue:
+class RivalQueue:
     """The single transactions of one rival queue.
 
     A transaction that is removed stays in the heaps as a rank without a member, until those are the majority.
@@ -89,8 +89,8 @@ class KeyedQueue:
     def put_back(self, unsent: Iterable[QueuedSubmission]) -> None:
         """Add the transactions again that :meth:`take` has just returned, but that did not fit in the flight.
 
-        They come next, because a backlog of large payloads would fill the following flight too. While some are still
-        ahead for that reason, no others join them, or younger rivals could overtake the oldest transaction forever.
+        They come next, because a backlog of large payloads would fill the following flight too. Only one batch at a
+        time moves to the front. Otherwise a stream of large payloads could starve the oldest transaction.
         """
         ahead = self._next_taken
         for waiting in unsent:

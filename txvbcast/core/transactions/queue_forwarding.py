@@ -20,7 +20,7 @@ from txvbcast.core.transactions.forward_session import ForwardSession
 from txvbcast.core.transactions.forwarding import TIMED_OUT, PendingFlight, failure_of, with_since
 from txvbcast.core.transactions.keyed_queue import traits_of
 from txvbcast.core.transactions.queued_submission import QueuedSubmission
-from txvbcast.core.transactions.rival_queues import RivalQueues
+from txvbcast.core.transactions.rival_queues import Contention
 from txvbcast.core.transactions.submission_queues import SubmissionQueues
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import (
@@ -79,7 +79,7 @@ class ForwardedTx:
 
 
 @attrs.define(eq=False)
-class QueueForwarding:
+class MasterQueueForwards:
     """The transactions of this node that wait in a master's rival queue, or for their own entry to be applied.
 
     :ivar sent: the transactions without a result, by forward and offset.
@@ -92,7 +92,7 @@ class QueueForwarding:
 
     context: ReplicaContext
     session: ForwardSession
-    rivals: RivalQueues
+    rivals: Contention
     queues: SubmissionQueues
     sent: dict[FlightId, dict[int, ForwardedTx]] = attrs.field(factory=dict)
     by_label: dict[Label, list[ForwardedTx]] = attrs.field(factory=dict)

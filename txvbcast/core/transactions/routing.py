@@ -21,10 +21,10 @@ from txvbcast.core.base.journal import Journal
 from txvbcast.core.base.states import CoordinatorPhase
 from txvbcast.core.transactions import admission
 from txvbcast.core.transactions.flight_machines import CoordinatedFlight
-from txvbcast.core.transactions.forwarding import Forwarding, PendingFlight
-from txvbcast.core.transactions.keyed_queue import KeyedQueue, traits_of
-from txvbcast.core.transactions.queue_forwarding import ForwardedTx, QueueForwarding
-from txvbcast.core.transactions.rival_queues import RivalQueues
+from txvbcast.core.transactions.forwarding import AbsentForwards, PendingFlight
+from txvbcast.core.transactions.keyed_queue import RivalQueue, traits_of
+from txvbcast.core.transactions.queue_forwarding import ForwardedTx, MasterQueueForwards
+from txvbcast.core.transactions.rival_queues import Contention
 from txvbcast.core.transactions.submission_queues import QueueKey, SubmissionQueues
 from txvbcast.wire.levels import FORWARD_SESSIONS_LEVEL, SAFE_EVICTION_LEVEL
 from txvbcast.wire.messages import (
@@ -62,8 +62,8 @@ class RoutingHost(Protocol):
     def propose(self, batch: PendingFlight) -> None:
         """Propose transactions as one flight."""
 
-    def note_returning(self, peer: int, labels: Sequence[Label]) -> None:
-        """Report no abort of these requests until ``peer`` has been asked again."""
+    def delay_aborts_for(self, peer: int, labels: Sequence[Label]) -> None:
+        """Hold back the aborts of these requests until ``peer`` has been asked again."""
 
 
 @attrs.define(eq=False)
@@ -77,9 +77,9 @@ class Routing:
     journal: Journal
     host: RoutingHost
     queues: SubmissionQueues
-    rivals: RivalQueues
-    forwarding: Forwarding
-    queue_forwarding: QueueForwarding
+    rivals: Contention
+    forwarding: AbsentForwards
+    queue_forwarding: MasterQueueForwards
     has_peer_transactions: bool = False
 
     # --- sending ---------------------------------------------------------------------
@@ -164,7 +164,7 @@ class Routing:
             self.return_queued()
             self.has_peer_transactions = bool(self.host.in_progress)
         for key, queue in self.queues.queued.items():
-            if isinstance(queue, KeyedQueue):
+            if isinstance(queue, RivalQueue):
                 has_forwards = any(tx.label.rm == key.rm for tx in self.queue_forwarding)
                 self.rivals.note_contention(key.rm, has_forwards or queue.first.tx_slice.retries > 0, undecided())
 
@@ -204,14 +204,14 @@ class Routing:
         self.queue_forwarding.recall(lambda tx: tx.master == peer)
 
     def recall_forwarded(self, master: int) -> None:
-        """Requeue the overdue transactions of members that may be paused; see :meth:`Forwarding.recall`."""
+        """Requeue the overdue transactions of members that may be paused; see :meth:`AbsentForwards.recall`."""
         if self.forwarding.in_progress:
             self._resubmit(self.forwarding.recall(self.host.absent_s, master))
         if self.queue_forwarding.count:
             self.queue_forwarding.recall(lambda tx: self._is_overdue(tx, master))
 
     def _is_overdue(self, tx: ForwardedTx, master: int) -> bool:
-        """Return whether a forward to a rival queue is overdue; see :meth:`Forwarding.is_overdue`.
+        """Return whether a forward to a rival queue is overdue; see :meth:`AbsentForwards.is_overdue`.
 
         It may have waited there for long, so a master that hands over gets the whole timeout from its announcement.
         """
@@ -255,7 +255,7 @@ class Routing:
 
     def on_queue_forward(self, peer: int, forward: Forward) -> None:
         """Record that a peer has passed transactions to a rival queue, whether or not this node accepts them."""
-        self.host.note_returning(peer, forward.labels)
+        self.host.delay_aborts_for(peer, forward.labels)
         self.rivals.end_priorities(peer, forward.items)
         self.has_peer_transactions = True
 
@@ -283,5 +283,5 @@ class Routing:
 
     def _return(self, tx_slice: SubmissionSlice, labels: Sequence[Label]) -> None:
         self.context.reach(CoverageProbe.RIVAL_RETURNED)
-        self.host.note_returning(traits_of(tx_slice).peer, labels)
+        self.host.delay_aborts_for(traits_of(tx_slice).peer, labels)
         self.context.out.append(ReplyOverloaded((tx_slice,), _RETURNED))

@@ -19,10 +19,10 @@ from txvbcast.core.transactions import slices
 from txvbcast.core.transactions.flight_machines import CoordinatorCore
 from txvbcast.core.transactions.forward_session import ForwardSession
 from txvbcast.core.transactions.forwarding import PendingFlight
-from txvbcast.core.transactions.keyed_queue import KeyedQueue, traits_of
+from txvbcast.core.transactions.keyed_queue import RivalQueue, traits_of
 from txvbcast.core.transactions.queued_submission import QueuedSubmission
 from txvbcast.core.transactions.retries import Postponement
-from txvbcast.core.transactions.rival_queues import RivalQueues, rival_flight
+from txvbcast.core.transactions.rival_queues import Contention, rival_flight
 from txvbcast.wire.labels import cut
 from txvbcast.wire.messages import Label, Mode
 
@@ -59,9 +59,9 @@ class SubmissionQueues:
 
     context: ReplicaContext
     journal: Journal
-    rivals: RivalQueues
+    rivals: Contention
     session: ForwardSession
-    queued: dict[QueueKey, deque[QueuedSubmission] | KeyedQueue] = attrs.field(factory=dict)
+    queued: dict[QueueKey, deque[QueuedSubmission] | RivalQueue] = attrs.field(factory=dict)
     postponed: dict[QueueKey, Postponement] = attrs.field(factory=dict)
     count: int = 0
     size_bytes: int = 0
@@ -75,7 +75,7 @@ class SubmissionQueues:
         """Return when the oldest queued transaction that can delay ``mode`` was submitted, or the current time."""
         heads = (
             traits_of(queue.first.tx_slice).submitted_s
-            if isinstance(queue, KeyedQueue)
+            if isinstance(queue, RivalQueue)
             else queue[0].deadline_s - key.timeout_s
             for key, queue in self.queued.items()
             if key.mode.voted == mode.voted
@@ -83,9 +83,12 @@ class SubmissionQueues:
         return min(heads, default=self.context.now_s)
 
     def tickets_among(self, tickets: Collection[int]) -> Iterator[int]:
-        """Yield the tickets of queued submissions, and at least those in ``tickets``. No rival queue is read."""
+        """Yield each of ``tickets`` that is still queued. Other queued tickets may be yielded too.
+
+        Rival queues are not scanned, because they can be long.
+        """
         for queue in self.queued.values():
-            if isinstance(queue, KeyedQueue):
+            if isinstance(queue, RivalQueue):
                 yield from filter(queue.tickets.__contains__, tickets)
             else:
                 yield from (waiting.tx_slice.ticket for waiting in queue)
@@ -93,17 +96,17 @@ class SubmissionQueues:
     def labels_among(self, asked: Sequence[Label]) -> Iterator[Label]:
         """Yield the labels of queued transactions, and at least those with a request ID in ``asked``."""
         for queue in self.queued.values():
-            if isinstance(queue, KeyedQueue):
+            if isinstance(queue, RivalQueue):
                 yield from queue.labels_among(asked)
             else:
                 for waiting in queue:
                     yield from waiting.labels
 
-    def rival_queue(self, key: QueueKey) -> KeyedQueue:
+    def rival_queue(self, key: QueueKey) -> RivalQueue:
         """Return a rival queue. If it does not exist, it is created, and the caller must add to it."""
         if (queue := self.queued.get(key)) is None:
-            queue = self.queued[key] = KeyedQueue()
-        assert isinstance(queue, KeyedQueue)
+            queue = self.queued[key] = RivalQueue()
+        assert isinstance(queue, RivalQueue)
         return queue
 
     def _ordinary_queue(self, key: QueueKey) -> deque[QueuedSubmission]:
@@ -190,9 +193,9 @@ class SubmissionQueues:
         return PendingFlight(key.mode, key.timeout_s, deadline_s, tuple(items), tuple(labels), unanswered)
 
     def take_rivals(self, key: QueueKey, is_forwarded: bool) -> PendingFlight:
-        """Remove and return the next flight of a rival queue; see :meth:`RivalQueues.choose`."""
+        """Remove and return the next flight of a rival queue; see :meth:`Contention.choose`."""
         queue = self.queued.pop(key)
-        assert isinstance(queue, KeyedQueue)
+        assert isinstance(queue, RivalQueue)
         chosen = deque(self.rivals.choose(queue, is_forwarded))
         batch = rival_flight(self._take(chosen, is_numbered=is_forwarded))
         queue.put_back(chosen)
@@ -245,7 +248,7 @@ class SubmissionQueues:
 
         removed = []
         for key, queue in tuple(self.queued.items()):
-            if not isinstance(queue, KeyedQueue):
+            if not isinstance(queue, RivalQueue):
                 removed += self._remove(key, is_affected)
             elif managers is None or key.rm in managers:
                 removed += self._on_removed(key, queue.remove_of_peers())
@@ -265,7 +268,7 @@ class SubmissionQueues:
         """Fail the transactions whose deadline has passed."""
         now_s = self.context.now_s
         for key, queue in tuple(self.queued.items()):
-            if isinstance(queue, KeyedQueue):
+            if isinstance(queue, RivalQueue):
                 late = self._on_removed(key, queue.remove_overdue(now_s))
             elif min(map(_deadline_s, queue)) <= now_s:
                 late = self._remove(key, lambda waiting: waiting.deadline_s <= now_s)
