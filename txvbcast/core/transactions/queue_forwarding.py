@@ -6,7 +6,7 @@ fail them nor hold them up. The sender finds their commits in its own log, and n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -105,6 +105,14 @@ class MasterQueueForwards:
     def __iter__(self) -> Iterator[ForwardedTx]:
         for forward in self.sent.values():
             yield from forward.values()
+
+    def pending_tickets(self, among: Collection[int] | None) -> Iterator[int]:
+        """Yield the tickets of the forwarded transactions."""
+        return (tx.tx_slice.ticket for tx in self)
+
+    def pending_labels(self, asked: Sequence[Label], without: FlightId | None) -> Iterator[Label]:
+        """Yield the labels of the forwarded transactions, unless the coordinator of ``without`` has them."""
+        return (tx.label for tx in self if without is None or tx.master != without.origin)
 
     # --- sending ---------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from txvbcast.core.transactions.queued_submission import QueuedSubmission
 from txvbcast.core.transactions.retries import Postponement
 from txvbcast.core.transactions.rival_queues import Contention, rival_flight
 from txvbcast.wire.labels import cut
-from txvbcast.wire.messages import Label, Mode
+from txvbcast.wire.messages import FlightId, Label, Mode
 
 #: Retries that are due within this time share one timer. Their delays are random, so each would otherwise cost a
 #: wakeup.
@@ -82,18 +82,18 @@ class SubmissionQueues:
         )
         return min(heads, default=self.context.now_s)
 
-    def tickets_among(self, tickets: Collection[int]) -> Iterator[int]:
-        """Yield each of ``tickets`` that is still queued. Other queued tickets may be yielded too.
+    def pending_tickets(self, among: Collection[int] | None) -> Iterator[int]:
+        """Yield each ticket of ``among`` that is still queued, or all. Other queued tickets may be yielded too.
 
-        Rival queues are not scanned, because they can be long.
+        With ``among``, rival queues are not scanned, because they can be long.
         """
         for queue in self.queued.values():
-            if isinstance(queue, RivalQueue):
-                yield from filter(queue.tickets.__contains__, tickets)
+            if among is not None and isinstance(queue, RivalQueue):
+                yield from filter(queue.tickets.__contains__, among)
             else:
                 yield from (waiting.tx_slice.ticket for waiting in queue)
 
-    def labels_among(self, asked: Sequence[Label]) -> Iterator[Label]:
+    def pending_labels(self, asked: Sequence[Label], without: FlightId | None) -> Iterator[Label]:
         """Yield the labels of queued transactions, and at least those with a request ID in ``asked``."""
         for queue in self.queued.values():
             if isinstance(queue, RivalQueue):
