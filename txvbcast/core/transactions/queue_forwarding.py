@@ -6,8 +6,7 @@ fail them nor hold them up. The sender finds their commits in its own log, and n
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -21,7 +20,7 @@ from txvbcast.core.transactions.forward_session import ForwardSession
 from txvbcast.core.transactions.forwarding import TIMED_OUT, PendingFlight, failure_of, with_since
 from txvbcast.core.transactions.keyed_queue import traits_of
 from txvbcast.core.transactions.queued_submission import QueuedSubmission
-from txvbcast.core.transactions.rival_queues import RivalQueues
+from txvbcast.core.transactions.rival_queues import Contention
 from txvbcast.core.transactions.submission_queues import SubmissionQueues
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import (
@@ -51,6 +50,7 @@ class ForwardedTx:
     :ivar seq: the dispatched entry that contains it, or 0 while only the master can report its result.
     :ivar index: its offset in that entry.
     :ivar result: this node's own result, while a 3PC transaction waits until that entry is stored everywhere.
+    :ivar recall_s: when it is recalled, or None until this node has applied an absence of its master.
     :ivar is_recalled: whether the master's response is no longer expected.
     """
 
@@ -65,6 +65,7 @@ class ForwardedTx:
     seq: int = 0
     index: int = 0
     result: OwnResult | None = None
+    recall_s: float | None = None
     is_recalled: bool = False
 
     @property
@@ -78,13 +79,12 @@ class ForwardedTx:
 
 
 @attrs.define(eq=False)
-class QueueForwarding:
+class MasterQueueForwards:
     """The transactions of this node that wait in a master's rival queue, or for their own entry to be applied.
 
     :ivar sent: the transactions without a result, by forward and offset.
     :ivar by_label: the same transactions by label. Two attempts of a request can have equal labels.
     :ivar by_seq: those that have a ``seq``.
-    :ivar keys: by manager, the number of transactions with each key.
     :ivar size_bytes: the size of their payloads.
     :ivar everywhere: the latest dispatched entry that every normal member has stored.
     :ivar cohort_since: the seq at which the cohort of the latest forward began.
@@ -92,12 +92,11 @@ class QueueForwarding:
 
     context: ReplicaContext
     session: ForwardSession
-    rivals: RivalQueues
+    rivals: Contention
     queues: SubmissionQueues
     sent: dict[FlightId, dict[int, ForwardedTx]] = attrs.field(factory=dict)
     by_label: dict[Label, list[ForwardedTx]] = attrs.field(factory=dict)
     by_seq: dict[int, list[ForwardedTx]] = attrs.field(factory=dict)
-    keys: dict[str, Counter[Hashable]] = attrs.field(factory=dict)
     count: int = 0
     size_bytes: int = 0
     everywhere: int = 0
@@ -106,6 +105,14 @@ class QueueForwarding:
     def __iter__(self) -> Iterator[ForwardedTx]:
         for forward in self.sent.values():
             yield from forward.values()
+
+    def pending_tickets(self, among: Collection[int] | None) -> Iterator[int]:
+        """Yield the tickets of the forwarded transactions."""
+        return (tx.tx_slice.ticket for tx in self)
+
+    def pending_labels(self, asked: Sequence[Label], without: FlightId | None) -> Iterator[Label]:
+        """Yield the labels of the forwarded transactions, unless the coordinator of ``without`` has them."""
+        return (tx.label for tx in self if without is None or tx.master != without.origin)
 
     # --- sending ---------------------------------------------------------------------
 
@@ -142,10 +149,6 @@ class QueueForwarding:
     def _add(self, tx: ForwardedTx) -> None:
         self.sent.setdefault(tx.forward, {})[tx.at] = tx
         self.by_label.setdefault(tx.label, []).append(tx)
-        if tx.traits.keys and tx.label.rm not in self.keys:
-            self.keys[tx.label.rm] = Counter()
-        for key in tx.traits.keys:
-            self.keys[tx.label.rm][key] += 1
         self.count += 1
         self.size_bytes += len(tx.payload)
 
@@ -157,12 +160,6 @@ class QueueForwarding:
         if not self.by_label[tx.label]:
             del self.by_label[tx.label]
         self._forget_entry(tx)
-        for key in tx.traits.keys:
-            uses = self.keys[tx.label.rm]
-            if left := uses.pop(key) - 1:
-                uses[key] = left
-            elif not uses:
-                del self.keys[tx.label.rm]
         self.count -= 1
         self.size_bytes -= len(tx.payload)
         self.context.need_turn()  # it may return to its queue, or others may have waited for it
@@ -263,8 +260,14 @@ class QueueForwarding:
                 self._recall(tx)
 
     def recall_from_absent(self, normal: Collection[int]) -> None:
-        """Recall the transactions of each master that is not ``normal``, because it may be paused at any moment."""
-        self.recall(lambda tx: tx.master not in normal)
+        """Plan to recall the transactions of each master that is not ``normal``, because it may be paused.
+
+        They first wait for a heartbeat interval, because the master's refusals may be in transit. A recall leaves a
+        transaction in doubt, so a veto would then give an unknown outcome.
+        """
+        for tx in self:
+            if tx.master not in normal and tx.recall_s is None:
+                tx.recall_s = self.context.now_s + self.context.config.heartbeat.interval_s
 
     def _recall(self, tx: ForwardedTx) -> None:
         self.context.reach(CoverageProbe.RIVAL_FORWARD_RECALLED)
@@ -273,12 +276,13 @@ class QueueForwarding:
         self.queues.add_rivals((tx.queued(replace(tx.tx_slice, in_doubt=True, has_chosen_ids=False)),))
 
     def on_tick(self) -> None:
-        """End the wait for each forwarded transaction at its own deadline."""
+        """End the wait for each forwarded transaction at its own deadline, or when its recall is due."""
         now_s = self.context.now_s
         for tx in [tx for tx in self if now_s >= tx.traits.deadline_s]:
             self.context.reach(CoverageProbe.RIVAL_FORWARD_TIMED_OUT)
             self.rivals.avoid(tx.traits.rm, tx.master)
             self._reply_from_own_log(tx, TIMED_OUT, (tx.master,))
+        self.recall(lambda tx: tx.recall_s is not None and now_s >= tx.recall_s)
 
     def _reply_from_own_log(self, tx: ForwardedTx, reason: str, who: tuple[int, ...]) -> None:
         """Report the result from this node's own log, or else an unknown outcome.
