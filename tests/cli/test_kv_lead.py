@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import signal
+import sys
 
 from twisted.internet import reactor
 
 from tests.api.fake_node import Revisions
+from tests.cli import spawning_program
 from tests.cli.cli_case import Child, CliCase
 from tests.kv.contents import lease_times
 from tests.net.samples import free_port
@@ -84,6 +86,18 @@ class LeadTests(Revisions, CliCase):
         holder.transport.signalProcess("KILL")
         await holder.done  # which waits until the watchdog has killed the group
         self.assertNotIn(b"lost", holder.err)
+
+    async def test_step_down_hands_over_only_when_children_of_every_kind_have_ended(self) -> None:
+        """The standby's command fails if any process of the program still has the lock on a file."""
+        path, program = os.path.abspath(self.mktemp()), f"{sys.executable} -S {spawning_program.__file__} stubborn"
+        script = f"[ -e {path} ] && exec sleep 99; exec 9>{path}; flock 9; exec {program}"
+        holder = self.lead("--runs-on", "n2", "--kill-after", "500ms", script=script)
+        await until(lambda: b"program ready" in holder.out)
+        standby = self.start("kv", "lock", "job", "--", "flock", "--nonblock", path, "true")
+        self.assertEqual(await standby.done, 0, standby.err)
+        holder.transport.signalProcess("TERM")
+        await holder.done
+        self.assertIn(b"vbcast: sent SIGKILL to the command's processes", holder.err)
 
     async def test_loss_kills_the_command_revokes_the_lease_and_contends_again(self) -> None:
         child = self.lead("--kill-after", "never", script=HOLD.replace("exit 5", ""))

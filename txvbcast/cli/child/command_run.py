@@ -15,12 +15,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from txvbcast.cli.child.descendants import Descendants, ProcessInfo, adopting_orphans
 from txvbcast.cli.child.kill_after import GRACE_S
 from txvbcast.cli.terminal import Terminal
 
@@ -31,6 +32,10 @@ NOT_RUNNABLE: Final = 126
 OVERDUE_GRACE_S: Final = 2.0
 #: The interval at which the group is checked, since only the command's own exit is signalled.
 POLL_S: Final = 0.1
+#: How long a process may survive SIGKILL, as in a stalled system call, before it is no longer waited for.
+KILLED_S: Final = 2.0
+#: The number of process IDs that a warning lists.
+_PIDS_MAX: Final = 20
 
 #: The signals that terminate a process by default, apart from SIGKILL and those that report a fault in the process.
 _TERMINATING: Final = (
@@ -62,6 +67,9 @@ class CommandRun:
     :param environment: variables to add to this process's environment.
     :param ends_leftovers: end the rest of the group even if the command exits of its own accord.
     :param grace_s: may be infinite. It does not apply to :meth:`end`.
+    :param ends_descendants: where the system has subreapers, end and wait for every process that the command has
+        started, also outside its group, and even if the command exits of its own accord.
+    :param warn: receives a message about SIGKILL, and about descendants that were left behind or cannot be ended.
     :ivar was_signalled: whether a terminating signal for this process, or Ctrl-C, arrived during :meth:`run`.
     :ivar was_ended: whether the command had been sent SIGTERM when it exited.
     """
@@ -73,16 +81,23 @@ class CommandRun:
         environment: Mapping[str, str] | None = None,
         ends_leftovers: bool = False,
         grace_s: float = GRACE_S,
+        ends_descendants: bool = False,
+        warn: Callable[[str], None] = lambda message: None,
     ) -> None:
         self._command = command
         self._output = sys.stderr if output_on_stderr else None
         self._environment = {**os.environ, **(environment or {})}
         self._ends_leftovers = ends_leftovers
         self._grace_s = grace_s
+        self._ends_descendants = ends_descendants
+        self._warn = warn
+        self._descendants: Descendants | None = None
+        self._terminated: set[int] = set()  # the other groups that have been sent SIGTERM
         #: Signals to act on, each with the longest time until SIGKILL.
         self._signals: queue.SimpleQueue[tuple[int, float]] = queue.SimpleQueue()
         self._sent: set[int] = set()
         self._kill_s = math.inf
+        self._kill_reason = ""
         self._group = 0
         self.was_signalled = self.was_ended = False
 
@@ -99,7 +114,8 @@ class CommandRun:
         with (
             _handling(handled, self._on_signal),
             closing(Terminal()) as self._terminal,
-            _watchdog() as guard,
+            _watchdog() as (watchdog, guard),
+            adopting_orphans(watchdog) if self._ends_descendants else nullcontext() as self._descendants,
         ):
             try:
                 child = subprocess.Popen(self._command, stdout=self._output, env=self._environment, process_group=0)
@@ -114,6 +130,9 @@ class CommandRun:
     def _supervise(self, child: subprocess.Popen[bytes]) -> int:
         self._resume()
         while (code := child.poll()) is None:
+            if self._descendants is not None:
+                self._descendants.reap(but=child.pid)
+                self._descendants.follow_spared()
             self._follow_stop()
             self._handle_next_signal()
         self.was_ended = signal.SIGTERM in self._sent
@@ -121,12 +140,45 @@ class CommandRun:
             self.was_signalled = True
             with _handling({-code}, signal.SIG_IGN):
                 os.killpg(0, -code)  # Ctrl-C was also meant for the script that runs vbcast
-        if self._ends_leftovers or code < 0 or self._sent & terminating_signals():
+        if self._descendants is not None:
+            self._end_descendants(self._descendants, has_quit=code >= 0 and not (self.was_ended or self.was_signalled))
+        elif self._ends_leftovers or code < 0 or self._sent & terminating_signals():
             if signal.SIGTERM not in self._sent:
                 self._terminate(signal.SIGTERM, self._grace_s)
             while signal.SIGKILL not in self._sent and _is_running(self._group):
                 self._handle_next_signal()
         return code
+
+    def _end_descendants(self, descendants: Descendants, has_quit: bool) -> None:
+        """End the processes that have outlived the command, and wait for them.
+
+        :param has_quit: whether the command has exited of its own accord.
+        """
+        descendants.reap()
+        if has_quit and (left := descendants.find()):
+            self._warn(f"the command has exited and left {_named(left)} behind; it must stay in the foreground")
+        if signal.SIGTERM not in self._sent:
+            self._terminate(signal.SIGTERM, self._grace_s)
+        give_up_s = math.inf
+        while True:
+            descendants.reap()
+            left = descendants.find()
+            if signal.SIGKILL in self._sent:
+                descendants.signal(left, signal.SIGKILL, but=())
+                give_up_s = min(give_up_s, time.monotonic() + KILLED_S)
+            else:  # a new process that still has its parent may be part of that parent's clean-up
+                orphans = [each for each in left if each.is_child]
+                self._terminated |= descendants.signal(orphans, signal.SIGTERM, but={self._group, *self._terminated})
+            # A child that has exited since it was last reaped may have left new processes.
+            can_end = any(each.is_child if each.has_exited else each.accepts_signals for each in left)
+            if not can_end or time.monotonic() >= give_up_s:
+                break
+            self._handle_next_signal()
+        running = [each for each in left if not each.has_exited]
+        if denied := [each for each in running if not each.accepts_signals]:
+            self._warn(f"cannot signal {_named(denied)} of the command: permission denied; stop such processes by hand")
+        if can_end and (stuck := [each for each in running or left if each not in denied]):
+            self._warn(f"giving up on {_named(stuck)} of the command, still there {KILLED_S:g} s after SIGKILL")
 
     # --- signals -----------------------------------------------------------------------------------
 
@@ -138,7 +190,8 @@ class CommandRun:
         """Wait briefly for a signal and act on it. Kill the group if its time is up."""
         if time.monotonic() >= self._kill_s:
             self._kill_s = math.inf
-            self._send(signal.SIGKILL)
+            self._send_to_all(signal.SIGKILL)
+            self._warn(f"sent SIGKILL to the command's processes, which were still running {self._kill_reason}")
         try:
             number, within_s = self._signals.get(timeout=max(0.0, min(POLL_S, self._kill_s - time.monotonic())))
         except queue.Empty:
@@ -153,9 +206,20 @@ class CommandRun:
             self._terminate(number, within_s)
 
     def _terminate(self, number: int, within_s: float) -> None:
-        self._kill_s = min(self._kill_s, time.monotonic() + within_s)
+        if (kill_s := time.monotonic() + within_s) < self._kill_s:
+            cause = "--kill-after" if within_s == self._grace_s else "the lock was lost"
+            self._kill_s, self._kill_reason = kill_s, f"{within_s:.3g} s after {_signal_name(number)} ({cause})"
+        self._send_to_all(number)
+        self._send_to_all(signal.SIGCONT)  # a stopped process would not handle the signal
+
+    def _send_to_all(self, number: int) -> None:
+        """Signal the command's group, and its other descendants if they are tracked."""
+        found = [] if self._descendants is None else self._descendants.find()  # before a handler starts its clean-up
         self._send(number)
-        self._send(signal.SIGCONT)  # a stopped process would not handle the signal
+        if self._descendants is not None:
+            groups = self._descendants.signal(found, number, but={self._group})
+            if number == signal.SIGTERM:
+                self._terminated |= groups
 
     def _send(self, number: int) -> None:
         self._sent.add(number)
@@ -186,6 +250,17 @@ class CommandRun:
         self._send(signal.SIGCONT)
 
 
+def _signal_name(number: int) -> str:
+    return signal.Signals(number).name if number in list(signal.Signals) else f"signal {number}"
+
+
+def _named(processes: Sequence[ProcessInfo]) -> str:
+    """Return a phrase such as "processes 7, 9"."""
+    pids = ", ".join(str(each.pid) for each in processes[:_PIDS_MAX])
+    more = f" and {len(processes) - _PIDS_MAX} more" if len(processes) > _PIDS_MAX else ""
+    return f"process {pids}" if len(processes) == 1 else f"processes {pids}{more}"
+
+
 @contextmanager
 def _handling(numbers: set[int], handler: Any) -> Iterator[None]:
     before = {number: signal.signal(number, handler) for number in numbers}
@@ -210,10 +285,11 @@ def _suspend(number: int, whole_group: bool) -> bool:
 
 
 @contextmanager
-def _watchdog() -> Iterator[Callable[[int], None]]:
-    """Yield a function that names a process group to kill if this process dies in the block, even by SIGKILL.
+def _watchdog() -> Iterator[tuple[int, Callable[[int], None]]]:
+    """Start a watchdog that kills a process group if this process dies in the block, even by SIGKILL.
 
     A shell in a session of its own reads the group's ID from a pipe, and kills the group if no second line follows.
+    Yield the shell's process ID, and a function that names the group.
     """
     words = ("/bin/sh", "-c", 'read group && [ "$group" ] && ! read finished && kill -s KILL -- "-$group"')
     with subprocess.Popen(words, 0, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True) as shell:
@@ -223,7 +299,7 @@ def _watchdog() -> Iterator[Callable[[int], None]]:
             with suppress(BrokenPipeError):
                 shell.stdin.write(b"%d\n" % group)
 
-        yield guard
+        yield shell.pid, guard
         shell.communicate(b"\n")
 
 

@@ -18,5 +18,5 @@ kill_after_option = click.option(
     default=f"{GRACE_S:.0f}s",
     show_default=True,
     callback=lambda context, option, value: math.inf if value == "never" else DURATION.convert(value, option, context),
-    help="Time from a terminating signal to SIGKILL for CMD's process group.",
+    help="Time from a terminating signal to SIGKILL for CMD's processes.",
 )

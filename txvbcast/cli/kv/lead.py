@@ -35,12 +35,14 @@ def lead(
 
     Start it on several machines. One copy runs CMD, and the others wait. While the cluster is unreachable, it retries.
 
-    When the member in --runs-on announces an absence and another copy can take over, CMD's process group gets SIGTERM,
-    and SIGKILL after --kill-after. The lock is released only when the group has ended. If the lock is lost, CMD is
-    stopped as by vbcast kv lock. In both cases, this process contends again.
+    When the member in --runs-on announces an absence and another copy can take over, CMD and every process that it has
+    started get SIGTERM, and SIGKILL after --kill-after. The lock is released only when they have ended. If the lock is
+    lost, they are stopped within the time that vbcast kv lock allows. In both cases, this process contends again.
+    Outside Linux, only CMD's process group is ended.
 
-    Exits with CMD's exit code when CMD ends by itself. A terminating signal ends CMD, releases the lock and exits.
-    Messages go to stderr, and with --json, so does CMD's output.
+    CMD must stay in the foreground: when it ends by itself, its remaining processes are ended, and this process exits
+    with CMD's exit code. A terminating signal, including SIGHUP and SIGUSR1, ends CMD, releases the lock and exits, so
+    send reload signals to the program itself. Messages go to stderr, and with --json, so does CMD's output.
 
     CMD gets $VBCAST_LOCK_KEY and the fencing token $VBCAST_LOCK_TOKEN: see vbcast kv lock.
     """

@@ -36,7 +36,15 @@ class LeaderProcess(AsyncioLoop):
     """One run of ``vbcast kv lead``. ``output_on_stderr`` and ``grace_s`` are those of :class:`CommandRun`."""
 
     def __init__(self, command: Sequence[str], output_on_stderr: bool, grace_s: float) -> None:
-        self._new_run = partial(CommandRun, command, output_on_stderr, ends_leftovers=True, grace_s=grace_s)
+        self._new_run = partial(
+            CommandRun,
+            command,
+            output_on_stderr,
+            ends_leftovers=True,
+            grace_s=grace_s,
+            ends_descendants=True,
+            warn=self._inform,
+        )
         self._grace_s = grace_s
         self._loop = asyncio.new_event_loop()
         self._main_calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
@@ -87,7 +95,7 @@ class LeaderProcess(AsyncioLoop):
     # --- in the loop's thread ---
 
     async def _work(self, held: HeldLock, lease: Lease) -> None:
-        """Run the command, and return only when its process group has ended."""
+        """Run the command, and return only when all its processes have ended."""
         run, ended = self._new_run(lock_environment(held.claim.key, held.token)), self._loop.create_future()
         self._main_calls.put(partial(self._run_command, run, ended))
         while not ended.done():
