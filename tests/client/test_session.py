@@ -107,7 +107,7 @@ class SessionCase(unittest.TestCase):
 
     def _assert_timely(self) -> None:
         """Check that the timer fires no later than the next deadline. It may fire early."""
-        parts = (self.session._links, self.session._transactions, self.session._queries)
+        parts = (self.session._links, self.session._transactions, self.session._queries, self.session._barriers)
         times = [at_s for part in parts if (at_s := part.next_s()) is not None]
         if times and not self.session._closed:
             assert self.timer_s is not None

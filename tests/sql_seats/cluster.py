@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import ssl
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,6 @@ from pathlib import Path
 from typing import Any, cast
 
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S
-from examples.sql_seats.client import read_barrier, tls_context
 from examples.sql_seats.sandbox.cluster import EXAMPLE
 from examples.sql_seats.sandbox.databases import Database
 from txvbcast.admin_client.http_client import Api
@@ -40,7 +40,8 @@ class SeatsCluster(LocalCluster):
         super().__init__(directory, len(databases), name="seats", tls=True)
         self.databases = dict(enumerate(databases, 1))
         self.timeout_s: float = 2 * TIMEOUT_S
-        self.tls = tls_context(directory / CERTS)
+        self.tls = ssl.create_default_context(cafile=directory / CERTS / "ca.pem")
+        self.tls.load_cert_chain(directory / CERTS / "admin.pem", directory / CERTS / "admin-key.pem")
         for node in self.nodes.values():
             self._configure(node)
 
@@ -92,15 +93,10 @@ class SeatsCluster(LocalCluster):
         return cast(NodeStatus, self[node_id].api.get("/v1/status", wait_s=self.timeout_s).to_json())
 
     def read(self, node_id: int, sql: str) -> list[tuple[object, ...]]:
-        """Run a linearizable query on a node's database. Repeat the barrier until the node is current."""
-
-        def is_current() -> bool:
-            with suppress(OSError):
-                read_barrier(self.http(node_id), self.tls)
-                return True
-            return False
-
-        self.wait(f"node {node_id} is current", is_current, self.timeout_s, POLL_INTERVAL_S)
+        """Run a linearizable query on a node's database."""
+        endpoints = [str(load(node.config).listen.client) for node in self.nodes.values()]
+        with blocking.connect(*endpoints, tls=self.credentials, timeout=self.timeout_s) as client:
+            client.read_barrier(node_id, self.timeout_s)
         return self.databases[node_id].query(sql)
 
     def wait_all(self, what: str, condition: Callable[[NodeStatus], bool]) -> None:

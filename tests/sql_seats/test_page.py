@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import apsw
 from twisted.trial import unittest
 
-from examples.sql_seats.client import read_barrier, submit
+from examples.sql_seats.client import submit
 from examples.sql_seats.sandbox.cluster import EXAMPLE, SCHEMA
 from tests import ROOT
 from tests.blackbox.machine import isolated, lack
@@ -23,6 +23,7 @@ from tests.docs.pages import blocks
 from tests.patience import WAIT_S
 from tests.sql_seats.support import PAGE, SEATS, SeatsCase, replaced
 from tests.tiers import extended, sensitive
+from txvbcast import NoQuorum
 from txvbcast.sql import Veto, read_result
 
 HOLDER = "SELECT holder FROM seats WHERE seat = 1"
@@ -30,11 +31,11 @@ HOLDER = "SELECT holder FROM seats WHERE seat = 1"
 
 class TextTests(unittest.SynchronousTestCase):
     def test_page_shows_the_files(self) -> None:
-        manager, *client = blocks(PAGE, "python")
+        manager, client, _ = blocks(PAGE, "python")
         self.assertEqual(manager, SEATS)
         self.assertTrue(SCHEMA.endswith(blocks(PAGE, "sql")[0]))
         source = (EXAMPLE / "client.py").read_text()
-        self.assertEqual([part for block in client for part in block.split("\n\n\n") if part not in source], [])
+        self.assertEqual([part for part in client.split("\n\n\n") if part not in source], [])
 
     def test_manager_has_about_thirty_lines(self) -> None:
         self.assertLessEqual(sum(map(bool, SEATS.splitlines())), 30)
@@ -53,10 +54,9 @@ class CommandTests(unittest.SynchronousTestCase):
             raise unittest.SkipTest(reason)
         folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="with space ")))
         manager, _, reading = blocks(PAGE, "python")
-        (call,) = re.findall(r"`(read_barrier\(\"127.*?)`", PAGE)
         (folder / "schema.sql").write_text(blocks(PAGE, "sql")[0])
         (folder / "seats.py").write_text(manager)
-        (folder / "reading.py").write_text(f"{reading}{call}\n")
+        (folder / "reading.py").write_text(reading)
         *steps, stop = blocks(PAGE)
         read = f"until python reading.py; do sleep 1; done\npython -m apsw seats3.sqlite '{HOLDER}'\n"
         environment = {name: value for name, value in os.environ.items() if not re.match("PYTHON|VBCAST_", name)}
@@ -87,17 +87,18 @@ class StatementTests(SeatsCase):
             with cluster.client(3) as client:
                 client.get("any", timeout=WAIT_S)
                 self.assertNotEqual(client.node_id, 3)
-            self.assertEqual(database.query(HOLDER), [(None,)])
-
-            self.assertRaisesRegex(ConnectionError, "may be stale", read_barrier, cluster.http(3), cluster.tls)
+                self.assertEqual(database.query(HOLDER), [(None,)])
+                self.assertRaisesRegex(NoQuorum, "may be stale", client.read_barrier, 3, timeout=1)
             self.assertFalse(waiting.done())
         self.assertEqual(waiting.result(), [("ann",)])
 
     def test_barrier_without_a_quorum_fails(self) -> None:
         cluster = self.configure_cluster(nodes=2)
-        cluster[1].start()
-        cluster.wait_all("node 1 responds", bool)
-        self.assertRaisesRegex(ConnectionError, "no-quorum", read_barrier, cluster.http(1), cluster.tls)
+        cluster.start()
+        with cluster.client() as client:
+            cluster[2].kill()
+            cluster.wait("node 1 has no master", lambda: not cluster.status_of(1)["master"], WAIT_S)
+            self.assertRaisesRegex(NoQuorum, "may be stale", client.read_barrier, 1, timeout=1)
 
     def test_transaction_that_fails_after_its_vote_is_told_from_success(self) -> None:
         """Without keys, two bookings of one seat both pass their votes if they are in one flight."""

@@ -10,6 +10,7 @@ import attrs
 from txvbcast.client.batch import Attempt
 from txvbcast.client.query import Query
 from txvbcast.client.targets import DialTarget
+from txvbcast.wire.client_messages import NodeLine
 
 #: The timeout for connecting and receiving the node's Welcome message. Connecting alone proves nothing, because the
 #: kernel of a frozen host still accepts connections.
@@ -46,6 +47,7 @@ class NodeLink:
     :ivar newest: the highest message type number that the node understands.
     :ivar applied: the highest committed seq that the node has reported.
     :ivar takes_since: whether the node understands the ``since`` of a Submit.
+    :ivar members: the members that the node has last reported.
     :ivar attempts: the Submit messages that are not fully answered, by message ID.
     :ivar queries: the outstanding queries, by message ID.
     """
@@ -68,6 +70,7 @@ class NodeLink:
     newest: int = 0
     applied: int = 0
     takes_since: bool = False
+    members: tuple[NodeLine, ...] = ()
     attempts: dict[int, Attempt] = attrs.field(factory=dict)
     queries: dict[int, Query] = attrs.field(factory=dict)
 
@@ -80,6 +83,17 @@ class NodeLink:
     def idle(self) -> bool:
         """Whether no transaction or query on this connection is waiting for a response. Long polls do not count."""
         return not self.outstanding and not any(query.awaited for query in self.queries.values())
+
+    @property
+    def awaits_response(self) -> bool:
+        """Whether the handshake or a Ping is unanswered, so that the connection is dropped at :meth:`check_s`."""
+        return self.state in (LinkState.DIALLING, LinkState.GREETING) or self.pinged_s is not None
+
+    def restart_timeouts(self, now_s: float) -> None:
+        """Count the node's silence from now on."""
+        self.since_s = self.heard_s = now_s
+        self.busy_s = now_s if self.busy_s is not None else None
+        self.pinged_s = now_s if self.pinged_s is not None else None
 
     def check_s(self) -> float:
         """Return the time at which this connection must be pinged or dropped if the node stays silent."""

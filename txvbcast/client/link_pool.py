@@ -53,7 +53,7 @@ class LinkPool:
         self.in_use: NodeLink | None = None
         self.cluster_id = hello.cluster_id
         self.replacement = ReplacementEvidence()
-        self._hello = hello
+        self.hello = hello
         self._silence_timeout_s = silence_timeout_s
         self._out = out
         self._links: dict[int, NodeLink] = {}
@@ -61,6 +61,11 @@ class LinkPool:
         self._dialled_s = 0.0
         self._pings = 0
         self._reported_refused = False
+
+    @property
+    def silence_timeout_s(self) -> float:
+        """The silence timeout of a new connection."""
+        return self._silence_timeout_s or SILENCE_TIMEOUT_S
 
     def find(self, number: int) -> NodeLink | None:
         """Return the link with that number, or None if it has been dropped."""
@@ -76,7 +81,7 @@ class LinkPool:
         """Send ClientHello on a newly established connection."""
         link.state = LinkState.GREETING
         link.standby = self.in_use is not None
-        self._out.append(Send(link.number, msgspec.structs.replace(self._hello, standby=link.standby)))
+        self._out.append(Send(link.number, msgspec.structs.replace(self.hello, standby=link.standby)))
         self._out.append(Send(link.number, Ping(LINE_END, link.standby)))
 
     def on_heard(self, now_s: float, link: NodeLink) -> None:
@@ -90,7 +95,7 @@ class LinkPool:
         """Handle a node's Welcome: mark the link as usable, or close it if the node is unsuitable."""
         link.target.node_id = welcome.node_id
         self._on_identified(now_s, welcome.cluster_id)
-        problem = self._mismatch(welcome)
+        problem = self.mismatch(welcome)
         if not problem:
             self.cluster_id = welcome.cluster_id
             self.targets.learn(welcome.nodes)
@@ -102,12 +107,17 @@ class LinkPool:
         link.state = LinkState.READY if welcome.serving else LinkState.SPARE
         link.node_id = welcome.node_id
         link.outstanding_max = welcome.outstanding_max
-        if self._silence_timeout_s is None and welcome.heartbeat_timeout_ms:
-            link.silence_timeout_s = welcome.heartbeat_timeout_ms / 1000
+        link.members = welcome.nodes
+        self.adopt_timeout(link, welcome)
         link.payload_bytes_max = welcome.payload_bytes_max
         link.newest = welcome.newest
         link.applied, link.takes_since = welcome.applied or 0, welcome.applied is not msgspec.UNSET
         link.target.answered(welcome.node_id)
+
+    def adopt_timeout(self, link: NodeLink, welcome: Welcome) -> None:
+        """Use the node's heartbeat timeout as the silence timeout of ``link``, unless the application has set one."""
+        if self._silence_timeout_s is None and welcome.heartbeat_timeout_ms:
+            link.silence_timeout_s = welcome.heartbeat_timeout_ms / 1000
 
     def _on_identified(self, now_s: float, cluster_id: str) -> None:
         if cluster_id == self.cluster_id:
@@ -115,7 +125,7 @@ class LinkPool:
         elif is_later_generation(cluster_id, self.cluster_id):
             self.replacement.on_successor(now_s, cluster_id)
 
-    def _mismatch(self, welcome: Welcome) -> str:
+    def mismatch(self, welcome: Welcome) -> str:
         """Return an error message if the node's protocol version or cluster ID is wrong, otherwise an empty string."""
         if welcome.version != VERSION:
             return f"node {welcome.node_id} uses protocol version {welcome.version}, but this client uses {VERSION}"
@@ -174,7 +184,7 @@ class LinkPool:
 
     def rename(self, session: str) -> None:
         """Use another session name on future links."""
-        self._hello = msgspec.structs.replace(self._hello, session=session)
+        self.hello = msgspec.structs.replace(self.hello, session=session)
 
     def disconnect(self, link: NodeLink, reason: str) -> None:
         """Close a link and remove it."""
@@ -255,7 +265,7 @@ class LinkPool:
     def _dial(self, now_s: float, target: DialTarget) -> None:
         self._newest += 1
         self._dialled_s = now_s
-        self._links[self._newest] = NodeLink(self._newest, target, now_s, self._silence_timeout_s or SILENCE_TIMEOUT_S)
+        self._links[self._newest] = NodeLink(self._newest, target, now_s, self.silence_timeout_s)
         self._out.append(Dial(self._newest, target.address))
 
     def _missing_home(self) -> DialTarget | None:
@@ -285,7 +295,7 @@ class LinkPool:
         for link in self._links.values():
             if link.check_s() > now_s:
                 continue
-            if link.state in (LinkState.DIALLING, LinkState.GREETING) or link.pinged_s is not None:
+            if link.awaits_response:
                 lost.append(link)
             else:
                 link.pinged_s = now_s
@@ -295,9 +305,7 @@ class LinkPool:
     def on_process_paused(self, now_s: float) -> None:
         """Restart all connection timeouts, so that a pause of this process is not mistaken for a node failure."""
         for link in self._links.values():
-            link.since_s = link.heard_s = now_s
-            link.busy_s = now_s if link.busy_s is not None else None
-            link.pinged_s = now_s if link.pinged_s is not None else None
+            link.restart_timeouts(now_s)
 
     def in_use_check_s(self) -> float | None:
         """Return the time of the next liveness check of the active connection, or None if there is no active

@@ -11,6 +11,7 @@ that come after the position reached so far, which :mod:`txvbcast.client.event_c
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -40,12 +41,21 @@ class Queries:
     """All outstanding queries and event subscriptions of a client.
 
     :param out: the list to which effects are appended.
+    :param timeout_reason: returns the reason with which a query fails at its deadline.
     """
 
-    def __init__(self, out: list[Effect]) -> None:
+    def __init__(
+        self, out: list[Effect], timeout_reason: Callable[[], str] = lambda: "no node responded in time"
+    ) -> None:
         self._out = out
+        self._timeout_reason = timeout_reason
         self._open: dict[int, Query] = {}
         self._number = 0
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no query or subscription is open."""
+        return not self._open
 
     def ask(
         self, now_s: float, ticket: int, message: QueryMessage, timeout_s: float | None, link: NodeLink | None
@@ -145,13 +155,13 @@ class Queries:
             failure = CallFailure(message.kind, message.reason, code=message.code or "")
             self._out.append(DeliverQueryFailed(query.ticket, failure))
 
-    def on_no_quorum(self, now_s: float, link: NodeLink, message: wire.QueryFailed, has_other_node: bool) -> None:
+    def on_no_quorum(self, now_s: float, link: NodeLink, message: wire.QueryFailed, may_retry: bool) -> None:
         """Keep a query for another attempt after the node on ``link`` has rejected it for lack of a quorum.
 
-        If there is no other node to ask, a query that expects a prompt response fails instead.
+        Without ``may_retry``, as when there is no other node to ask, a query that expects a prompt response fails.
         """
         query = link.queries.get(message.query)
-        if query is None or query.awaited and not has_other_node:
+        if query is None or query.awaited and not may_retry:
             self.on_failed(link, message)
             return
         del link.queries[message.query]
@@ -202,7 +212,7 @@ class Queries:
         """Fail the queries whose deadline has passed, and resend those whose retry is due."""
         late = [query for query in self._open.values() if query.deadline_s is not None and now_s >= query.deadline_s]
         for query in late:
-            self._fail(query, "no node responded in time")
+            self._fail(query, self._timeout_reason())
         if late and link is not None:
             self._unsubscribe(link, *late)
         for query in tuple(self._open.values()):
@@ -211,10 +221,10 @@ class Queries:
                 if link is not None:
                     self._resend(now_s, query, link)
 
-    def close(self, reason: str) -> None:
+    def close(self, reason: str, kind: FailureKind = FailureKind.NO_QUORUM) -> None:
         """Fail all open queries and subscriptions with ``reason``."""
         for query in tuple(self._open.values()):
-            self._fail(query, reason)
+            self._fail(query, reason, kind)
 
     def _fail(self, query: Query, reason: str, kind: FailureKind = FailureKind.NO_QUORUM) -> None:
         del self._open[query.ticket]

@@ -15,6 +15,15 @@ QueryMessage = Union[
 ]  # fmt: skip
 
 
+class Barrier(wire.GetKeys, frozen=True):
+    """A linearizable read that only one member may answer; see :mod:`txvbcast.client.barriers`.
+
+    :ivar member: that member's name or ID.
+    """
+
+    member: str | int
+
+
 @attrs.define(eq=False)
 class Query:
     """An outstanding query or event subscription.

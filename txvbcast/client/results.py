@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from txvbcast.client.effects import DeliverCommitted, DeliverFailed
 from txvbcast.client.failures import BadRequest, ClientClosed
+from txvbcast.client.query import Barrier
 from txvbcast.errors import Committed, Settlement, SubmissionError, unsettled
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.arguments import count, text
@@ -139,6 +140,16 @@ def get_keys(rm: str, key: str, consistency: str) -> wire.GetKeys:
     :raises ValueError: the consistency is unknown.
     """
     return wire.GetKeys(1, text("rm", rm), (text("key", key),), is_linearizable(consistency), 1)
+
+
+def barrier(member: str | int, rm: str) -> Barrier:
+    """Build the query for a read barrier on a member.
+
+    :raises TypeError: an argument has the wrong type.
+    """
+    if isinstance(member, bool) or not isinstance(member, str | int):
+        raise TypeError(f"member must be a member's name or ID, got {type(member).__name__}")
+    return Barrier(1, text("rm", rm), (), True, 1, member)
 
 
 class Items(list[wire.Item]):

@@ -13,12 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from txvbcast.client.barriers import Barriers, MemberBarriers
 from txvbcast.client.effects import Effect, SetTimer, Using
 from txvbcast.client.failures import BadRequest
 from txvbcast.client.link import LinkState, NodeLink
 from txvbcast.client.link_pool import LinkPool
 from txvbcast.client.queries import Queries
-from txvbcast.client.query import QueryMessage
+from txvbcast.client.query import Barrier, QueryMessage
 from txvbcast.client.targets import DialTargets
 from txvbcast.client.transactions import Transactions
 from txvbcast.errors import RemoteProtocolError
@@ -95,6 +96,7 @@ class Session:
         self._links = LinkPool(targets, hello, self._silence_timeout_s, self._out)
         self._transactions = Transactions(name, *self._limits, self._out)
         self._queries = Queries(self._out)
+        self._barriers = Barriers(self._links, self._out)
         self._timer_s: float | None = None
 
     def restart_after_fork(self, name: str) -> None:
@@ -205,6 +207,10 @@ class Session:
         :raises ValueError: the timeout is not positive.
         """
         wait_s = None if timeout_s is None else arguments.seconds("the timeout", timeout_s)
+        if isinstance(message, Barrier):
+            self._barriers.ask(now_s, ticket, message, wait_s)
+            self._barriers.update(now_s)
+            return self._effects(now_s)
         moved: list[Effect] = []
         if isinstance(message, wire.AskWork) and not self._links.targets.has_adopted_home:
             self._links.targets.adopt_home()
@@ -226,6 +232,7 @@ class Session:
     def forget(self, now_s: float, ticket: int) -> list[Effect]:
         """Cancel a query or subscription."""
         self._queries.forget(ticket, self._links.in_use)
+        self._barriers.forget(ticket)
         return self._effects(now_s)
 
     def close(self, now_s: float, reason: str = "the client was closed") -> list[Effect]:
@@ -233,6 +240,7 @@ class Session:
         self._closed = reason
         self._transactions.close(reason)
         self._queries.close(reason)
+        self._barriers.close(reason)
         for link in self._links.of_state(*LinkState):
             self._links.disconnect(link, reason)
         self._links.in_use = None
@@ -242,6 +250,8 @@ class Session:
 
     def opened(self, now_s: float, number: int) -> list[Effect]:
         """Handle a connection that has been established."""
+        if number < 0:
+            return self._on_barrier_link(now_s, number, MemberBarriers.on_opened)
         link = self._links.find(number)
         if link is not None:
             self._links.on_opened(link)
@@ -249,6 +259,8 @@ class Session:
 
     def closed(self, now_s: float, number: int, reason: str) -> list[Effect]:
         """Handle a connection that was lost or could not be established."""
+        if number < 0:
+            return self._on_barrier_link(now_s, number, lambda owner, _: owner.drop(now_s, reason, is_open=False))
         link = self._links.find(number)
         if link is not None:
             self._lose(now_s, link, reason)
@@ -259,6 +271,8 @@ class Session:
 
         Retrying soon would fail again, so the address gets a long backoff.
         """
+        if number < 0:
+            return self.received(now_s, number, wire.Refused(reason))
         link = self._links.find(number)
         if link is not None:
             self._links.on_refused(now_s, link, wire.Refused(reason))
@@ -267,6 +281,8 @@ class Session:
 
     def received(self, now_s: float, number: int, message: wire.ClientMessage) -> list[Effect]:
         """Handle a message from a node."""
+        if number < 0:
+            return self._on_barrier_link(now_s, number, lambda owner, link: owner.on_message(now_s, link, message))
         link = self._links.find(number)
         if link is None:
             return []
@@ -316,6 +332,7 @@ class Session:
             case wire.Pong(nodes=nodes):
                 link.applied = max(link.applied, message.applied or 0)
                 if nodes:
+                    link.members = nodes
                     self._links.targets.learn(nodes)
                     return self._update_links(now_s)
             case wire.Welcome():
@@ -347,6 +364,8 @@ class Session:
 
     def broken(self, now_s: float, number: int, reason: str) -> list[Effect]:
         """Close a connection on which malformed data was received."""
+        if number < 0:
+            return self._on_barrier_link(now_s, number, lambda owner, _: owner.drop(now_s, reason))
         link = self._links.find(number)
         return self._break(now_s, link, reason) if link is not None else []
 
@@ -381,6 +400,7 @@ class Session:
             self._links.disconnect(link, reason)
             self._lose(now_s, link, reason)
         self._transactions.on_time(now_s)
+        self._barriers.on_time(now_s, was_paused=late_s > LATE_S)
         in_use = self._links.in_use
         if in_use is not None and self._queries.is_renewal_overdue(now_s, in_use):
             self._links.on_no_quorum(now_s, in_use)
@@ -388,6 +408,13 @@ class Session:
         return self._update_links(now_s)
 
     # --- internals ---------------------------------------------------------------------------------
+
+    def _on_barrier_link(
+        self, now_s: float, number: int, call: Callable[[MemberBarriers, NodeLink], None]
+    ) -> list[Effect]:
+        self._barriers.handle(number, call)
+        self._barriers.update(now_s)
+        return self._effects(now_s)
 
     def _rename(self, now_s: float, name: str) -> list[Effect]:
         """Continue under another name, on new links, because a link is bound to the name in its ClientHello."""
@@ -429,12 +456,13 @@ class Session:
         self._transactions.send(now_s)
         self._links.retire(self._links.of_state(LinkState.LEAVING))
         self._links.dial(now_s)
+        self._barriers.update(now_s)
         return self._effects(now_s)
 
     def _effects(self, now_s: float) -> list[Effect]:
         """Return the pending effects, with a SetTimer if the timer must fire earlier than scheduled."""
         return self._effects_with_timer(
-            now_s, self._links.next_s(), self._transactions.next_s(), self._queries.next_s()
+            now_s, self._links.next_s(), self._transactions.next_s(), self._queries.next_s(), self._barriers.next_s()
         )
 
     def _effects_with_timer(self, now_s: float, *times: float | None) -> list[Effect]:

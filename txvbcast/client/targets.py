@@ -166,6 +166,16 @@ class DialTargets:
             if not target.given and (address not in discovered or target.node_id in known):
                 del self._all[address]
 
+    def addresses_of(self, line: NodeLine) -> list[str]:
+        """Return the addresses at which a member may be reachable, the likeliest first.
+
+        The application's addresses count too, because the advertised one may be unreachable from here.
+        """
+        given = [target for target in self._all.values() if target.given and not target.is_http]
+        own = [target.address for target in given if target.node_id == line.node_id]
+        advertised = [endpoint(line.client)] if line.client else []
+        return list(dict.fromkeys([*own, *advertised, *(target.address for target in given if not target.node_id)]))
+
     def _spread(self, address: str) -> int:
         return TARGETS_MAX + crc32(f"{self._session} {address}".encode())
 

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import socket
+import ssl
 import subprocess
 import sys
 import sysconfig
@@ -13,7 +14,6 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
-from examples.sql_seats.client import read_barrier, tls_context
 from txvbcast.client import Credentials, blocking
 
 from .databases import Database
@@ -51,7 +51,8 @@ class Cluster:
         self._claim = _claim_ports()
         self._base_port: int = self._claim.getsockname()[1]
         _vbcast("init", directory, f"--nodes={len(databases)}", f"--base-port={self._base_port}")
-        self._tls = tls_context(self._admin.parent)
+        self._tls = ssl.create_default_context(cafile=directory / "certs/ca.pem")
+        self._tls.load_cert_chain(self._admin, directory / "certs/admin-key.pem")
         for database in databases:
             self._configure(database)
 
@@ -108,18 +109,12 @@ class Cluster:
             process.wait()
         self._claim.close()
 
-    def client(self) -> blocking.Client:
-        """Connect a client that begins with node 1."""
-        return blocking.connect(self._address(1, 1), tls=Credentials(cert=self._admin), timeout=TIMEOUT_S)
+    def client(self, node_id: int = 1) -> blocking.Client:
+        """Connect a client that begins with this node."""
+        return blocking.connect(self._address(node_id, 1), tls=Credentials(cert=self._admin), timeout=TIMEOUT_S)
 
     def read(self, node_id: int, sql: str) -> list[tuple[object, ...]]:
-        """Run a linearizable query on a node's database. Repeat the barrier until the node is current."""
-
-        def is_current() -> bool:
-            with suppress(OSError):
-                read_barrier(self._address(node_id, 2), self._tls)
-                return True
-            return False
-
-        wait_until(f"node {node_id} is current", is_current)
+        """Run a linearizable query on a node's database."""
+        with self.client(node_id) as client:
+            client.read_barrier(node_id, TIMEOUT_S)
         return self._databases[node_id].query(sql)
