@@ -163,6 +163,7 @@ class EtcdTests(UsersCase):
     def test_reads_are_denied(self):
         for method, request in (
             (rpcs.RANGE, RANGE),
+            (rpcs.RANGE_STREAM, RANGE),
             (rpcs.TXN, pb.TxnRequest(success=[pb.RequestOp(request_range=RANGE)])),
             (rpcs.USER_LIST, pb.AuthUserListRequest()),
             (rpcs.ROLE_GET, pb.AuthRoleGetRequest(role="nobody")),
@@ -171,6 +172,7 @@ class EtcdTests(UsersCase):
 
     def test_read_that_is_still_permitted_is_served(self):
         self.assertEqual(self.code_after(["k"], rpcs.RANGE, RANGE), Code.OK)
+        self.assertEqual(self.code_after(["k"], rpcs.RANGE_STREAM, RANGE), Code.OK)
 
     def test_write_that_also_reads_has_an_unknown_outcome_because_it_took_effect(self):
         put = pb.PutRequest(key=b"k")

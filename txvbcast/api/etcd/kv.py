@@ -23,18 +23,21 @@ from txvbcast.api.etcd.proto.messages import (
     PutResponse,
     RangeRequest,
     RangeResponse,
+    RangeStreamResponse,
     RequestOp,
     ResponseHeader,
     ResponseOp,
     TxnRequest,
     TxnResponse,
 )
-from txvbcast.api.etcd.ranges import fill_chunk, range_chunks
-from txvbcast.api.etcd.validation import ParsedTxn, check_range, delete_command, put_command
+from txvbcast.api.etcd.ranges import fill_chunk, range_chunks, range_messages
+from txvbcast.api.etcd.validation import ParsedTxn, check_range, check_range_stream, delete_command, put_command
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code
+from txvbcast.api.grpc.streamed import StreamedResponse
 from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget
+from txvbcast.kv.listing import Listing
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.retention import ResultRetention
 from txvbcast.kv.service import checked
@@ -84,6 +87,7 @@ class KvService:
         txn = attrs.evolve(rpcs.TXN, validate=validate, txn_ops_max=self._txn_ops_max)
         return (
             rpcs.RANGE.bind(self.range),
+            rpcs.RANGE_STREAM.bind(self.range_stream),
             rpcs.PUT.bind(self.put),
             rpcs.DELETE_RANGE.bind(self.delete),
             txn.bind(self.transact),
@@ -95,6 +99,20 @@ class KvService:
     async def range(self, request: RangeRequest, caller: CallInfo) -> RangeResponse | ChunkedResponse:
         """Read a key range. The result is a :class:`ChunkedResponse` if it takes several steps to build."""
         check_range(request)
+        chunks = range_chunks(request, await self._find(request), self._node.header())
+        first, second = next(chunks), next(chunks, None)
+        return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock, self._budget)
+
+    async def range_stream(self, request: RangeRequest, caller: CallInfo) -> RangeStreamResponse | StreamedResponse:
+        """Read a key range like :meth:`range`, but build its messages only as the client reads them."""
+        check_range_stream(request)
+        steps = range_messages(request, await self._find(request), self._node.header())
+        first = next(steps)
+        if first is not None and first[0].range_response.HasField("header"):
+            return first[0]
+        return StreamedResponse(chain(iter([first]), steps), self._clock, self._budget)
+
+    async def _find(self, request: RangeRequest) -> Listing:
         reader = await self._node.read(is_local=request.serializable, is_range=bool(request.range_end))
         key, end = request.key, end_of(request)
         if request.revision > 0:
@@ -103,9 +121,7 @@ class KvService:
         else:
             found = reader.range(key, end)
         self._node.operations["request_range"] += 1
-        chunks = range_chunks(request, found, self._node.header())
-        first, second = next(chunks), next(chunks, None)
-        return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock, self._budget)
+        return found
 
     async def put(self, request: PutRequest, caller: CallInfo) -> PutResponse:
         """Write a key."""

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.grpc.calls import CallStats, CallStream, ChunkedResponse, Method, StreamReceiver
+from txvbcast.api.grpc.streamed import StreamedResponse
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.access import AuthContext
 from txvbcast.security.requirements import Requirement
@@ -31,7 +32,7 @@ class Receiver(StreamReceiver, Protocol[Received]):
 
 @attrs.frozen
 class UnaryMethod(Method, Generic[Request, Response]):
-    """A unary method of etcd's API.
+    """A method of etcd's API that takes one request. Only RangeStream responds with several messages.
 
     :ivar check: the check of each request, or None if :attr:`requirement` alone decides.
     :ivar validate: rejects an invalid request, which etcd does before it checks permissions.
@@ -40,7 +41,9 @@ class UnaryMethod(Method, Generic[Request, Response]):
     check: RequestCheck[Request] | None = attrs.field(kw_only=True)
     validate: Callable[[Request], object] | None = attrs.field(kw_only=True)
 
-    def bind(self, call: Callable[[Request, CallInfo], Response | Awaitable[Response | ChunkedResponse]]) -> Self:
+    def bind(
+        self, call: Callable[[Request, CallInfo], Response | Awaitable[Response | ChunkedResponse | StreamedResponse]]
+    ) -> Self:
         """Return this method with ``call`` as its handler."""
         return attrs.evolve(self, call=call, stats=CallStats())
 

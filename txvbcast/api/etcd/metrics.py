@@ -16,8 +16,8 @@ from txvbcast.node.peer_traffic import PeerCounters
 from txvbcast.runtime.histogram import Histogram
 
 _BIDIRECTIONAL: Final = frozenset({rpcs.WATCH.path, rpcs.LEASE_KEEP_ALIVE.path})
-#: The duration of these calls depends on other clients, so it says nothing about the node.
-_UNTIMED: Final = frozenset({rpcs.LOCK.path, rpcs.CAMPAIGN.path})
+#: The duration of these calls depends on clients, so it says nothing about the node.
+_UNTIMED: Final = frozenset({rpcs.LOCK.path, rpcs.CAMPAIGN.path, rpcs.RANGE_STREAM.path})
 
 #: The status codes as gRPC's Go library spells them.
 _CODES: Final = {code: code.name.title().replace("_", "") for code in Code} | {
@@ -101,7 +101,8 @@ def _of_clients(name: str, help: str, read: Callable[[Method], int]) -> EtcdMetr
 
 def _labels(method: Method) -> tuple[str, str, str]:
     _, service, name = method.path.split("/")
-    kind = "unary" if method.call else "bidi_stream" if method.path in _BIDIRECTIONAL else "server_stream"
+    is_unary = method.call is not None and method.path != rpcs.RANGE_STREAM.path
+    kind = "unary" if is_unary else "bidi_stream" if method.path in _BIDIRECTIONAL else "server_stream"
     return kind, service, name
 
 

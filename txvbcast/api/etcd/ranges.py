@@ -1,15 +1,18 @@
-"""Build etcd's Range response in small chunks, so that a large range does not block the reactor."""
+"""Build etcd's Range and RangeStream responses in small chunks, so that a large range does not block the reactor."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
 
 from txvbcast.api.etcd.convert import fill
-from txvbcast.api.etcd.proto.messages import KeyValue, RangeRequest, RangeResponse, ResponseHeader
+from txvbcast.api.etcd.proto.messages import KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader
 from txvbcast.kv.listing import Listing
 from txvbcast.kv.reader import Row
 from txvbcast.wire.key_names import key_of
@@ -20,9 +23,14 @@ ROWS_AT_ONCE: Final = 1000
 CHUNK_KEYS: Final = 500
 CHUNK_BYTES: Final = 112 << 10
 
+REVISION_FILTERS: Final = attrgetter(
+    "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"
+)
+
+_Result = TypeVar("_Result")
+
 _BY_KEY: Final = RangeRequest.KEY
 _DESCEND: Final = RangeRequest.DESCEND
-_FILTERS: Final = attrgetter("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 _FIELD_GETTERS: Final[Mapping[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: key_of(row[0]),
     RangeRequest.VERSION: lambda row: row[1].writes,
@@ -48,28 +56,88 @@ def range_chunks(request: RangeRequest, found: Listing, header: ResponseHeader) 
 
     Merging the chunks gives the whole response; see :class:`~txvbcast.api.grpc.calls.ChunkedResponse`.
     """
-    count = passed = len(found)
+    count = len(found)
+    returned, has_more = yield from _returned_rows(request, found)
+    del found
+    last, has_values, rows = RangeResponse(), not request.keys_only, iter(returned)
+    if fill_chunk(last.kvs.add, rows, has_values) < len(returned):
+        while last.kvs:
+            yield last
+            last = RangeResponse()
+            fill_chunk(last.kvs.add, rows, has_values)
+    last.header.CopyFrom(header)
+    last.more, last.count = has_more, count
+    yield last
+
+
+def range_messages(
+    request: RangeRequest, found: Listing, header: ResponseHeader
+) -> Iterator[tuple[RangeStreamResponse, int] | None]:
+    """Yield the steps of the response to a RangeStream request; see :class:`~.grpc.streamed.StreamedResponse`.
+
+    As in etcd, only the last message has the header, ``more`` and ``count``, and only an empty result has a message
+    without keys. Nothing is kept but the data that remains to be sent.
+    """
+    count = len(found)
+    returned, has_more = yield from _without_chunks(_returned_rows(request, found))
+    del found
+    rows: deque[Row] = deque()
+    left_bytes = 0
+    while returned:
+        run, returned[-ROWS_AT_ONCE:] = returned[-ROWS_AT_ONCE:], ()
+        if request.keys_only:
+            run = [(name, msgspec.structs.replace(value, value=b"")) for name, value in run]
+        left_bytes += sum(map(_size_of, run))
+        rows.extendleft(reversed(run))
+        del run
+        if returned:
+            yield None
+
+    def take() -> Iterator[Row]:
+        nonlocal left_bytes
+        while rows:
+            left_bytes -= _size_of(rows[0])
+            yield rows.popleft()
+
+    while True:
+        message = RangeStreamResponse()
+        fill_chunk(message.range_response.kvs.add, take())
+        if not rows:
+            break
+        yield message, left_bytes
+    message.range_response.header.CopyFrom(header)
+    message.range_response.more, message.range_response.count = has_more, count
+    yield message, 0
+
+
+def _size_of(row: Row) -> int:
+    return len(row[0]) + len(row[1].value)
+
+
+def _without_chunks(steps: Generator[RangeResponse, None, _Result]) -> Generator[None, None, _Result]:
+    """Yield None in place of each empty chunk of ``steps``, and return its result."""
+    try:
+        while True:
+            next(steps)
+            yield None
+    except StopIteration as end:
+        return cast(_Result, end.value)
+
+
+def _returned_rows(request: RangeRequest, found: Listing) -> Generator[RangeResponse, None, tuple[list[Row], bool]]:
+    """Return the keys of a response, and whether its limit has cut off others. Yield an empty chunk after each step."""
+    passed = len(found)
     rows: Iterable[Row]
     if request.count_only:
         rows, passed = (), 0
-    elif request.sort_target == _BY_KEY and not any(_FILTERS(request)):
+    elif request.sort_target == _BY_KEY and not any(REVISION_FILTERS(request)):
         rows = reversed(found) if request.sort_order == _DESCEND else found
     else:
         rows, passed = yield from _select(request, found)
     returned = min(passed, request.limit) if request.limit > 0 else passed
     # An open listing records every write, so it is closed before the response can wait for its client.
     rows = islice(rows, returned)
-    rows = iter([*rows] if returned < ROWS_AT_ONCE else (yield from _collect(rows)))
-    del found
-    last, has_values = RangeResponse(), not request.keys_only
-    if fill_chunk(last.kvs.add, rows, has_values) < returned:
-        while last.kvs:
-            yield last
-            last = RangeResponse()
-            fill_chunk(last.kvs.add, rows, has_values)
-    last.header.CopyFrom(header)
-    last.more, last.count = returned < passed, count
-    yield last
+    return [*rows] if returned < ROWS_AT_ONCE else (yield from _collect(rows)), returned < passed
 
 
 def _collect(rows: Iterator[Row]) -> Generator[RangeResponse, None, list[Row]]:

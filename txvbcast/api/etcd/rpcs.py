@@ -23,6 +23,15 @@ RANGE: Final = unary(
     check=permissions.may_read,
     validate=validation.check_range,
 )
+RANGE_STREAM: Final = unary(  # its response is streamed, but it has the checks and limits of a unary method
+    "/etcdserverpb.KV/RangeStream",
+    pb.RangeRequest,
+    pb.RangeStreamResponse,
+    "",
+    needs.READ_KEYS,
+    check=permissions.may_read,
+    validate=validation.check_range_stream,
+)
 PUT: Final = unary(
     "/etcdserverpb.KV/Put",
     pb.PutRequest,

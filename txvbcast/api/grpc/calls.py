@@ -90,7 +90,8 @@ class ChunkedResponse:
 
 #: The handler of a unary method. It takes the request and the caller, and returns the response (a message or a
 #: :class:`ChunkedResponse`), directly or through a Deferred or coroutine. It reports failure by raising
-#: :class:`CallError`. The Deferred is cancelled if the client cancels the call or its deadline passes.
+#: :class:`CallError`. The Deferred is cancelled if the client cancels the call or its deadline passes. For a method
+#: without a JSON path, the Deferred may also fire with a :class:`~.streamed.StreamedResponse`.
 UnaryHandler = Callable[[Any, CallInfo], Any]
 
 

@@ -1,0 +1,182 @@
+"""RangeStream returns what Range returns, in several messages, and a stalled reader costs no more than one of Range."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.api.etcd.stored import StoredClient, StoredSide
+from tests.api.grpc.in_memory_port import COMPACT, DELETE, PUT, RANGE
+from txvbcast.api.etcd import metrics, ranges, rpcs, server
+from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse, RangeStreamResponse
+from txvbcast.api.grpc.calls import Code
+from txvbcast.api.grpc.streamed import UNREAD_S
+from txvbcast.api.listeners import response_budget
+from txvbcast.api.listeners.response_budget import STALL_S, ResponseBudget
+
+STREAM = rpcs.RANGE_STREAM.path
+ALL = {"key": b"\0", "range_end": b"\0"}
+KEYS, VALUE_BYTES, WINDOW_BYTES = 40, 20_000, 65_535
+LISTING_BYTES = KEYS * VALUE_BYTES
+OK = (0, "")
+
+
+class StreamCase(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", LISTING_BYTES // 2)
+        self.patch(ranges, "CHUNK_KEYS", 2)
+        self.patch(ranges, "ROWS_AT_ONCE", 7)
+        self.patch(server, "ResponseBudget", self.make_budget)
+        self.side = StoredSide()
+        self.client = StoredClient(self.side, WINDOW_BYTES)
+        for number in reversed(range(KEYS)):
+            self.client.ask(PUT, key=b"%02d" % number, value=bytes([number]) * VALUE_BYTES)
+
+    def make_budget(self, clock: Any) -> ResponseBudget:
+        self.budget = ResponseBudget(clock)
+        return self.budget
+
+    def start(self, *fields: tuple[str, str], path: str = STREAM, **request: Any) -> int:
+        return self.client.call(path, RangeRequest(**ALL | request), *fields)
+
+    def chunks(self, stream: int) -> list[RangeResponse]:
+        return [each.range_response for each in self.client.messages(stream, RangeStreamResponse)]
+
+    def merged(self, stream: int) -> RangeResponse:
+        self.assertEqual(self.client.status(stream), OK)
+        return RangeResponse.FromString(b"".join(each.SerializeToString() for each in self.chunks(stream)))
+
+
+class ResultTests(StreamCase):
+    def test_messages_merge_into_the_response_of_range_and_only_the_last_has_a_header(self) -> None:
+        for options in (
+            {},
+            *({"limit": limit} for limit in (-1, 1, 2, 7, 14, KEYS - 1, KEYS, KEYS + 1)),
+            {"revision": 20},
+            {"count_only": True, "limit": 3},
+            {"keys_only": True},
+            {"serializable": True},
+            {"sort_order": RangeRequest.ASCEND},
+            {"sort_target": RangeRequest.MOD},
+            {"key": b"05", "range_end": b""},
+            {"key": b"x"},
+        ):
+            stream = self.start(**options)
+            whole, (*others, last) = self.client.ask(RANGE, **ALL | options), self.chunks(stream)
+            self.assertEqual(self.merged(stream), whole, options)
+            self.assertEqual(others, [RangeResponse(kvs=each.kvs) for each in others if each.kvs], options)
+            self.assertEqual((len(others), bool(last.kvs)), (max(0, len(whole.kvs) - 1) // 2, bool(whole.kvs)))
+
+    def test_invalid_request_fails_as_for_range(self) -> None:
+        self.client.ask(COMPACT, revision=10)
+        for options in {"key": b""}, {"sort_order": 9}, {"revision": 5}, {"revision": 999}:
+            status = self.client.status(self.start(**options))
+            self.assertEqual((status, status != OK), (self.client.ask(RANGE, **ALL | options), True))
+
+    def test_sorting_and_filters_are_rejected_as_by_etcd(self) -> None:
+        for options, what in (
+            ({"sort_order": RangeRequest.DESCEND}, "custom sort orders"),
+            ({"sort_order": RangeRequest.ASCEND, "sort_target": RangeRequest.VALUE}, "custom sort orders"),
+            *(({f"{end}_{of}_revision": 1}, "revision filters") for end in ("min", "max") for of in ("mod", "create")),
+        ):
+            expected = Code.UNIMPLEMENTED, f"RangeStream does not support {what}"
+            self.assertEqual(self.client.status(self.start(**options)), expected)
+
+    def test_metrics_call_it_a_server_stream(self) -> None:
+        (method,) = (each for each in self.side.methods() if each.path == STREAM)
+        self.assertEqual(metrics._labels(method), ("server_stream", "etcdserverpb.KV", "RangeStream"))
+
+
+class StalledReaderTests(StreamCase):
+    """A listing is larger than the budget, and the client does not read until it is told to."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.whole = self.client.ask(RANGE, **ALL)
+        self.client.h2.increment_flow_control_window(1 << 24)
+        self.client.acknowledges = False
+
+    def read(self, stream: int, size_bytes: int = 1 << 24) -> None:
+        self.client.h2.increment_flow_control_window(size_bytes, stream)
+        self.client.pump()
+
+    def advance(self, *seconds: float) -> None:
+        self.side.clock.pump(seconds)
+        self.client.pump()
+
+    def assert_released(self) -> None:
+        self.assertEqual((self.budget.used_bytes, self.side.clock.getDelayedCalls()), (0, []))
+
+    def test_stream_keeps_its_revision_through_writes_and_a_compaction(self) -> None:
+        stream = self.start()
+        revision = self.client.ask(DELETE, **ALL).header.revision
+        self.client.ask(COMPACT, revision=revision)
+        self.advance(UNREAD_S, 10 * STALL_S)
+        self.read(stream)
+        self.assertEqual(self.merged(stream), self.whole)
+        self.assert_released()
+
+    def test_values_that_were_sent_or_are_not_wanted_are_not_kept(self) -> None:
+        self.patch(ranges, "CHUNK_KEYS", 1)
+        self.client.ask(PUT, key=b"\1" * 2 * WINDOW_BYTES)  # which stalls a listing of the keys
+        reader = self.successResultOf(self.side.driver.service(self.side.clock).reader())
+        _, first = next(iter(reader.range(b"00", None)))
+        _, last = next(reversed(reader.range(b"00", None)))
+        before = [sys.getrefcount(each) for each in (first.value, first, last.value, last)]
+        streams = self.start(keys_only=True), self.start(key=b"00")
+        after = [sys.getrefcount(each) for each in (first.value, first, last.value, last)]
+        self.assertEqual([self.client.status(each) for each in streams], [None, None])
+        self.assertEqual([new - old for old, new in zip(before, after, strict=True)], [0, 0, 0, 1])
+
+    def test_slow_reader_delays_nobody(self) -> None:
+        slow = self.start()
+        while self.client.status(slow) is None:
+            self.advance(UNREAD_S / 2)
+            self.read(other := self.start(path=RANGE))
+            self.assertEqual(self.client.status(other), OK)
+            self.read(slow, WINDOW_BYTES)
+        self.assertEqual(self.merged(slow), self.whole)
+
+    def test_stalled_reader_is_charged_and_reset_like_one_of_range(self) -> None:
+        charged = {}
+        for path in RANGE, STREAM:
+            stalled = self.start(path=path)
+            self.advance(UNREAD_S, 10 * STALL_S)
+            charged[path] = self.budget.used_bytes
+            self.assertEqual(self.merged(self.start(limit=3)).count, KEYS)
+            self.read(waiting := self.start())
+            self.assertEqual((self.client.reset_code(stalled), self.client.body(waiting)), (None, b""))
+            self.advance(STALL_S)
+            self.assertEqual((self.client.reset_code(stalled), self.merged(waiting)), (11, self.whole))
+            self.assert_released()
+        self.assertTrue(LISTING_BYTES - WINDOW_BYTES <= charged[STREAM] <= charged[RANGE], charged)
+
+    def test_reader_that_takes_a_message_in_small_pieces_is_not_reset(self) -> None:
+        slow = self.start()
+        self.advance(UNREAD_S)
+        waiting = self.start()
+        for _ in range(6):
+            self.advance(STALL_S / 2)
+            self.read(slow, 100)
+        self.assertEqual(self.client.body(waiting), b"")
+        self.read(slow)
+        self.read(waiting)
+        self.assertEqual([self.merged(slow), self.merged(waiting)], [self.whole] * 2)
+
+    def test_deadline_ends_a_stream_with_an_error_after_whole_messages(self) -> None:
+        stream = self.start(("grpc-timeout", "5S"))
+        self.advance(UNREAD_S, 5)
+        self.assert_released()
+        self.read(stream)
+        self.assertEqual(self.client.status(stream)[0], Code.DEADLINE_EXCEEDED)
+        self.assertEqual([each.HasField("header") for each in self.chunks(stream)], [False, False])
+
+    def test_cancelled_calls_release_their_memory(self) -> None:
+        streams = [self.start(), self.start()]
+        self.advance(UNREAD_S)
+        for stream in self.start(), *streams:
+            self.client.h2.reset_stream(stream)
+        self.client.pump()
+        self.assert_released()
