@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         Settlement,
         Unsafe,
         VbcastError,
+        Vetoed,
     )
     from txvbcast.interfaces import IChangeAdapter, IObserver, IResourceManager, Refused, Tx
     from txvbcast.node.absence.deferrable_changes import Absence
@@ -59,6 +60,7 @@ __all__ = [
     "Tx",
     "Unsafe",
     "VbcastError",
+    "Vetoed",
     "exit_on_halt",
 ]
 

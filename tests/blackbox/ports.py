@@ -16,7 +16,7 @@ from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 from txvbcast.client import Unreachable, blocking
 from txvbcast.client.failures import LockNotFree
 from txvbcast.deploy.init_files import CERTS
-from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
+from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded, Vetoed
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.credentials import CredentialFiles
 
@@ -39,7 +39,7 @@ def is_transient(error: BaseException) -> bool:
         return error.kind in _TRANSIENT_KINDS
     if isinstance(error, grpc.RpcError):
         return error.code().name in _TRANSIENT_CODES
-    return type(error) in (Aborted, LockNotFree, NoQuorum, OutcomeUnknown, Overloaded, Unreachable)
+    return type(error) in (Aborted, LockNotFree, NoQuorum, OutcomeUnknown, Overloaded, Unreachable, Vetoed)
 
 
 def eventually(lab: Lab, what: str, attempt: Callable[[], _T]) -> _T:

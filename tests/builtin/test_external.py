@@ -24,7 +24,7 @@ from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
 from txvbcast.core.base.states import OwnState
 from txvbcast.errors import Aborted, Committed, ConfigError
-from txvbcast.interfaces import IResourceManager, Refused, Tx
+from txvbcast.interfaces import BuiltinRefusal, IResourceManager, Refused, Tx
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
@@ -386,8 +386,14 @@ class HomeTests(unittest.SynchronousTestCase):
         vote = self.prepare()
         late = self.manager.register("", "late", is_guest=True)
         self.vote_yes(guest)
-        self.manager.cast(late.life, [ProgramVote("1.1.2", 0, "no")])
+        self.manager.cast(late.life, [ProgramVote("1.1.2", 0, "no", veto=True)])
         self.assertEqual(self.successResultOf(vote), Refused("no"))
+
+    def test_unmarked_refusal_and_a_missing_client_are_no_vetoes(self) -> None:
+        missing = self.successResultOf(self.prepare())
+        client, vote = self.manager.register("", "client"), self.prepare()
+        self.manager.cast(client.life, [ProgramVote("1.1.2", 0, "no")])
+        self.assertEqual((type(missing), self.successResultOf(vote)), (BuiltinRefusal, BuiltinRefusal("no")))
 
     def test_unknown_value_of_the_guests_option_is_rejected(self) -> None:
         config = PluginConfig(name="journal", plugin="program", options={"guests": True})

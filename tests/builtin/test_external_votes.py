@@ -16,7 +16,7 @@ from twisted.trial import unittest
 from txvbcast.builtin.external import work as external_work
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.client.external_manager import ExternalManagerRunner
-from txvbcast.interfaces import Refused, Tx
+from txvbcast.interfaces import Refused, Tx, is_veto
 from txvbcast.wire.client_messages import CastVotes, Work
 from txvbcast.wire.external_messages import Chunk, ExternalTx, Offer, encode_state_message
 from txvbcast.wire.messages import Mode
@@ -219,6 +219,21 @@ class VotesCase(unittest.SynchronousTestCase):
     def assert_vote(self, sale: Sale, expected: object) -> None:
         self.instance.run()
         self.assertEqual(sale.vote, expected)
+
+
+class VetoTests(VotesCase):
+    def test_only_the_managers_own_final_refusal_reaches_the_node_as_a_veto(self) -> None:
+        runner = self.instance.runner
+        with self.assertLogs("txvbcast.client.external_manager"):
+            failed = runner.on_failed(OSError("disk full"))
+        answers = False, Refused("sold"), Refused("locked", retry=True), None, failed
+        sales = [self.node.ask(str(seat)) for seat in range(len(answers))]
+        while work := self.instance.fetch():
+            for tx in runner.take(work):
+                ballot = runner.ballot([runner.vote(tx, answers[int(tx.payload)])])
+                self.node.manager.cast(ballot.life, ballot.votes)
+        self.assertEqual([isinstance(each.vote, Refused) for each in sales], [True] * len(answers))
+        self.assertEqual([is_veto(each.vote) for each in sales], [True, True, False, False, False])
 
 
 class CatchUpTests(VotesCase):

@@ -32,7 +32,7 @@ from txvbcast.client.endpoints import host_and_port
 from txvbcast.client.failures import CallFailure
 from txvbcast.client.subscriptions import EVENTS_WAITING_MAX, EventBuffer
 from txvbcast.config import LimitsConfig
-from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Vetoed
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.client_messages import FailureKind, Item
 from txvbcast.wire.kv import decode_result, put_payload
@@ -78,7 +78,8 @@ class MethodTests(ClientCase):
         self.assertEqual((len(outcomes), outcomes.committed, list(outcomes.failures)), (3, 2, [1]))
         self.assertIsInstance(outcomes[1], Aborted)
         self.assertEqual(outcomes[-1].result, b"a")
-        self.assertEqual([type(each) for each in outcomes], [Committed, Aborted, Committed])
+        self.assertEqual([type(each) for each in outcomes], [Committed, Vetoed, Committed])
+        self.assertEqual(outcomes[1].reason, "it says no")
         for arguments in ((), {"request_ids": ["a", "b"]}):
             with self.assertRaises(ValueError):
                 await call(client.submit_many, "register", [], **dict(arguments))

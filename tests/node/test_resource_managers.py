@@ -96,7 +96,9 @@ class VotingTests(ResourceManagersCase):
         second.callback(Refused("no stock"))
         self.assertEqual(self.votes, [])
         first.callback(True)
-        self.assertEqual(self.votes, [(Refusal(1, "no stock"), Refusal(2, "refused by the resource manager"))])
+        self.assertEqual(
+            self.votes, [(Refusal(1, "no stock", veto=True), Refusal(2, "refused by the resource manager", veto=True))]
+        )
 
     def test_exception_is_logged_and_counts_as_a_refusal(self) -> None:
         def broken() -> bool:
@@ -122,7 +124,7 @@ class VotingTests(ResourceManagersCase):
             self.votes.clear()
             self.ledger.answers = {b"a": partial(lambda given: given, answer)}
             self.prepare(make_flight(item(b"a")))
-            self.assertEqual(self.votes, [(Refusal(0, reason),)])
+            self.assertEqual(self.votes, [(Refusal(0, reason, veto=True),)])
 
     def test_invalid_vote_counts_as_a_refusal_and_is_logged_once(self) -> None:
         """A ``return`` is easily forgotten."""
@@ -354,7 +356,9 @@ class BatchManagerTests(ResourceManagersCase):
         self.ledger.answers = {b"a": lambda: Refused("no stock"), b"c": lambda: False}
         flight = make_flight(*(item(payload) for payload in (b"a", b"b", b"c", b"d")), number=9)
         self.prepare(flight)
-        self.assertEqual(self.votes, [(Refusal(0, "no stock"), Refusal(2, "refused by the resource manager"))])
+        self.assertEqual(
+            self.votes, [(Refusal(0, "no stock", veto=True), Refusal(2, "refused by the resource manager", veto=True))]
+        )
         self.assertEqual(self.ledger.transactions[1], Tx("ledger", b"b", Mode.TWO_PHASE, "3.1.9", index=1))
         self.take_calls()
         self.apply(flight, 4, accepted=(3,))

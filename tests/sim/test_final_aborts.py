@@ -3,7 +3,7 @@
 from tests.sim.seat_sales import SeatsCase
 from txvbcast.core.transactions import pending_aborts
 from txvbcast.core.transactions.pending_aborts import WAITING_FOR_ATTEMPTS_MAX
-from txvbcast.errors import Aborted, Committed, OutcomeUnknown
+from txvbcast.errors import Aborted, Committed, OutcomeUnknown, Vetoed
 from txvbcast.wire.messages import AskAttempts, Forward, Withdraw
 
 
@@ -141,7 +141,7 @@ class ResubmissionTests(SeatsCase):
         cluster = self.start()
         self.result(self.buy(1, b"7 bob"))
         first, other = self.attempt(3), self.buy(3, b"8 bob")
-        self.assertEqual((type(self.result(first)), type(self.result(other))), (Aborted, Committed))
+        self.assertEqual((type(self.result(first)), type(self.result(other))), (Vetoed, Committed))
         cluster.pause(3)
         self.assertIsInstance(self.result(self.attempt(1)), Aborted)
 
@@ -245,7 +245,7 @@ class ResubmissionTests(SeatsCase):
         for number in range(3):
             waiting.append(self.buy(2, request_id=f"order-{number}"))
             cluster.advance(0.01)
-        self.assertEqual([type(self.result(each)) for each in waiting], [Aborted, Aborted, OutcomeUnknown])
+        self.assertEqual([type(self.result(each)) for each in waiting], [Vetoed, Vetoed, OutcomeUnknown])
 
     def test_refusal_for_an_unanswered_vote_does_not_affect_the_rest_of_the_flight(self):
         self.start()
@@ -284,7 +284,7 @@ class SingleAttemptTests(SeatsCase):
         self.hold_vote(3)
         ann = self.buy(2, request_id="order")
         cluster.advance(0.02)
-        self.assertEqual([(type(each), each.who) for each in ann], [(Aborted, (1,))])
+        self.assertEqual([(type(each), each.who) for each in ann], [(Vetoed, (1,))])
         self.assertTrue(sent)
         self.assertNotIn(AskAttempts, sent)
 

@@ -18,7 +18,7 @@ from zope.interface import implementer
 from tests.sql.servers import DIALECTS, Database, temporary_server
 from tests.tiers import extended
 from txvbcast.errors import StoreError
-from txvbcast.interfaces import IDatabaseContext, Refused, Tx
+from txvbcast.interfaces import IDatabaseContext, Refused, Tx, is_veto
 from txvbcast.sql import SqlManager, Veto, supervisor
 from txvbcast.wire.messages import Mode
 
@@ -165,10 +165,10 @@ class SqlCase:
         self.assertIs(await manager.prepare(tx), True)
         return await manager.commit(tx)
 
-    def assert_refused(self, vote: object, reason: str, *, retry: bool) -> None:
+    def assert_refused(self, vote: object, reason: str, *, retry: bool, veto: bool = False) -> None:
         self.assertIsInstance(vote, Refused)
         self.assertIn(reason, vote.reason)
-        self.assertEqual(vote.retry, retry, vote)
+        self.assertEqual((vote.retry, is_veto(vote)), (retry, veto), vote)
 
     async def assert_fails(self, call: Any, *parts: str, error: type[Exception] = StoreError) -> str:
         """Assert that an awaitable raises an error whose message has these parts, and return the message."""

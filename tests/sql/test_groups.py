@@ -181,7 +181,7 @@ class Groups(GroupCase):
         payloads = sale("a"), sale("a", owner="bob"), sale("b"), sale("c", "veto"), sale("a")
         *passed, vetoed, rival = await self.vote(manager, [*map(self.tx, payloads)])
         self.assertEqual(passed, [True] * 3)
-        self.assert_refused(vetoed, "no", retry=False)
+        self.assert_refused(vetoed, "no", retry=False, veto=True)
         self.assert_refused(rival, "reserved", retry=True)
 
     async def test_work_of_votes_is_kept_for_their_commit_except_on_sqlite(self):

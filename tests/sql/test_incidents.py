@@ -37,7 +37,7 @@ class FailedCommit(SqlCase):
         await manager.stop()
         manager = await self.start(database)
         self.assertEqual(await manager.commit(tx), b"failed:a1 belongs to old")
-        self.assert_refused(await manager.prepare(self.tx(b"a1 bob")), "belongs to old", retry=False)
+        self.assert_refused(await manager.prepare(self.tx(b"a1 bob")), "belongs to old", retry=False, veto=True)
         await self.submit(manager, b"a2 bob")
         self.assertEqual(warnings_of(manager), [])
 

@@ -171,7 +171,7 @@ class Judgement(SlowCase):
     async def test_quick_vote_after_an_overdue_one_can_still_veto(self):
         await self.start_voter()
         await self.overdue(self.tx(b"loop"))
-        self.assert_refused(await self.manager.prepare(self.tx(b"veto", origin=2)), "no", retry=False)
+        self.assert_refused(await self.manager.prepare(self.tx(b"veto", origin=2)), "no", retry=False, veto=True)
 
     async def test_slow_votes_after_an_overdue_one_are_left_to_their_coordinator_for_a_while(self):
         await self.start_voter()
@@ -181,7 +181,7 @@ class Judgement(SlowCase):
         running, queued, own = [begin(self.manager.prepare(tx)) for tx in txs]
         self.assertEqual((await running, await queued), (True, True))
         self.assertNotIn(b"loop 2", self.calls)
-        self.assert_refused(await own, "no", retry=False)
+        self.assert_refused(await own, "no", retry=False, veto=True)
         self.assert_refused(await self.manager.prepare(self.tx(b"loop 1", origin=3)), "reserved", retry=True)
         self.patch(votes, "DELEGATE_S", 0)
         voting = begin(self.manager.prepare(self.tx(b"loop 3", origin=2)))

@@ -31,7 +31,7 @@ class Transaction(SqlCase):
     async def test_veto_is_final_and_reserves_nothing(self):
         manager = await self.start(self.seats(SOLD))
         for _ in range(2):
-            self.assert_refused(await manager.prepare(self.tx(b"a1 ann")), "a1 belongs to old", retry=False)
+            self.assert_refused(await manager.prepare(self.tx(b"a1 ann")), "a1 belongs to old", retry=False, veto=True)
 
     async def test_key_without_a_row_is_reserved_until_abort_or_commit(self):
         manager = await self.start(self.seats())
@@ -45,7 +45,7 @@ class Transaction(SqlCase):
         committing = Deferred.fromCoroutine(manager.commit(second))
         self.assert_refused(await manager.prepare(third), "reserved", retry=True)
         await committing
-        self.assert_refused(await manager.prepare(third), "belongs to bob", retry=False)
+        self.assert_refused(await manager.prepare(third), "belongs to bob", retry=False, veto=True)
 
     async def test_commit_without_a_vote_keeps_the_keys_of_a_rival_which_then_fails(self):
         manager = await self.start(database := self.seats())

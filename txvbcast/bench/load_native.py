@@ -24,7 +24,7 @@ from txvbcast.bench.load import (
     values_of,
 )
 from txvbcast.client import Client, Outcomes, connect
-from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded, VbcastError
+from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded, VbcastError, Vetoed
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire.kv import put_payload
 
@@ -43,7 +43,13 @@ TICK_S = 0.001
 #: payloads to build.
 OPEN_SLOTS = 1024
 
-_KINDS = {Aborted: "aborted", OutcomeUnknown: "outcome-unknown", Overloaded: "overloaded", NoQuorum: "no-quorum"}
+_KINDS = {
+    Aborted: "aborted",
+    Vetoed: "aborted",
+    OutcomeUnknown: "outcome-unknown",
+    Overloaded: "overloaded",
+    NoQuorum: "no-quorum",
+}
 
 
 class LoadSubmitter:

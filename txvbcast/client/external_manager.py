@@ -19,7 +19,7 @@ from txvbcast.errors import (
     SubmissionError,
     reason_of,
 )
-from txvbcast.interfaces import IDatabaseResourceManager, Refused, ResourceManager, Tx
+from txvbcast.interfaces import BuiltinRefusal, IDatabaseResourceManager, Refused, ResourceManager, Tx, is_veto
 from txvbcast.runtime.randomness import fresh_token
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -191,7 +191,7 @@ class ExternalManagerRunner:
     def on_failed(self, error: Exception) -> Refused:
         """Log an exception from ``prepare``, and turn it into a vote against the transaction."""
         log.error("resource manager %s failed to vote", self.rm, exc_info=error)
-        return Refused(f"resource manager {self.rm} failed to vote: {reason_of(error)}")
+        return BuiltinRefusal(f"resource manager {self.rm} failed to vote: {reason_of(error)}")
 
     def vote(self, tx: Tx, answer: object) -> wire.ProgramVote | None:
         """Record the result of ``prepare``. Return the vote to send, or None if the node no longer needs it."""
@@ -206,6 +206,8 @@ class ExternalManagerRunner:
             self._prepared[key] = tx
         if isinstance(answer, Refused) and answer.retry:
             return wire.ProgramVote(tx.flight, tx.index, _reason(answer), retry=True)
+        if is_veto(answer):
+            return wire.ProgramVote(tx.flight, tx.index, _reason(answer), veto=True)
         return wire.ProgramVote(tx.flight, tx.index, None if answer is True else _reason(answer))
 
     def ballot(self, votes: list[wire.ProgramVote]) -> wire.CastVotes:

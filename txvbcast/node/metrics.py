@@ -25,6 +25,7 @@ DISK_BOUNDS_S: Final = doubling(0.001, 14)
 #: The metric label for each kind of failed transaction. The labels match the HTTP API's problem names.
 FAILURES: Final[Mapping[type[errors.SubmissionError], ProblemKind]] = {
     errors.Aborted: "aborted",
+    errors.Vetoed: "aborted",
     errors.NoQuorum: "no-quorum",
     errors.Overloaded: "overloaded",
     errors.OutcomeUnknown: "outcome-unknown",

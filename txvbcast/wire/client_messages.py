@@ -224,6 +224,7 @@ class Failed(msgspec.Struct, frozen=True):
         ``session-forgotten`` if this attempt had no effect because an earlier one may have been forgotten, or
         ``no-space``; absent for other causes, and up to version 0.5.0.
     :ivar applied: as in :class:`Welcome`, if the client wants it and ``code`` is ``session-forgotten``.
+    :ivar veto: true if ``kind`` is ``aborted``, and the voter has marked ``reason`` as its application's veto.
     """
 
     batch: Positive
@@ -233,6 +234,7 @@ class Failed(msgspec.Struct, frozen=True):
     who: tuple[int, ...] = ()
     code: str | msgspec.UnsetType = msgspec.UNSET
     applied: Count | msgspec.UnsetType = msgspec.UNSET
+    veto: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 # --- queries -----------------------------------------------------------------------------
@@ -560,12 +562,14 @@ class ProgramVote(msgspec.Struct, frozen=True):
     :ivar index: the transaction's index in that flight.
     :ivar refusal: the reason for rejecting the transaction; nil is a yes vote.
     :ivar retry: true if the cause of the rejection is temporary.
+    :ivar veto: true if the manager's own code has rejected the transaction for good, and has not merely failed.
     """
 
     flight: str
     index: Count
     refusal: str | None = None
     retry: bool | msgspec.UnsetType = msgspec.UNSET
+    veto: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class CastVotes(msgspec.Struct, frozen=True):

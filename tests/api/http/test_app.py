@@ -28,7 +28,7 @@ from txvbcast.api.listeners.http_channel import BESIDE_MAX, REQUEST_S
 from txvbcast.api.listeners.http_request import EXCESS_BYTES_MAX
 from txvbcast.api.listeners.receive_budget import STALL_S, ReceiveBudget
 from txvbcast.core.base.states import OwnState
-from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe, Vetoed
 from txvbcast.kv import sorted_keys
 from txvbcast.security.access import OPEN, Open
 from txvbcast.security.visibility import Visibility
@@ -196,6 +196,7 @@ class TransactionTests(HttpCase):
     async def test_each_submission_error_maps_to_its_status(self) -> None:
         cases = [
             (Aborted("over the limit", (2, 3)), 409, "aborted", [2, 3]),
+            (Vetoed("sold out", (2,)), 409, "aborted", [2]),
             (OutcomeUnknown("no answer within 5 s"), 504, "outcome-unknown", []),
             (Overloaded("10000 transactions wait"), 429, "overloaded", []),
             (NoQuorum("1 of 3 voters"), 503, "no-quorum", []),
@@ -206,6 +207,7 @@ class TransactionTests(HttpCase):
                 status, kind, "POST", "/v1/tx", {"rm": "echo", "payload": "x", "request_id": "mine"}
             )
             self.assertEqual((document["who"], document["request_id"]), (waiter, "mine"))
+            self.assertEqual(document.get("veto"), isinstance(failure, Vetoed) or None)
             self.assertIn(failure.reason, document["detail"])
 
     async def test_overloaded_response_has_retry_after(self) -> None:

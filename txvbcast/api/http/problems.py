@@ -71,6 +71,8 @@ def problem_from(error: errors.SubmissionError) -> Problem:
     """Convert a submission error to an HTTP :class:`Problem`."""
     if isinstance(error, CommandFailed):
         return Problem(report_of(error.failure).problem, str(error), {"seq": error.seq})
+    if isinstance(error, errors.Vetoed):
+        return Problem("aborted", str(error), {"who": list(error.who), "veto": True})
     kinds: dict[type[errors.SubmissionError], ProblemKind] = {
         errors.Aborted: "aborted",
         errors.Forbidden: "forbidden",

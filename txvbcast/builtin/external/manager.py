@@ -94,7 +94,7 @@ class ExternalManager:
     def cast(self, registration_id: str, votes: Iterable[ProgramVote]) -> None:
         """Record a client's votes. ``life`` is the client's registration ID."""
         for vote in votes:
-            self.votes.cast(registration_id, (vote.flight, vote.index), vote.refusal, bool(vote.retry))
+            self.votes.cast(registration_id, (vote.flight, vote.index), vote.refusal, bool(vote.retry), bool(vote.veto))
 
     def to_json(self) -> ExternalManagerStatus:
         """Return this manager's JSON object for ``status``."""

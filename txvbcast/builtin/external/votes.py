@@ -21,7 +21,7 @@ from typing import Final
 from twisted.internet.defer import Deferred
 
 from txvbcast.builtin.external.registration import PendingVote, Registration, TxKey
-from txvbcast.interfaces import PrepareAnswer, Refused, Tx
+from txvbcast.interfaces import BuiltinRefusal, PrepareAnswer, Refused, Tx
 from txvbcast.wire.external_messages import ExternalTx
 
 #: Maximum number of transactions that await the clients' votes or the cluster's decision.
@@ -102,7 +102,7 @@ class ExternalVotes:
         self._expects_clients = False
         for vote in tuple(self._open.values()):
             if not (self._waits or vote.due or vote.is_answered or vote.is_over):
-                self._refuse(vote, self._no_client())
+                self._refuse(vote, BuiltinRefusal(self._no_client()))
 
     # --- votes ---
 
@@ -110,13 +110,13 @@ class ExternalVotes:
         """Ask all connected voters to vote on ``tx``. A single refusal rejects it."""
         voters = [registration for registration in self.connected if self._is_voter(registration)]
         if not (voters or self._waits or self._expects_clients):
-            return Refused(self._no_client())
+            return BuiltinRefusal(self._no_client())
         if len(self._open) >= VOTES_MAX:
-            return Refused(
+            return BuiltinRefusal(
                 f"{VOTES_MAX} transactions are waiting for the clients that serve {self._name!r} at this node"
             )
         if (tx.flight, tx.index) in self._open:
-            return Refused(
+            return BuiltinRefusal(
                 f"the clients that serve {self._name!r} are still voting on an earlier flight with the ID {tx.flight}, "
                 "which a reverted node has reused; submit the transaction again"
             )
@@ -128,8 +128,11 @@ class ExternalVotes:
         self._notify()
         return vote.answer
 
-    def cast(self, life: str, key: TxKey, refusal: str | None, retry: bool = False) -> None:
-        """Record a client's vote. ``life`` is its registration ID, and ``refusal`` is None for a yes vote."""
+    def cast(self, life: str, key: TxKey, refusal: str | None, retry: bool = False, veto: bool = False) -> None:
+        """Record a client's vote. ``life`` is its registration ID, and ``refusal`` is None for a yes vote.
+
+        :param veto: whether the client has marked its refusal as the manager's own.
+        """
         vote, registration = self._open.get(key), self._registrations.get(life)
         if registration is None:
             return
@@ -143,7 +146,7 @@ class ExternalVotes:
         elif refusal is not None:
             if not vote.is_repeated:
                 vote.asked.discard(registration)
-            self._refuse(vote, refusal, retry)
+            self._refuse(vote, (Refused if veto else BuiltinRefusal)(refusal, retry=retry))
         elif registration in vote.asked:
             vote.due.remove(registration)
             vote.prepared.add(registration)
@@ -156,7 +159,7 @@ class ExternalVotes:
         if vote is not None:
             self._close(vote)
             if not vote.is_answered:
-                vote.answer.callback(Refused("the transaction was committed without this node's vote"))
+                vote.answer.callback(BuiltinRefusal("the transaction was committed without this node's vote"))
 
     def on_restored(self, seq: int) -> None:
         """Record that the node has loaded a snapshot of the log up to ``seq``.
@@ -220,7 +223,7 @@ class ExternalVotes:
             if self._waits or self._expects_clients:
                 self._check_complete(vote)
             else:
-                self._refuse(vote, f"a client that serves {self._name!r} disconnected before it voted")
+                self._refuse(vote, BuiltinRefusal(f"a client that serves {self._name!r} disconnected before it voted"))
 
     def _end_replay(self, vote: PendingVote, registration: Registration) -> None:
         if vote in registration.lacking:
@@ -246,9 +249,9 @@ class ExternalVotes:
             self._yes_count += 1
             vote.answer.callback(True)
 
-    def _refuse(self, vote: PendingVote, reason: str, retry: bool = False) -> None:
+    def _refuse(self, vote: PendingVote, refusal: Refused) -> None:
         self._abort(vote)
-        vote.answer.callback(Refused(reason, retry=retry))
+        vote.answer.callback(refusal)
 
     def _abort(self, vote: PendingVote) -> None:
         for registration in vote.asked:

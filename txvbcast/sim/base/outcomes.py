@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from txvbcast.errors import Committed
+from txvbcast.errors import Committed, Vetoed
 from txvbcast.wire.messages import Mode
 
 
@@ -27,9 +27,11 @@ class Outcome:
 
     @property
     def kind(self) -> str:
-        """The outcome as a word: ``committed``, ``waiting``, or the class name of the error."""
+        """The outcome as a word: ``committed``, ``waiting``, or the error's class name. A veto is ``Aborted``."""
         if self.answer is None:
             return "waiting"
+        if isinstance(self.answer, Vetoed):
+            return "Aborted"
         return "committed" if isinstance(self.answer, Committed) else type(self.answer).__name__
 
 

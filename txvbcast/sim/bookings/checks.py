@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 
-from txvbcast.errors import Aborted, Committed, OutcomeUnknown
+from txvbcast.errors import Aborted, Committed, OutcomeUnknown, Vetoed
 from txvbcast.interfaces import Tx
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.bookings.history import (
@@ -121,6 +121,8 @@ class BookingCheck(Watcher):
             self._fail("invariant 52: a request was aborted because its own attempt has the seat", request)
         elif not any(cause in last.answer.reason for cause in _CAUSES_OF_ABORTS):
             self._fail("invariant 52: a request was aborted without a veto or a timeout", request)
+        elif isinstance(last.answer, Vetoed) and _CAUSES_OF_ABORTS[0] not in last.answer.reason:
+            self._fail("invariant 52: a request was reported as vetoed, but no manager has vetoed it", request)
 
     def _is_excused(self, request: BookingRequest, settlement: SeenSettlement, applied_seq: int) -> bool:
         """Return whether a forgotten session explains that a request which was applied is settled as not applied."""
