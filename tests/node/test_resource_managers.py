@@ -85,9 +85,8 @@ class VotingTests(ResourceManagersCase):
         }
         self.prepare(make_flight(*(item(payload) for payload in (b"a", b"b", b"c", b"d", b"e"))))
         refused = "refused by the resource manager"
-        self.assertEqual(
-            self.votes, [(Refusal(0, "no stock"), Refusal(2, refused), Refusal(3, refused), Refusal(4, refused))]
-        )
+        vetoes = Refusal(0, "no stock", veto=True), Refusal(2, refused, veto=True)
+        self.assertEqual(self.votes, [(*vetoes, Refusal(3, refused), Refusal(4, refused))])
 
     def test_ballot_completes_with_the_last_deferred_vote(self) -> None:
         first, second = Deferred[bool](), Deferred[Refused]()
