@@ -190,7 +190,9 @@ class CommandRun:
         """Wait briefly for a signal and act on it. Kill the group if its time is up."""
         if time.monotonic() >= self._kill_s:
             self._kill_s = math.inf
-            self._send_to_all(signal.SIGKILL)
+            self._send(signal.SIGKILL)  # at once, because the search for the others takes time on a large machine
+            if self._descendants is not None:
+                self._descendants.signal(self._descendants.find(), signal.SIGKILL, but=())
             self._warn(f"sent SIGKILL to the command's processes, which were still running {self._kill_reason}")
         try:
             number, within_s = self._signals.get(timeout=max(0.0, min(POLL_S, self._kill_s - time.monotonic())))
