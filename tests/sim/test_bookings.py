@@ -7,7 +7,7 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import bookings
 from tests.tiers import cpu_bound
-from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement, Vetoed
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.base.violations import Violation
@@ -143,7 +143,7 @@ class RunTests(unittest.SynchronousTestCase):
         for hosting in Hosting:
             requests = self.run_briefly(hosting=hosting).bookings.check.requests.values()
             answers = {type(each.attempts[-1].answer) for each in requests if each.seat and not each.settles}
-            self.assertEqual(answers, {Committed, Aborted})
+            self.assertEqual(answers - {Aborted}, {Committed, Vetoed})
 
     def test_ordinary_seeds_run_rival_queues_and_groups(self):
         seed = next(seed for seed in range(70) if (drawn := Options.draw(seed).bookings) and drawn.group_commit)
