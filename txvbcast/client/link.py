@@ -10,6 +10,7 @@ import attrs
 from txvbcast.client.batch import Attempt
 from txvbcast.client.query import Query
 from txvbcast.client.targets import DialTarget
+from txvbcast.wire.client_messages import NodeLine
 
 #: The timeout for connecting and receiving the node's Welcome message. Connecting alone proves nothing, because the
 #: kernel of a frozen host still accepts connections.
@@ -42,11 +43,11 @@ class NodeLink:
     :ivar no_quorum_until_s: the time until which other nodes are preferred, because this one reported having no quorum.
     :ivar standby: whether the client has told the node that this connection is only kept open for failover.
     :ivar is_guest: whether the client serves an external resource manager whose home is another member.
-    :ivar members: the IDs in the node's member list, which is outdated while that node is behind.
     :ivar outstanding: the number of transactions that the node has not answered.
     :ivar newest: the highest message type number that the node understands.
     :ivar applied: the highest committed seq that the node has reported.
     :ivar takes_since: whether the node understands the ``since`` of a Submit.
+    :ivar members: the members that the node has last reported. The list is outdated while that node is behind.
     :ivar attempts: the Submit messages that are not fully answered, by message ID.
     :ivar queries: the outstanding queries, by message ID.
     """
@@ -63,13 +64,13 @@ class NodeLink:
     no_quorum_until_s: float = 0.0
     standby: bool = False
     is_guest: bool = False
-    members: frozenset[int] = frozenset()
     outstanding: int = 0
     outstanding_max: int = 0
     payload_bytes_max: int = 0
     newest: int = 0
     applied: int = 0
     takes_since: bool = False
+    members: tuple[NodeLine, ...] = ()
     attempts: dict[int, Attempt] = attrs.field(factory=dict)
     queries: dict[int, Query] = attrs.field(factory=dict)
 
@@ -85,7 +86,18 @@ class NodeLink:
 
     def omits(self, target: DialTarget) -> bool:
         """Return whether the node at ``target`` is not a member, according to this link's node."""
-        return bool(target.node_id and self.members) and target.node_id not in self.members
+        return bool(target.node_id and self.members) and all(line.node_id != target.node_id for line in self.members)
+
+    @property
+    def awaits_response(self) -> bool:
+        """Whether the handshake or a Ping is unanswered, so that the connection is dropped at :meth:`check_s`."""
+        return self.state in (LinkState.DIALLING, LinkState.GREETING) or self.pinged_s is not None
+
+    def restart_timeouts(self, now_s: float) -> None:
+        """Count the node's silence from now on."""
+        self.since_s = self.heard_s = now_s
+        self.busy_s = now_s if self.busy_s is not None else None
+        self.pinged_s = now_s if self.pinged_s is not None else None
 
     def check_s(self) -> float:
         """Return the time at which this connection must be pinged or dropped if the node stays silent."""
