@@ -29,10 +29,10 @@ GENERATION_FILE: Final = "/sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw
 #: The limit for a boot or a command. The emulated CPU is about fifty times slower than the host's.
 TIMEOUT_S: Final = 600
 
-_SHELL_PORT: Final = 1023
+SHELL_PORT: Final = 1023
 _PACKAGES: Final = "systemd-sysv,udev,kmod,qemu-guest-agent,python3,adduser,tiny-initramfs,linux-image-cloud-amd64"
 #: Without address randomization, QEMU can reuse the code that it has translated for an earlier process.
-_KERNEL: Final = (
+KERNEL_ARGUMENTS: Final = (
     "root=/dev/vda rw net.ifnames=0 console=ttyS0 quiet systemd.journald.forward_to_console=1 "
     "norandmaps mitigations=off no_timer_check cryptomgr.notests"
 )
@@ -47,7 +47,7 @@ _FILES: Final = {
     "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultDeviceTimeoutSec=10min\n",
     # The administrator's shell. It is independent of the guest agent, which the set-up restarts.
     "etc/systemd/system/shell.socket": (
-        f"[Socket]\nListenStream={_SHELL_PORT}\nAccept=yes\n[Install]\nWantedBy=sockets.target\n"
+        f"[Socket]\nListenStream={SHELL_PORT}\nAccept=yes\n[Install]\nWantedBy=sockets.target\n"
     ),
     "etc/systemd/system/shell@.service": "[Service]\nUser=root\nExecStart=/bin/sh\nStandardInput=socket\n",
 }
@@ -97,6 +97,15 @@ def build_image(folder: Path, package: Path) -> None:
     shutil.rmtree(root)
 
 
+def run_in_shell(link: socket.socket, script: str) -> str:
+    """Run a script that must succeed on a new connection to the guest's shell. Close it, and return the output."""
+    with link, link.makefile(errors="replace") as reply:
+        link.sendall(f"(set -e; {script}) </dev/null 2>&1; printf '\\n%s' $?; exit\n".encode())
+        output, _, status = reply.read().rpartition("\n")
+    assert status == "0", f"{script}: exit status {status}: {output}"
+    return output
+
+
 class DebianGuest:
     """A running guest, whose only network interface is the existing device ``tap0``.
 
@@ -114,7 +123,8 @@ class DebianGuest:
     def _start(self, *options: str) -> subprocess.Popen[bytes]:
         command = [
             "qemu-system-x86_64", "-nodefaults", "-display", "none", "-m", "512", "-uuid", UUID,
-            "-accel", "tcg", "-cpu", "Westmere", "-kernel", "vmlinuz", "-initrd", "initrd.img", "-append", _KERNEL,
+            "-accel", "tcg", "-cpu", "Westmere",
+            "-kernel", "vmlinuz", "-initrd", "initrd.img", "-append", KERNEL_ARGUMENTS,
             "-drive", "file=overlay.qcow2,format=qcow2,if=virtio,cache=unsafe", "-device", "virtio-rng-pci",
             "-netdev", "tap,id=net,ifname=tap0,script=no,downscript=no",
             "-device", "virtio-net-pci,netdev=net,romfile=",
@@ -188,11 +198,7 @@ class DebianGuest:
 
     def run(self, script: str) -> str:
         """Run a script as root, and return its output. The script must succeed."""
-        with self._connect(socket.AF_INET, (ADDRESS, _SHELL_PORT)) as link, link.makefile(errors="replace") as reply:
-            link.sendall(f"(set -e; {script}) </dev/null 2>&1; printf '\\n%s' $?; exit\n".encode())
-            output, _, status = reply.read().rpartition("\n")
-        assert status == "0", f"{script}: exit status {status}: {output}"
-        return output
+        return run_in_shell(self._connect(socket.AF_INET, (ADDRESS, SHELL_PORT)), script)
 
     def end(self) -> None:
         """Kill the guest, and delete its disk."""
