@@ -1,0 +1,1 @@
+"""A master in a real Debian guest, which two libvirt daemons pause with and without ``vbcast watch libvirt``."""

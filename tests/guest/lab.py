@@ -1,0 +1,104 @@
+"""Form a cluster of the guest and two plain processes, and run trials. ``python -m tests.guest`` starts this program.
+
+Its arguments are the image, a directory, and a ``MODE:OPERATION`` for each trial.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from tests.adapters.libvirt_daemons import VBCAST
+from tests.cluster.debian_guest import ADDRESS, UUID
+from tests.cluster.guest_backup import join, log
+from tests.guest import holder
+from tests.guest.domain import OPERATIONS, Guest
+from tests.guest.hosts import Host, prepare_machine
+from tests.guest.trial import LEASE, RENEWED, measure
+
+SILENT, WATCHED = MODES = ("silent", "watched")
+#: The file that gets a JSON object for each trial.
+RESULTS: Final = "results.jsonl"
+
+#: The emulated guest would otherwise give up mastership, or not get it back, because it is short of CPU.
+_SETTINGS: Final = "master: {leave_when_starved: false, handback_delay: 1s}"
+#: The guest is first, because a watcher must not announce a pause through the guest concerned.
+_NODES: Final = f"{ADDRESS}:8412,192.0.2.2:8422,192.0.2.3:8432"
+
+
+def _vbcast(words: str) -> str:
+    """Run a command as the administrator, through node 2's local socket."""
+    return subprocess.check_output([VBCAST, "--node", "127.0.0.1:8422", *words.split()], text=True)
+
+
+class Lab:
+    """Two hosts, and a cluster with default heartbeats whose node 1 runs in a guest on them."""
+
+    def __init__(self, image: Path, directory: Path) -> None:
+        prepare_machine()
+        self._directory = directory
+        self._ca = self._token = ""
+        self.hosts = Host(directory / "host1"), Host(directory / "host2")
+        self.guest = Guest(image, directory, *self.hosts)
+
+    def form_cluster(self) -> None:
+        """Start the nodes and the lease's holder, and create the watchers' user."""
+        run = self.guest.run
+        self.guest.wait_for_boot()
+        run(f"vbcast create --host {ADDRESS} --setup-platform --no-start")
+        run(f"echo '{_SETTINGS}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
+        (self._directory / "nodes").mkdir()
+        for node in (2, 3):
+            join(self.guest, self._directory / "nodes", node)
+        program = shlex.quote(Path(holder.__file__).read_text())
+        run(f"printf %s {program} >/root/holder.py; systemd-run python3 /root/holder.py {LEASE} {RENEWED}")
+        for words in ("role add watchers", "role allow watchers announce node1", "user add watcher --role watchers"):
+            _vbcast(words)
+        self._token = max(_vbcast("user token watcher").split(), key=len)
+        self._ca = run("cat /etc/txvbcast/certs/ca.pem")
+
+    @contextmanager
+    def watchers(self) -> Iterator[None]:
+        """Run a watcher on each host."""
+        with ExitStack() as stack:
+            for host in self.hosts:
+                stack.enter_context(host.watcher(_NODES, self._ca, self._token, f"{UUID}=node1"))
+            yield
+
+    def run_trial(self, mode: str, operation: str) -> None:
+        log(f"starting the trial {mode}:{operation}")
+        result = measure(partial(OPERATIONS[operation], self.guest))
+        log("\n    ".join(["node 2's events:", *result.timeline]))
+        with (self._directory / RESULTS).open("a") as file:
+            file.write(json.dumps({"mode": mode, "operation": operation, **attrs.asdict(result)}) + "\n")
+
+
+def main(image: str, directory: str, *trials: str) -> None:
+    if os.getppid() != 1 or subprocess.check_output(["ip", "link", "show", "up"]):
+        sys.exit("this program needs its own namespaces; run 'python -m tests.guest' instead")
+    for name in [name for name in os.environ if name.startswith("VBCAST_") and name != "VBCAST_ROOT"]:
+        del os.environ[name]
+    lab = Lab(Path(image), Path(directory))
+    try:
+        lab.form_cluster()
+        for mode, group in groupby((trial.split(":") for trial in trials), key=lambda trial: trial[0]):
+            with lab.watchers() if mode == WATCHED else nullcontext():
+                for _, operation in group:
+                    lab.run_trial(mode, operation)
+    finally:
+        lab.guest.end()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
