@@ -79,7 +79,7 @@ class Lab:
     def run_trial(self, mode: str, operation: str) -> None:
         log(f"starting the trial {mode}:{operation}")
         result = measure(partial(OPERATIONS[operation], self.guest))
-        log("\n    ".join(["node 2's events:", *result.timeline]))
+        log("\n    ".join(["timeline:", *result.timeline]))
         with (self._directory / RESULTS).open("a") as file:
             file.write(json.dumps({"mode": mode, "operation": operation, **attrs.asdict(result)}) + "\n")
 

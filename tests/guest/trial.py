@@ -40,7 +40,7 @@ class Result:
     :ivar normal_after_s: the time from the operation's end until the member was normal for good.
     :ivar announced: the kinds of the member's absences.
     :ivar load: the machine's load average.
-    :ivar timeline: node 2's events, with their times since the operation began.
+    :ivar timeline: node 2's events and the longest gap, with their times since the operation began.
     """
 
     duration_s: float
@@ -107,9 +107,8 @@ def _events(node: int, since_s: float) -> list[dict[str, Any]]:
     return [event for event in events if event.get("time_s", 0) >= since_s]
 
 
-def _describe(event: dict[str, Any], began_s: float) -> str:
-    details = " ".join(str(event[name]) for name in ("change_kind", "source", "reason") if event.get(name))
-    return f"{event['time_s'] - began_s:.2f} s: {event['kind']} {event['node_id']} {details}".rstrip()
+def _describe(event: dict[str, Any]) -> str:
+    return " ".join(str(event[name]) for name in ("kind", "node_id", "reason") if event.get(name))
 
 
 def _is_lease_gone() -> bool:
@@ -137,7 +136,7 @@ def measure(operation: Callable[[], None]) -> Result:
         assert _is_lease_renewed(), "the guest cannot keep its lease even without a pause"
         wait("the guest is master under load", lambda: is_settled(3) and writes.acknowledged_s)
         first = len(writes.acknowledged_s) - 1
-        began_s = time.time()  # events have wall-clock times
+        began_s, began_monotonic_s = time.time(), time.monotonic()  # events have wall-clock times
         operation()
         ended_s = time.time()
         wait("the guest is master again", lambda: is_settled(3))
@@ -149,16 +148,19 @@ def measure(operation: Callable[[], None]) -> Result:
         return [each for seen in events.values() for each in seen if (each["kind"], each["node_id"]) == (kind, 1)]
 
     commits_s = sorted(writes.acknowledged_s.values())[first:]
+    gap_s, gap_began_s = max((later - earlier, earlier) for earlier, later in pairwise(commits_s))
+    timeline = [(each["time_s"] - began_s, _describe(each)) for each in events[2]]
+    timeline.append((gap_began_s - began_monotonic_s, "the longest gap began"))
     return Result(
         duration_s=ended_s - began_s,
         writes=len(writes.sent),
         failed_writes=len(writes.sent) - len(writes.acknowledged_s),
         lost_writes=writes.count_lost(),
-        longest_gap_s=max(later - earlier for earlier, later in pairwise(commits_s)),
+        longest_gap_s=gap_s,
         normal_after_s=max([ended_s, *(each["time_s"] for each in of_member("node_normal"))]) - ended_s,
         was_marked_failed=bool(of_member("node_failed")),
         was_lease_lost=was_lease_lost,
         announced=sorted({each["change_kind"] for each in of_member("node_inactive")}),
         load=os.getloadavg()[0],
-        timeline=[_describe(each, began_s) for each in events[2]],
+        timeline=[f"{at_s:.2f} s: {text}" for at_s, text in sorted(timeline)],
     )
