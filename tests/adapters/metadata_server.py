@@ -6,6 +6,7 @@ records every request, so that tests can wait for requests and inspect them.
 
 from __future__ import annotations
 
+import gzip
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -189,6 +190,17 @@ def bad_encoding(request: Request) -> None:
     reply(request, "this is not gzip", Content_Encoding="gzip")
 
 
+def compressed(body: bytes) -> Fault:
+    """Return a fault that sends ``body`` with gzip."""
+
+    def fault(request: Request) -> None:
+        request.setHeader("Content-Encoding", "gzip")
+        request.write(gzip.compress(body))
+        request.finish()
+
+    return fault
+
+
 def binary(request: Request) -> None:
     """Send a body that is not valid UTF-8."""
     request.write(b"\xff\xfe\xfd")
@@ -202,7 +214,7 @@ def deep(request: Request) -> None:
 
 def deep_inside(request: Request) -> None:
     """Send JSON that is nested too deeply inside an unknown field."""
-    reply(request, '{"new": ' + "[" * 100_000)
+    reply(request, '{"new": ' + "[" * 1_000_000)
 
 
 def huge(request: Request) -> None:

@@ -20,6 +20,7 @@ from twisted.trial import unittest
 
 from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import AzurePages, MetadataServer
+from tests.nesting import TOO_DEEP
 from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.adapters import cloud_metadata
@@ -166,12 +167,18 @@ class MetadataTests(unittest.TestCase):
             error = await self.problem(fault)
             self.assertIn("is this machine running on Azure", str(error))
 
+    async def test_compressed_body_is_decoded_up_to_the_limit(self) -> None:
+        self.server.inject_fault(broken.compressed(b" " * BODY_BYTES_MAX))
+        self.assertEqual((await self.request()).body, b" " * BODY_BYTES_MAX)
+        error = await self.problem(broken.compressed(b" " * (BODY_BYTES_MAX + 1)))
+        self.assertIn("returned more than 1MiB", str(error))
+
     async def test_invalid_json_is_reported_briefly(self) -> None:
         for fault, why in (
             (broken.half_json, "truncated"),
             (broken.binary, "malformed"),
             (broken.deep, "Expected `object`"),
-            (broken.deep_inside, "recursion"),
+            (broken.deep_inside, TOO_DEEP),
             (broken.responds_with([]), "Expected `object`, got `array`"),
             (broken.responds_with({"events": [1, 2]}), "$.events[0]"),
             (broken.responds_with(""), "truncated"),

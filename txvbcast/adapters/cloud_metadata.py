@@ -5,6 +5,7 @@ A cloud VM reaches its metadata service over plaintext HTTP at a link-local addr
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -170,7 +171,7 @@ class MetadataClient:
         self, request_line: str, method: str, address: str, headers: Mapping[str, str], sent: dict[str, Any]
     ) -> MetadataResponse:
         pool = _SingleConnection(self._reactor)
-        agent = Agent(self._reactor, self._tls, connectTimeout=self._timeout_s, pool=pool)
+        agent = _UndecodingAgent(self._reactor, self._tls, connectTimeout=self._timeout_s, pool=pool)
         response = await HTTPClient(agent).request(  # a new client each time, so that no cookies are kept
             method,
             _EncodedURL.from_text(address),
@@ -182,7 +183,24 @@ class MetadataClient:
         )
         body = _Body(request_line, pool.abort)
         response.deliverBody(body)
-        return MetadataResponse(request_line, response.code, response.headers, await body.complete)
+        content = await body.complete
+        if agent.is_gzip:
+            content = _gunzip(request_line, content)
+        return MetadataResponse(request_line, response.code, response.headers, content)
+
+
+def _gunzip(request_line: str, compressed: bytes) -> bytes:
+    try:
+        content = zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(compressed, BODY_BYTES_MAX + 1)
+    except zlib.error as error:
+        raise ResponseFailed([Failure()]) from error
+    if len(content) > BODY_BYTES_MAX:
+        raise _too_large(request_line)
+    return content
+
+
+def _too_large(request_line: str) -> PlatformUnreachable:
+    return PlatformUnreachable(f"{request_line} returned more than {format_size(BODY_BYTES_MAX)}")
 
 
 def _describe(error: Exception) -> str:
@@ -200,6 +218,24 @@ class _EncodedURL(URL):
 
     def to_uri(self) -> _EncodedURL:
         return self
+
+
+class _UndecodingAgent(Agent):
+    """The agent of one request. It hides a gzip encoding from treq, so that the caller decodes the body.
+
+    Twisted's decoder never ends a corrupt body if zlib raises again in ``flush``, as it does in recent Pythons.
+    """
+
+    is_gzip = False
+
+    def request(self, *args: Any, **kwargs: Any) -> Any:
+        return super().request(*args, **kwargs).addCallback(self._on_response)
+
+    def _on_response(self, response: Any) -> Any:
+        self.is_gzip = response.headers.getRawHeaders(b"content-encoding") == [b"gzip"]
+        if self.is_gzip:
+            response.headers.removeHeader(b"content-encoding")
+        return response
 
 
 class _SingleConnection(HTTPConnectionPool):
@@ -240,9 +276,8 @@ class _Body(Protocol):
         if self._size_bytes <= BODY_BYTES_MAX:
             self._parts.append(data)
         elif not self.complete.called:
-            more = PlatformUnreachable(f"{self._request_line} returned more than {format_size(BODY_BYTES_MAX)}")
             self._abort()
-            self.complete.errback(more)
+            self.complete.errback(_too_large(self._request_line))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         if self.complete.called:
