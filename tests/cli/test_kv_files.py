@@ -102,7 +102,7 @@ class ExportTests(CliCase):
 
     async def test_listing_is_streamed_and_ctrl_c_keeps_the_old_file(self) -> None:
         line = b'{"key":"a","value":"%b","version":1}' % (b"v" * 10_000)
-        chunk = b'{"items":[\n' + b",\n".join([line] * 10) + b",\n"
+        chunk = b'{"items":[\n' + b",\n".join([line] * 40) + b",\n"  # more than a file's buffer holds
         head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (len(chunk), chunk)
         child = self.start("kv", "export", VBCAST_NODE=self.canned(head, closes=False))
         await until(lambda: child.out.count(b"\n") > 5)

@@ -6,6 +6,7 @@ import contextlib
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -63,6 +64,7 @@ class PlatformCase(unittest.SynchronousTestCase):
         self.port, claim = claim_base_port(1)
         self.addCleanup(claim.close)
         (self.config,) = write_cluster(self.directory / "home", 1, ["127.0.0.1"], self.port, "test", insecure=True)
+        shutil.rmtree(load(self.config).data_dir)  # its owner, who runs these tests, would count as the node's user
         variables = {
             ROOT_VARIABLE: str(self.machine.root),
             "VBCAST_HOME": str(self.config.parent),

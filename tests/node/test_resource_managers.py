@@ -361,9 +361,9 @@ class BatchManagerTests(ResourceManagersCase):
         self.assertEqual(self.take_calls(), [("abort", b"b"), ("commit", b"d")])
 
     def test_exception_is_logged_and_refuses_the_whole_run(self) -> None:
-        self.patch(self.ledger, "prepare_many", lambda run: 1 // 0)
+        self.patch(self.ledger, "prepare_many", lambda run: 1 / 0)
         self.prepare(make_flight(item(b"a"), item(b"b")))
-        failed = "resource manager ledger failed to vote: integer division or modulo by zero"
+        failed = "resource manager ledger failed to vote: division by zero"
         self.assertEqual(self.votes, [(Refusal(0, failed), Refusal(1, failed))])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.resource_managers.release(make_flight().id)

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.nesting import TOO_DEEP
 from tests.properties import given
 from tests.wire import samples as samples
 from tests.wire.describe import UNIONS
@@ -293,7 +294,7 @@ class MalformedTests(unittest.TestCase):
     def test_deep_nesting_is_rejected_even_in_unknown_field(self) -> None:
         deep = b"\x91" * 1_000_000 + b"\xc0"
         body = pack(fields(STORED))
-        self.assert_rejected(framed(bytes([body[0] + 1]) + body[1:] + b"\xa1z" + deep), "not a Stored", "recursion")
+        self.assert_rejected(framed(bytes([body[0] + 1]) + body[1:] + b"\xa1z" + deep), "not a Stored", TOO_DEEP)
         self.assert_rejected(framed(bytes([body[0] + 1]) + body[1:] + b"\xa3seq" + deep), "not a Stored")
 
     def test_error_truncates_and_escapes_peer_text(self) -> None:

@@ -10,6 +10,7 @@ import mmap
 import os
 import runpy
 import struct
+import tempfile
 import threading
 import time
 from contextlib import suppress
@@ -24,7 +25,8 @@ _SECONDS: Final = struct.Struct("d")
 
 def install() -> None:
     """Give this process's node CPU clocks to which :func:`charge` adds, for the process and for its main thread."""
-    memory = os.memfd_create(_MEMORY_NAME)
+    memory, path = tempfile.mkstemp(prefix=_MEMORY_NAME, dir="/dev/shm")  # some builds of Python lack os.memfd_create
+    os.unlink(path)
     os.ftruncate(memory, _SECONDS.size)
     charged = memoryview(mmap.mmap(memory, _SECONDS.size)).cast("d")
     main = threading.get_ident()
@@ -45,7 +47,7 @@ def find_clock(pid: int) -> Path | None:
     """Return the file for :func:`charge`, or None if the process has its ordinary clocks."""
     for path in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):  # the descriptor was closed
-            if os.readlink(path).startswith(f"/memfd:{_MEMORY_NAME}"):
+            if path.readlink().name.startswith(_MEMORY_NAME):
                 return path
     return None
 
