@@ -208,9 +208,8 @@ class ScriptTests(unittest.TestCase):
         (self.root / "scripts/get-tools").write_text("#!/bin/sh\necho tools\n")
         (self.root / "scripts/docs").write_text('#!/bin/sh\n[ "$FAILING" != docs ]\n')
         stdout, status = self.run_script(script=".ci/run")
-        self.assertEqual(
-            (stdout.splitlines()[-2:], status), (["tools", "<-m><tests.runner><--ci><--no-skips><--slowest><40>"], 0)
-        )
+        tests = "<-m><tests.runner><--ci><--drop-root><--no-skips><--slowest><40>"
+        self.assertEqual((stdout.splitlines()[-2:], status), (["tools", tests], 0))
         self.assertEqual(self.run_script(script=".ci/run", failing="40")[1], 1)
         self.assertEqual(self.run_script(script=".ci/run", failing="docs")[1], 1)
 

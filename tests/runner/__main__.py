@@ -20,21 +20,22 @@ import attrs
 from tests import ROOT
 from tests.runner import durations
 from tests.runner.forking import JOB_MODULES, ForkServer
+from tests.runner.ordinary_user import OrdinaryUser
 from tests.runner.plan import Tier, all_modules, plan
 from tests.runner.scheduler import Scheduler
-from tests.runner.tasks import Check, Result, Task, Trial
+from tests.runner.tasks import Account, Check, Result, Task, Trial
 
 #: The default maximum number of jobs of normal priority that run at once. Many of them mostly wait for nodes.
 SLOTS: Final = 7
 #: The number of jobs from which it pays to import their common modules in advance.
 SHARING_JOBS_MIN: Final = 4
 
-CHECKS: Final = (
-    Check("types", ("mypy", "--strict", "txvbcast")),
-    Check("lint", ("ruff", "check", ".")),
-    Check("formatting", ("ruff", "format", "--check", ".")),
-    Check("import contracts", ("lint-imports", "--no-logo")),
-)
+CHECKS: Final = {
+    "types": ("mypy", "--strict", "txvbcast"),
+    "lint": ("ruff", "check", "."),
+    "formatting": ("ruff", "format", "--check", "."),
+    "import contracts": ("lint-imports", "--no-logo"),
+}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -52,11 +53,16 @@ def parse_arguments() -> argparse.Namespace:
         "--jobs", type=int, default=SLOTS, metavar="N", help=f"run up to N jobs at once (default: {SLOTS})"
     )
     parser.add_argument("--no-skips", action="store_true", help="fail if a test is skipped, as for a missing program")
+    parser.add_argument(
+        "--drop-root", action="store_true", help="as root, run the checks and the default tier as an ordinary user"
+    )
     parser.add_argument("--slowest", type=int, default=0, metavar="N", help="list the N slowest jobs and tests")
     parser.add_argument("--record", action="store_true", help="record the jobs' times for the scheduler")
     arguments = parser.parse_args()
     if arguments.jobs < 1:
         parser.error(f"--jobs must be at least 1, got {arguments.jobs}")
+    if arguments.drop_root and os.geteuid() != 0:
+        parser.error("--drop-root needs root; omit it to run the tests as yourself")
     return arguments
 
 
@@ -74,25 +80,37 @@ def run(arguments: argparse.Namespace, scratch: Path, results: list[Result]) -> 
     :param results: receives the results, even if the run is interrupted.
     """
     tiers = selected_tiers(arguments)
-    jobs = plan(arguments.names or all_modules(ROOT), tiers)
+    jobs = plan(arguments.names or all_modules(ROOT), tiers, arguments.drop_root)
     if not jobs:
         results.append(Result("selection", "failed", "No test matches the arguments.", "scripts/test --help"))
         return []
-    tasks: list[Task] = [] if arguments.names or arguments.extended else list(CHECKS)
-    # The names are short because tests create Unix sockets in these directories.
-    tasks += [Trial(job, scratch / str(n), ROOT / f"_trial_temp-{os.getpid():x}-{n}") for n, job in enumerate(jobs)]
-    shares_imports = len(jobs) >= SHARING_JOBS_MIN and not arguments.thorough
+    modules = JOB_MODULES if len(jobs) >= SHARING_JOBS_MIN and not arguments.thorough else ()
     # In a group of its own, the server outlives a signal to this group, so the jobs can still be stopped cleanly.
-    server = ForkServer.start(JOB_MODULES if shares_imports else (), process_group=0)
-    scheduler = Scheduler(tasks, scratch, arguments.jobs, durations.load(), server, Tier.THOROUGH not in tiers)
+    own = ordinary = Account(ForkServer.start(modules, process_group=0), scratch)
+    user = OrdinaryUser.create(scratch / "user") if arguments.drop_root else None
+    if user is not None:
+        ordinary = Account(ForkServer.start(modules, 0, user.launcher(), user.environment()), user.directory)
+    checks = {} if arguments.names or arguments.extended else CHECKS
+    tasks: list[Task] = [Check(name, words, ordinary) for name, words in checks.items()]
+    for n, job in enumerate(jobs):
+        # The name is short because tests create Unix sockets in this directory.
+        tasks.append(Trial(job, ordinary if job.drops_root else own, n, ROOT / f"_trial_temp-{os.getpid():x}-{n}"))
+    scheduler = Scheduler(tasks, arguments.jobs, durations.load(), Tier.THOROUGH not in tiers)
     try:
         scheduler.run()
     finally:
         results += itertools.chain.from_iterable(scheduler.results.values())
-    for task, its_results in scheduler.results.items():  # not earlier: deleting many files can stall the disk
-        if isinstance(task, Trial) and all(result.outcome != "failed" for result in its_results):
+        if user is not None:
+            user.return_logs(task.directory for task in tasks if has_failed(task, scheduler))
+    for task in scheduler.results:  # not earlier: deleting many files can stall the disk
+        if isinstance(task, Trial) and not has_failed(task, scheduler):
             shutil.rmtree(task.directory, ignore_errors=True)
     return scheduler.times
+
+
+def has_failed(task: Task, scheduler: Scheduler) -> bool:
+    """Return whether a task is a job in which a test has failed."""
+    return isinstance(task, Trial) and any(each.outcome == "failed" for each in scheduler.results.get(task, ()))
 
 
 def list_slowest(what: str, timed: Sequence[Result | durations.Times], count: int) -> None:

@@ -28,12 +28,12 @@ class Times:
 
 
 def load() -> dict[str, Times]:
-    """Return the recorded times by job name."""
+    """Return the recorded times by job name. If two users' jobs have the same name, the longer one counts."""
     rows = (line.split(maxsplit=2) for line in _FILE.read_text().splitlines())
     return {name: Times(name, int(wall_s), int(cpu_s)) for wall_s, cpu_s, name in rows}
 
 
 def save(jobs: Iterable[Times]) -> None:
     """Replace the recorded durations."""
-    slow = sorted((job for job in jobs if job.wall_s >= _RECORDED_MIN_S), key=lambda job: job.name)
+    slow = sorted((job for job in jobs if job.wall_s >= _RECORDED_MIN_S), key=lambda job: (job.name, job.wall_s))
     _FILE.write_text("".join(f"{job.wall_s:4.0f} {job.cpu_s:4.0f} {job.name}\n" for job in slow))

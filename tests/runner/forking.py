@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -46,31 +46,44 @@ class ForkServer:
 
     :cvar inherited: the server that this process got when it was forked as a job.
     :param wait: waits for the server to exit.
+    :param environment: the environment of the forked processes, by default this process's.
     """
 
     inherited: ClassVar[ForkServer | None] = None
 
-    def __init__(self, connection: socket.socket, wait: Callable[[], object]) -> None:
-        self._socket, self._wait = connection, wait
+    def __init__(
+        self, connection: socket.socket, wait: Callable[[], object], environment: Mapping[str, str] = os.environ
+    ) -> None:
+        self._socket, self._wait, self._environment = connection, wait, environment
         self._lines = connection.makefile()
         self._lock = threading.Lock()
         self._number = 0
         atexit.register(self._stop)
 
     @classmethod
-    def start(cls, modules: Sequence[str], process_group: int | None = None) -> ForkServer:
-        """Start a server that imports ``modules``."""
+    def start(
+        cls,
+        modules: Sequence[str],
+        process_group: int | None = None,
+        launcher: Sequence[str] = (),
+        environment: Mapping[str, str] = os.environ,
+    ) -> ForkServer:
+        """Start a server that imports ``modules``.
+
+        :param launcher: the words before the server's command line.
+        """
         ours, theirs = socket.socketpair()
         with theirs:
             process = subprocess.Popen(
-                [sys.executable, "-m", "tests.runner.fork_server", str(theirs.fileno()), *modules],
+                [*launcher, sys.executable, "-m", "tests.runner.fork_server", str(theirs.fileno()), *modules],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 cwd=ROOT,
+                env=environment,
                 pass_fds=[theirs.fileno()],
                 process_group=process_group,
             )
-        return cls(ours, process.wait)
+        return cls(ours, process.wait, environment)
 
     def fork(
         self,
@@ -90,7 +103,7 @@ class ForkServer:
         setting = {
             "log": str(log),
             "directory": str(directory),
-            "environment": dict(os.environ),
+            "environment": dict(self._environment),
             "umask": _umask(),
             "network": network,
             "niceness": niceness,

@@ -41,10 +41,12 @@ class Job:
     """Tests that one process runs in order.
 
     :ivar tests: the IDs of the tests, by the name that loads them.
+    :ivar drops_root: whether an ordinary user runs the job.
     """
 
     name: str
     priority: Priority
+    drops_root: bool
     tests: dict[str, list[str]] = attrs.field(factory=dict)
 
     @property
@@ -71,12 +73,14 @@ def _flatten(test: Any) -> Iterator[Any]:
         yield test
 
 
-def plan(names: Sequence[str], tiers: Collection[Tier]) -> list[Job]:
+def plan(names: Sequence[str], tiers: Collection[Tier], drops_root: bool = False) -> list[Job]:
     """Group the named tests of these tiers into jobs: one per package and priority, or per module for slow tests.
 
     The tests in each process are the same in every run, so the state that they share cannot vary with timing.
+
+    :param drops_root: whether the default tier gets jobs of its own, for an ordinary user.
     """
-    jobs: dict[tuple[str, Priority], Job] = {}
+    jobs: dict[tuple[str, Priority, bool], Job] = {}
     seen: set[str] = set()
     for name in names:
         for test in load(name):
@@ -84,7 +88,7 @@ def plan(names: Sequence[str], tiers: Collection[Tier]) -> list[Job]:
             if not is_selected or test.id() in seen:
                 continue
             seen.add(test.id())
-            key = _group(test, name), _priority(test)
+            key = _group(test, name), _priority(test), drops_root and _tier(test) is Tier.DEFAULT
             jobs.setdefault(key, Job(*key)).tests.setdefault(name, []).append(test.id())
     return list(jobs.values())
 

@@ -6,12 +6,10 @@ import itertools
 import signal
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Final
 
 from tests.patience import cores, is_hung
 from tests.runner.durations import Times
-from tests.runner.forking import ForkServer
 from tests.runner.plan import Priority
 from tests.runner.tasks import Process, Result, Task
 
@@ -41,7 +39,6 @@ class Scheduler:
     CPU-bound tasks have the lowest priority, which also yields to other programs. If those starve them when no other
     task is left, they start over at normal priority, because only root can raise the priority of a running process.
 
-    :param scratch: a directory for the tasks' output.
     :param slots: the maximum number of tasks of normal priority that run at once. Fewer run if they need much CPU time.
     :param recorded: the times of an earlier run, by task name.
     :param aborts_hung: whether to abort a task that hangs. Trial's timeout cannot end a test that blocks the reactor.
@@ -52,18 +49,15 @@ class Scheduler:
     def __init__(
         self,
         tasks: Sequence[Task],
-        scratch: Path,
         slots: int,
         recorded: Mapping[str, Times],
-        server: ForkServer,
         aborts_hung: bool,
     ) -> None:
-        self._server, self._aborts_hung = server, aborts_hung
+        self._aborts_hung = aborts_hung
         self._slots = {Priority.EXCLUSIVE: 1, Priority.SENSITIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
         self._recorded = recorded
         self._waiting = sorted(tasks, key=self._length_s, reverse=True)
         self._running: dict[Task, Process] = {}
-        self._scratch = scratch
         self._total = sum(task.size for task in tasks)
         self._finished = 0
         self.times: list[Times] = []
@@ -120,9 +114,9 @@ class Scheduler:
                 allowed.remove(task.priority)  # no shorter task may overtake it
             if task.priority in allowed:
                 self._waiting.remove(task)
-                output = self._scratch / f"{next(self._numbers)}.log"
+                output = task.account.file(f"{next(self._numbers)}.log")
                 niceness = self._lowest_niceness if task.priority is Priority.CPU_BOUND else 0
-                self._running[task] = Process.start(self._server, task.command(), niceness, output)
+                self._running[task] = Process.start(task.account.server, task.command(), niceness, output)
 
     def _has_room_for(self, task: Task) -> bool:
         tasks = [task, *(other for other in self._running if other.priority is task.priority)]

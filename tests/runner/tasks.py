@@ -86,12 +86,32 @@ class Process:
         return "\n".join(self.output.read_text(errors="replace").splitlines()[-_TAIL_LINES:])
 
 
+@attrs.frozen
+class Account:
+    """The means to run tasks as one user.
+
+    :ivar scratch: a directory for the tasks' files, in which that user can write.
+    """
+
+    server: ForkServer
+    scratch: Path
+
+    def file(self, name: str) -> Path:
+        """Create an empty file that belongs to the user."""
+        path, owner = self.scratch / name, self.scratch.stat()
+        path.touch()
+        if owner.st_uid != os.geteuid():
+            os.chown(path, owner.st_uid, owner.st_gid)
+        return path
+
+
 @attrs.frozen(eq=False)
 class Check:
     """A linter or type checker from the virtual environment. It only counts if it fails."""
 
     name: str
     words: tuple[str, ...]
+    account: Account
     priority = Priority.CPU_BOUND
     size = 0
 
@@ -114,12 +134,13 @@ class Check:
 class Trial:
     """A job that a worker process runs.
 
-    :ivar files: the path, without a suffix, of the files that are exchanged with the worker.
+    :ivar number: the name, without a suffix, of the files that are exchanged with the worker.
     :ivar directory: trial's temporary directory.
     """
 
     job: Job
-    files: Path
+    account: Account
+    number: int
     directory: Path
 
     @property
@@ -135,7 +156,7 @@ class Trial:
         return self.job.size
 
     def command(self) -> list[str]:
-        tests, results = self.files.with_suffix(".json"), self.files.with_suffix(".jsonl")
+        tests, results = self.account.file(f"{self.number}.json"), self.account.file(f"{self.number}.jsonl")
         tests.write_text(json.dumps(self.job.tests))
         results.write_text("")
         return [sys.executable, "-m", "tests.runner.worker", str(tests), str(results), str(self.directory)]
@@ -152,7 +173,7 @@ class Trial:
             if name in found and found[name].outcome == "failed":  # a cleanup can fail after its test has failed
                 outcome, detail = "failed", found[name].detail + detail
             if line["outcome"] != "started":
-                found[name] = Result(name, outcome, detail, f"scripts/test {name}", line["wall_s"], line["cpu_s"])
+                found[name] = Result(name, outcome, detail, self._rerun(name), line["wall_s"], line["cpu_s"])
         return list(found.values())
 
     def results(self, process: Process) -> list[Result]:
@@ -163,11 +184,14 @@ class Trial:
         if missing > 0 or status < 0 or status != 0 and all(result.outcome != "failed" for result in results):
             detail = f"{process.tail()}\nThe test process exited with status {status}; {missing} tests did not finish."
             name = running or self.job.name
-            results.append(Result(name, "failed", detail, f"scripts/test {name}"))
+            results.append(Result(name, "failed", detail, self._rerun(name)))
         return results
 
+    def _rerun(self, name: str) -> str:
+        return f"scripts/test {name}" + " --drop-root" * self.job.drops_root
+
     def _lines(self) -> list[dict]:
-        *complete, _ = self.files.with_suffix(".jsonl").read_text().split("\n")
+        *complete, _ = (self.account.scratch / f"{self.number}.jsonl").read_text().split("\n")
         return [json.loads(line) for line in complete]
 
 

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import textwrap
 import time
 from pathlib import Path
@@ -52,6 +53,23 @@ class Inherited(Base):
     def test_slowest(self): pass
 """
 
+USERS = """
+import pwd, tempfile
+
+class T(unittest.TestCase):
+    def test_default(self):
+        self.assertNotIn(0, (os.geteuid(), os.getegid(), *os.getgroups()))
+        self.assertEqual(pwd.getpwuid(os.geteuid()).pw_dir, os.environ["HOME"])
+        self.assertFalse(os.access(ROOT.parent / "secret", os.R_OK))
+        for directory in (ROOT, Path.home()):
+            tempfile.TemporaryFile(dir=directory).close()
+    def test_fails(self):
+        Path("node.log").touch()
+        self.fail("on purpose")
+    @extended
+    def test_extended(self): self.assertEqual(os.geteuid(), 0)
+"""
+
 
 class RunnerTests(unittest.TestCase):
     def setUp(self) -> None:
@@ -67,6 +85,7 @@ class RunnerTests(unittest.TestCase):
             (checkers / name).chmod(0o755)
         self.environment = {**os.environ, "FAILING": "no check", "EXPECT_THOROUGH": "no"}
         self.environment.pop("TXVBCAST_THOROUGH", None)
+        self.python = Path(sys.executable)
 
     def add_module(self, name: str, source: str) -> None:
         path = self.root / "tests" / f"{name}.py"
@@ -75,7 +94,7 @@ class RunnerTests(unittest.TestCase):
         path.write_text(HEADER + textwrap.dedent(source))
 
     def start(self, *words: str) -> subprocess.Popen[str]:
-        command = [sys.executable, "-m", "tests.runner", *words]
+        command = [self.python, "-m", "tests.runner", *words]
         return subprocess.Popen(command, cwd=self.root, env=self.environment, stdout=subprocess.PIPE, text=True)
 
     def expect(self, last_line: str, status: int, *words: str) -> str:
@@ -94,6 +113,31 @@ class RunnerTests(unittest.TestCase):
         self.environment["EXPECT_THOROUGH"] = "yes"
         self.expect("4 passed, 0 failed", 0, "--thorough")
         self.assertEqual(list(self.root.glob("_trial_temp*")), [])
+
+    @extended
+    def test_drop_root_runs_the_default_tier_as_a_user_even_if_only_root_can_reach_the_files(self) -> None:
+        if os.geteuid():
+            raise unittest.SkipTest("needs root")
+        self.add_module("test_users", USERS)
+        (self.root.parent / "secret").touch()
+        base = self.root.parent / "python"  # the environment's interpreter is reached through this directory
+        base.mkdir()
+        (base / "python").symlink_to(Path(sys.executable).resolve())
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.root / ".venv"], check=True)
+        (packages,) = self.root.glob(".venv/lib/*/site-packages")
+        for pattern in ("attr*", "constantly", "incremental", "psutil", "twisted", "typing_extensions.py", "zope"):
+            subprocess.run(["cp", "-a", *Path(sysconfig.get_path("purelib")).glob(pattern), packages], check=True)
+        self.python = self.root / ".venv/bin/python"
+        self.python.unlink()
+        self.python.symlink_to(base / "python")
+        subprocess.run(["chmod", "-R", "go=", self.root.parent], check=True)
+        sources = [self.root.parent, base, self.root, self.root / ".venv", *self.root.glob("tests/runner/*.py")]
+        before = [(each.stat().st_mode, each.stat().st_uid) for each in sources]
+
+        output = self.expect("2 passed, 1 failed", 1, "--ci", "--drop-root", "--no-skips")
+        self.assertIn("scripts/test tests.test_users.T.test_fails --drop-root\n", output)
+        self.assertEqual(len(list(self.root.glob("_trial_temp-*/node.log"))), 1)
+        self.assertEqual([(each.stat().st_mode, each.stat().st_uid) for each in sources], before)
 
     @thorough
     def test_named_tests_run_whatever_their_tier(self) -> None:
