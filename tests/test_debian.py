@@ -201,13 +201,19 @@ class DebianTests(unittest.TestCase):
         self.assert_serves()
 
     def check_purge(self) -> None:
+        """A purge sets the node aside, and the manual's commands put it back."""
         run = self.host.run
         run("vbcast backup /tmp/backup; cp -a /usr/lib/txvbcast /opt/environment")
-        run("cp /var/lib/dpkg/info/txvbcast.postrm /tmp/postrm")
+        disk = self.disk_id()
+        self.assertIn("/etc/txvbcast.old-", run("dpkg --purge txvbcast"))
+        self.install(self.package)
+        self.assertEqual(run("find /etc/txvbcast /var/lib/txvbcast -mindepth 1; pgrep --uid txvbcast || true"), "")
+        page = (ROOT / "docs/operations/upgrading.md").read_text()
+        (commands,) = [each for each in re.findall("(?s)```\n(.*?)```", page) if ".old-TIME" in each]
+        run(commands.replace("TIME", "*").replace("nodeK", "node1"))
+        self.assert_serves()
+        self.assertEqual(self.disk_id(), disk)
         run("dpkg --purge txvbcast; test ! -e /etc/txvbcast; test ! -e /var/lib/txvbcast")
-        volume = "/var/lib/txvbcast/node1"
-        run(f"mount --mkdir -t tmpfs volume {volume}; touch {volume}/data; /tmp/postrm purge; test ! -e {volume}/data")
-        run(f"umount {volume}; rmdir {volume} /var/lib/txvbcast")
         self.assertEqual(run("find /etc/systemd/system -lname '*txvbcast*'; pgrep --uid txvbcast || true"), "")
 
     def check_service_without_the_package(self) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from click.testing import CliRunner
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.hosts.ownership import hand_over, keeping_owner
 from txvbcast.cli.main import root
@@ -22,6 +23,7 @@ from txvbcast.runtime.links import pinned
 USER = 840
 
 
+@extended
 class LinkTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.folder = Path(tempfile.mkdtemp(dir="/tmp"))  # the other user must be able to reach it
@@ -51,6 +53,13 @@ class LinkTests(unittest.SynchronousTestCase):
 
     def error(self, *words: object) -> str:
         return str(CliRunner().invoke(root, list(map(str, words)), standalone_mode=False).exception or "")
+
+    def test_files_that_were_set_aside_are_not_given_to_the_next_node(self) -> None:
+        old, new = self.home / "node1.old-20260101-000000", self.home / "states"
+        old.mkdir()
+        new.mkdir()
+        hand_over(self.home, USER, USER)
+        self.assertEqual((old.stat().st_uid, new.stat().st_uid), (0, USER))
 
     def test_link_to_a_place_where_its_user_cannot_write_is_refused(self) -> None:
         (self.private / "file").chmod(0o666)

@@ -17,7 +17,7 @@ from txvbcast.runtime.machine_id import difference
 
 LOCK_NAME = "lock"
 LOST_AND_FOUND = "lost+found"
-#: The name of the folder in which ``vbcast reset`` keeps a node's files if its data directory is a mount point.
+#: The name of the folder in which ``vbcast reset`` or a purge keeps a node's files if its directory is a mount point.
 _SET_ASIDE = re.compile(r".+\.old-[0-9]{8}-[0-9]{6}")
 
 #: Longer than any process id in decimal.
@@ -62,7 +62,12 @@ def make_directory(directory: Path) -> None:
 
 def node_files(directory: Path) -> set[str]:
     """Return the names in a data directory, without those that an unused volume may have."""
-    return {name for name in os.listdir(directory) if name != LOST_AND_FOUND and not _SET_ASIDE.fullmatch(name)}
+    return {name for name in os.listdir(directory) if is_node_file(name)}
+
+
+def is_node_file(name: str) -> bool:
+    """Return whether a name in a data directory belongs to its current node."""
+    return name != LOST_AND_FOUND and not _SET_ASIDE.fullmatch(name)
 
 
 def file_fingerprint(path: Path) -> dict[str, str]:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from txvbcast.errors import StoreError
 from txvbcast.runtime.links import can_reach, groups_of, pinned, pinned_target
-from txvbcast.store.directory import LOST_AND_FOUND
+from txvbcast.store.directory import is_node_file
 
 
 def hand_over(data_dir: Path, uid: int, gid: int) -> None:
@@ -22,8 +22,8 @@ def hand_over(data_dir: Path, uid: int, gid: int) -> None:
 
 def _give(top: str, uid: int, gid: int) -> None:
     for _, directories, files, descriptor in os.fwalk(top) if os.path.isdir(top) else ():
-        directories[:] = [name for name in directories if name != LOST_AND_FOUND]
-        for name in files:
+        directories[:] = filter(is_node_file, directories)
+        for name in filter(is_node_file, files):
             with suppress(FileNotFoundError):  # a running node has deleted it
                 found = os.stat(name, dir_fd=descriptor, follow_symlinks=False)
                 if stat.S_ISREG(found.st_mode) and found.st_nlink == 1:
