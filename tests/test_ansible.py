@@ -1,4 +1,4 @@
-"""Check the syntax of ``examples/ansible/``, and run its role on three hosts with systemd."""
+"""Check ``examples/ansible/`` with Debian's and the newest Ansible, and run its role on three hosts with systemd."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from twisted.trial import unittest
 from tests import ROOT, child_timeouts, container, test_debian
 from tests.released.trees import VERSION_0_10, extract
 from tests.tiers import extended, thorough
+from tests.tools import tool
 from txvbcast.security.join_token import PREFIX
 
 EXAMPLE: Final = ROOT / "examples/ansible"
@@ -30,8 +31,12 @@ CALM: Final = {"heartbeat": {"interval": "300ms", "timeout": "5s"}}
 
 
 class AnsibleCase(unittest.SynchronousTestCase):
+    #: Whether to use the Ansible of ``scripts/get-tools`` instead of the one on the PATH.
+    is_newest = False
+
     def setUp(self) -> None:
-        if shutil.which("ansible-playbook") is None:
+        self.program = tool("newest-ansible-playbook") if self.is_newest else shutil.which("ansible-playbook")
+        if self.program is None:
             raise unittest.SkipTest("ansible-core is not installed")
         self.folder = Path(self.mktemp()).absolute()
         self.folder.mkdir()
@@ -40,7 +45,7 @@ class AnsibleCase(unittest.SynchronousTestCase):
         """Run ``ansible-playbook``, check its exit code, and return its output."""
         settings = {"ANSIBLE_HOME": str(self.folder), "ANSIBLE_PIPELINING": "1", "ANSIBLE_NOCOLOR": "1"}
         environment = {**os.environ, **settings, "LC_ALL": "C.UTF-8"}
-        command = ["ansible-playbook", *map(str, words)]
+        command = [self.program, *map(str, words)]
         # Ansible refuses a non-blocking stdin, and the test runner's may be one.
         done = child_timeouts.run(command, RUN_S, text=True, env=environment, stdin=subprocess.DEVNULL)
         output: str = done.stdout + done.stderr
@@ -61,6 +66,70 @@ class SyntaxTests(AnsibleCase):
         self.assertNotIn("WARNING", output)
         collections = {name for each in files for name in re.findall(r"(?m)^ +(\w+\.\w+)\.\w+:", each.read_text())}
         self.assertEqual(collections, {"ansible.builtin"})
+
+
+class CheckModeCase(AnsibleCase):
+    """Runs ``--check`` for hosts that are all this machine, each with a directory in place of ``/etc/txvbcast``."""
+
+    def check(self, code: int, nodes: dict[str, str], **variables: object) -> str:
+        """:param nodes: the configuration of each host's node, or an empty string if it has none."""
+        hosts = {}
+        for k, (name, text) in enumerate(nodes.items(), 1):
+            (home := self.folder / name).mkdir()
+            if text:
+                (home / f"node{k}.yaml").write_text(text)
+            hosts[name] = {"txvbcast_address": f"192.0.2.{k}"}
+        (self.folder / "txvbcast.deb").touch()
+        variables |= {
+            "ansible_connection": "local",
+            "ansible_become": False,
+            "ansible_python_interpreter": "/usr/bin/python3",
+            "ansible_remote_tmp": str(self.folder),
+            "txvbcast_package": str(self.folder / "txvbcast.deb"),
+            "txvbcast_find_config": [
+                "find",
+                f"{self.folder}/{{{{ item | default(inventory_hostname) }}}}",
+                "-type",
+                "f",
+            ],
+        }
+        inventory, extra = self.folder / "inventory.json", self.folder / "variables.json"
+        inventory.write_text(json.dumps({"txvbcast": {"hosts": hosts}}))
+        extra.write_text(json.dumps(variables))
+        return self.playbook("--check", "-i", inventory, "-e", f"@{extra}", EXAMPLE / "site.yml", code=code)
+
+    def check_new_cluster(self) -> None:
+        output = self.check(0, {"host1": "", "host2": ""})
+        self.assertEqual(re.findall(r"(?m)^(host\d) +: ok=\d+ +changed=[1-9]", output), ["host1", "host2"])
+        self.assertNotIn("WARNING", output)
+
+
+@extended
+class DebiansCheckModeTests(CheckModeCase):
+    def test_new_cluster_passes(self) -> None:
+        self.check_new_cluster()
+
+
+@extended
+class NewestCheckModeTests(CheckModeCase):
+    is_newest = True
+
+    def test_new_cluster_passes(self) -> None:
+        self.check_new_cluster()
+
+    def test_no_cluster_is_created_while_hosts_are_retired(self) -> None:
+        output = self.check(2, {"host1": ""}, txvbcast_retired=["192.0.2.9"])
+        self.assertIn("Keep the old hosts in the inventory", output)
+
+    def test_hosts_in_different_generations_are_refused(self) -> None:
+        output = self.check(2, {"host1": "cluster: {id: a}", "host2": "cluster: {id: a, generation: 7}"})
+        self.assertIn("host1 is in cluster a, generation 0; host2 is in cluster a, generation 7.", output)
+        self.assertIn("vbcast reset --yes", output)
+
+    def test_new_node_on_a_loopback_address_is_refused_among_several_hosts(self) -> None:
+        output = self.check(2, {"host1": "", "host2": ""}, txvbcast_listen="localhost")
+        self.assertIn("localhost resolves to the loopback address", output)
+        self.assertNotIn("Compare the package", output)
 
 
 @thorough
@@ -155,10 +224,16 @@ class LifeCycleTests(AnsibleCase):
 
     def test_role_creates_upgrades_configures_and_repairs_a_cluster_without_a_failed_write(self) -> None:
         self.check_creation()
-        for check in (self.check_upgrade, self.check_replacements, self.check_settings):
+        for check in (self.check_upgrade, self.check_failed_installation, self.check_replacements, self.check_settings):
             with self.writing():
                 check()
         self.assertEqual(self.changed(), [])
+        self.check_platform_on_request()
+
+    def adapters(self, name: str) -> list[str]:
+        """Return the configured adapters of a host's node."""
+        text = self.hosts[name].run("cat /etc/txvbcast/node*.yaml")
+        return [each["plugin"] for each in yaml.safe_load(text).get("adapters", [])]
 
     def check_creation(self) -> None:
         self.assertEqual(self.changed("--check"), list(self.hosts))
@@ -167,6 +242,7 @@ class LifeCycleTests(AnsibleCase):
         self.assertEqual(self.changed(), list(self.hosts))
         self.check_wait_against_the_last_release()
         self.assertEqual(self.members(), {1: "192.0.2.1", 2: "192.0.2.2", 3: "192.0.2.3"})
+        self.assertEqual([self.adapters(name) for name in self.hosts], [["logind"]] * 3)
 
     def check_wait_against_the_last_release(self) -> None:
         words = ("--cert", self.admin_certificate(), "--node", self.addresses["host2"], "wait", "--all")
@@ -181,6 +257,41 @@ class LifeCycleTests(AnsibleCase):
         self.assertEqual(self.incarnations(), [each + 1 for each in before])
         for host in self.hosts.values():
             host.run("vbcast wait --timeout 1m")
+
+    def check_failed_installation(self) -> None:
+        """The role waits for dpkg's lock without an absence, and ends the absence of an installation that fails."""
+        host = self.hosts["host1"]
+        absences = "vbcast inactive history --json"
+        before = host.run(absences)
+        lock = "import fcntl, signal; fcntl.lockf(f := open('/var/lib/dpkg/lock-frontend', 'w'), fcntl.LOCK_EX)"
+        host.run(f'systemd-run --unit locker python3 -c "{lock}; signal.pause()"')
+        host.wait("! apt-get check")
+        host.run("mv /var/cache/txvbcast/installed.deb /root")
+        self.assertIn("Waiting for cache lock", self.play("-e", "txvbcast_timeout=2s", code=2))
+        self.assertEqual(host.run(absences), before)
+        host.run("""systemctl stop locker; echo 'DPkg::Pre-Invoke {"false";};' >/etc/apt/apt.conf.d/fail""")
+        self.assertIn("Pre-Invoke", self.play(code=2))
+        self.assertNotEqual(host.run(absences), before)
+        host.run("vbcast wait --all --timeout 1m")
+        host.run("rm /etc/apt/apt.conf.d/fail; mv /root/installed.deb /var/cache/txvbcast")
+
+    def check_platform_on_request(self) -> None:
+        """The adapter has outlasted the changes of settings. Once it is undone, only a request brings it back."""
+        self.hosts["host1"].run("vbcast platform setup --undo")
+        self.assertEqual((self.changed("--limit", "host1"), self.adapters("host1")), ([], []))
+        self.variables["txvbcast_setup_platform"] = "all"
+        self.assertEqual((self.changed("--check", "--limit", "host1"), self.adapters("host1")), (["host1"], []))
+        self.assertEqual((self.changed("--limit", "host1"), self.adapters("host1")), (["host1"], ["logind"]))
+        self.variables["txvbcast_settings"]["adapters"] = []
+        self.assertEqual((self.changed("--limit", "host1"), self.adapters("host1")), (["host1"], []))
+        self.variables["txvbcast_retired"] = ["host3"]
+        self.addresses["host5"] = "192.0.2.5"  # its ssh program fails as ssh does for an unreachable host
+        (self.folder / "host5.ssh").write_text("#!/bin/sh\nexit 255\n")
+        (self.folder / "host5.ssh").chmod(0o755)
+        output = self.play("--limit", "host1")
+        self.assertRegex(output, r"(?m)^host1 +: ok=\d+ +changed=0")
+        self.assertIn("WARNING: no member has the address host3.", output)
+        self.assertIn("WARNING: host5 is unreachable", output)
 
     def check_replacements(self) -> None:
         """One host is reinstalled, and another is replaced by one with a new address."""
@@ -208,3 +319,8 @@ class LifeCycleTests(AnsibleCase):
         self.variables["txvbcast_settings"]["snapshot_every"] = "32MiB"
         self.play()
         self.assertEqual(self.incarnations(), [each + 1 for each in before])
+        self.assertEqual([self.adapters(name) for name in self.hosts], [["logind"]] * 3)
+
+
+class NewestLifeCycleTests(LifeCycleTests):
+    is_newest = True

@@ -8,7 +8,9 @@ txvbcast_address: "{{ ansible_host | default(inventory_hostname) }}"
 txvbcast_listen: "{{ txvbcast_address }}"
 # Keys to merge into each node's configuration.
 txvbcast_settings: {}
+# The nodes for which the role runs 'vbcast platform setup': new, all or none.
+txvbcast_setup_platform: new
 # The addresses of former hosts, whose members are to be removed.
 txvbcast_retired: []
-# The limit for each wait, and the announced duration of a restart.
+# The limit for each wait, also for dpkg's lock, and the announced duration of a restart.
 txvbcast_timeout: 5m

@@ -1,6 +1,3 @@
-- name: Wait until this node can be stopped
-  ansible.builtin.import_tasks: wait.yml
-
 - name: Announce the restart
   ansible.builtin.command:
     argv: [vbcast, inactive, begin, --kind, reboot, --keep-vote, --source, ansible,

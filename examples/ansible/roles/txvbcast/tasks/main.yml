@@ -6,9 +6,10 @@
       - txvbcast_settings is mapping
       - txvbcast_retired is not string
       - txvbcast_address not in txvbcast_retired
+      - txvbcast_setup_platform in ['new', 'all', 'none']
     fail_msg: >-
-      The role needs 'serial: 1', txvbcast_package, a mapping in txvbcast_settings, and a list in txvbcast_retired that
-      has no current host.
+      The role needs 'serial: 1', txvbcast_package, a mapping in txvbcast_settings, a list in txvbcast_retired that
+      has no current host, and new, all or none in txvbcast_setup_platform.
     quiet: true
 
 - name: Look for this host's node
@@ -20,6 +21,14 @@
 
 - name: Remember the node's configuration file
   ansible.builtin.set_fact: {txvbcast_config: "{{ txvbcast_found.stdout }}"}
+
+- name: Compare the hosts' clusters before the first change
+  ansible.builtin.include_tasks: same_cluster.yml
+  when: inventory_hostname == ansible_play_hosts_all | first and txvbcast_hosts | length > 1
+
+- name: Check the address of a new node
+  ansible.builtin.include_tasks: listen.yml
+  when: not txvbcast_config and txvbcast_hosts | length > 1
 
 - name: Install or upgrade the package
   ansible.builtin.import_tasks: package.yml
@@ -35,6 +44,10 @@
 - name: Finish on the last host
   when: inventory_hostname == ansible_play_hosts_all | last and txvbcast_config | length > 0
   block:
+    - name: Compare the hosts' clusters again, because another run may have created one meanwhile
+      ansible.builtin.include_tasks: same_cluster.yml
+      when: txvbcast_hosts | length > 1
+
     - name: Remove the members of retired hosts
       ansible.builtin.include_tasks: remove.yml
       vars: {txvbcast_through: "{{ inventory_hostname }}"}

@@ -14,6 +14,18 @@
       {{ txvbcast_others.results | default([]) | selectattr('stdout') | map(attribute='item') | first | default('') }}
   changed_when: ansible_check_mode  # reports the new node, whose commands are skipped
 
+- name: Check that a new cluster would not take the place of an old one
+  ansible.builtin.fail:
+    msg: >-
+      No host of the inventory has a node, but txvbcast_retired lists former hosts, so a new cluster would lack their
+      data. Keep the old hosts in the inventory until the new ones have joined, and retire them afterwards. To start
+      with an empty cluster, empty txvbcast_retired.
+  when: not txvbcast_member and txvbcast_retired | length > 0
+
+- name: Mark the node as new
+  ansible.builtin.copy: {content: "", dest: "{{ txvbcast_new_mark }}", mode: "0644"}
+  when: not ansible_check_mode
+
 - name: Create the cluster
   when: not txvbcast_member and not ansible_check_mode
   block:
@@ -21,6 +33,10 @@
       ansible.builtin.command:
         argv: [vbcast, create, --host, "{{ txvbcast_address }}", --listen, "{{ txvbcast_listen }}", --no-start, --json]
       register: txvbcast_created
+
+    - name: Report the warnings of the creation
+      ansible.builtin.debug: {msg: "{{ txvbcast_created.stderr }}"}
+      when: txvbcast_created.stderr | length > 0
 
     - name: Remember the node's configuration file
       ansible.builtin.set_fact: {txvbcast_config: "{{ (txvbcast_created.stdout | from_json).file }}"}
@@ -31,7 +47,7 @@
   block:
     - name: Invite this host
       ansible.builtin.command: vbcast members invite
-      delegate_to: "{{ txvbcast_member }}"
+      delegate_to: "{{ txvbcast_member or inventory_hostname }}"  # Ansible rejects an empty name even in a skipped task
       register: txvbcast_invited
       failed_when: false
       no_log: true

@@ -27,17 +27,32 @@
       failed_when: false
       when: txvbcast_config | length > 0
 
-    - name: Announce the restart
-      ansible.builtin.import_tasks: announce.yml
-      when: txvbcast_active.rc | default(1) == 0
-
-    - name: Install the package, which restarts a running node
-      ansible.builtin.command: apt-get install --yes --reinstall --allow-downgrades {{ txvbcast_cache }}/new.deb
+    - name: Wait for dpkg's lock, and download the dependencies
+      ansible.builtin.command: >-
+        {{ txvbcast_install }} --download-only -o DPkg::Lock::Timeout={{ txvbcast_timeout | txvbcast_seconds }}
       environment: {DEBIAN_FRONTEND: noninteractive}
 
-    - name: Wait for the upgraded node
+    - name: Wait until this node can be stopped
       ansible.builtin.import_tasks: wait.yml
       when: txvbcast_active.rc | default(1) == 0
+
+    - name: Install the package during an absence
+      block:
+        - name: Announce the restart
+          ansible.builtin.import_tasks: announce.yml
+          when: txvbcast_active.rc | default(1) == 0
+
+        # Another program may have taken the lock since. This wait is short, because the node is absent during it.
+        - name: Install the package, which restarts a running node
+          ansible.builtin.command: "{{ txvbcast_install }} -o DPkg::Lock::Timeout=10"
+          environment: {DEBIAN_FRONTEND: noninteractive}
+
+        - name: Wait for the upgraded node
+          ansible.builtin.import_tasks: wait.yml
+          when: txvbcast_active.rc | default(1) == 0
+      rescue:
+        - name: Give up the installation
+          ansible.builtin.import_tasks: abandon.yml
 
     - name: Record the installed package
       ansible.builtin.command: mv {{ txvbcast_cache }}/new.deb {{ txvbcast_cache }}/installed.deb

@@ -17,6 +17,15 @@
     - not (item.linked and txvbcast_only_unlinked | default(false))
   register: txvbcast_removed
 
+- name: Warn about a retired address that no member has
+  ansible.builtin.debug:
+    msg: >-
+      WARNING: no member has the address {{ txvbcast_gone }}. If it has been removed, delete it from txvbcast_retired.
+      Otherwise, enter its address as 'vbcast members list' shows it, without the port.
+  when:
+    - not txvbcast_only_unlinked | default(false)
+    - txvbcast_removed.results | rejectattr('skip_reason', 'defined') | list | length == 0
+
 - name: Report the removals and their warnings
   ansible.builtin.debug:
     msg: "{{ item.stderr | default('', true) or 'removing node ' ~ item.item.node_id }}"

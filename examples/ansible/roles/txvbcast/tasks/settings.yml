@@ -4,10 +4,10 @@
 
 - name: Write the settings
   vars:
-    txvbcast_present: "{{ txvbcast_file.content | b64decode | from_yaml }}"
-    txvbcast_wanted: "{{ txvbcast_present | combine(txvbcast_settings, recursive=true) }}"
+    txvbcast_present: "{{ txvbcast_file.content | b64decode }}"
+    txvbcast_wanted: "{{ txvbcast_file.content | b64decode | txvbcast_with_settings(txvbcast_settings | to_json) }}"
   ansible.builtin.copy:
-    content: "{{ txvbcast_wanted | to_nice_yaml(indent=2, sort_keys=false) }}"
+    content: "{{ txvbcast_wanted }}"
     dest: "{{ txvbcast_config }}"
     backup: true
     # Paths in a configuration are relative to its file, so the candidate is checked in the same directory.
@@ -18,10 +18,17 @@
 - name: Start the node
   ansible.builtin.systemd: {name: "{{ txvbcast_unit }}", enabled: true, state: started}
 
+- name: Check whether the node is new
+  ansible.builtin.stat: {path: "{{ txvbcast_new_mark }}", get_checksum: false}
+  register: txvbcast_marked
+
 - name: Wait for a new node
   ansible.builtin.import_tasks: wait.yml
   vars: {txvbcast_wait_options: []}
-  when: txvbcast_found.stdout == ''
+  when: txvbcast_marked.stat.exists
+
+- name: Set up the platform
+  ansible.builtin.import_tasks: platform.yml
 
 # The node remembers which settings need a restart, so the next run completes an interrupted one.
 - name: Reload the configuration
