@@ -171,7 +171,7 @@ class MigrationTests(VmwareCase):
                 ({"notificationTimeoutInSec": 1}, 0, 0),  # less than the margin
                 ({"notificationTimeoutInSec": 0}, 0, 0),  # the host's default
                 ({"eventGenTimeInSec": None}, 118, 118),
-                ({"eventGenTimeInSec": now - 20, "notificationTimeoutInSec": 30.5}, 0.1, 8.5),
+                ({"eventGenTimeInSec": now - 20, "notificationTimeoutInSec": 110.5}, 0.1, 88.5),
             )
         ):
             sink = self.sink = RecordingSink()

@@ -141,6 +141,7 @@ class RestoreTests(BackupCase):
         found = inspect(self.data_dir())
         self.assertEqual((found["committed"], found["last_seq"], found["begin"]), (300, 301, 0))
 
+    @extended
     async def test_files_that_root_restores_get_the_owner_of_the_parent_directory(self) -> None:
         self.data_dir().joinpath("bootstrap-permit").unlink()
         self.data_dir().rmdir()

@@ -12,6 +12,7 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests.cli.cli_case import CliCase
+from tests.tiers import extended
 from txvbcast.cli.atomic_file import data_file
 
 
@@ -51,6 +52,7 @@ class DataFileTests(unittest.SynchronousTestCase):
             self.path.chmod(before)
             self.assertEqual(self.written_mode(), after)
 
+    @extended
     def test_group_is_kept_but_another_owner_cannot_choose_the_mode(self) -> None:
         self.path.touch()
         self.path.chmod(0o640)

@@ -10,6 +10,7 @@ import attrs
 import yaml
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.cli.hosts.generation import begin_generation
 from txvbcast.config.file import load
 from txvbcast.config.generation import new_generation
@@ -48,6 +49,7 @@ class GenerationTests(unittest.TestCase):
         generation = begin_generation(self.path).generation
         self.assertEqual(self.path.read_text().replace(f"  generation: {generation}\n", ""), self.text)
 
+    @extended
     def test_owner_and_mode_are_kept(self) -> None:
         """Root changes the file, and the node's account must still be able to read it."""
         if os.geteuid() == 0:

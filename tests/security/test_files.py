@@ -19,6 +19,7 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from tests.security.samples import AUTHORITY, KEY, OTHER_KEY, node
+from tests.tiers import extended
 from txvbcast.errors import ConfigError
 from txvbcast.security import files
 from txvbcast.security.files import FILE_BYTES_MAX, read_certificates, read_key, write_certificates, write_key
@@ -112,6 +113,7 @@ class ReadTests(FilesCase):
         self.path.chmod(0o400)
         read_key(self.path)
 
+    @extended
     def test_key_that_its_group_can_read_is_accepted_only_if_root_owns_it(self) -> None:
         """Kubernetes secret volumes and Debian's ssl-cert group provide keys in this way."""
         write_key(self.path, KEY)

@@ -12,6 +12,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectionDone
 
 from tests.api.http.http_case import HttpCase
+from tests.patience import WAIT_S
 from tests.polling import until
 from txvbcast.api.http import backup
 from txvbcast.api.http.app import HttpApi
@@ -171,6 +172,8 @@ class BackupTests(HttpCase):
         self.assertLess(self.begun[0].given, 32)
 
     async def test_disconnect_frees_the_backup_slot(self) -> None:
+        stream = backup.BackupStream  # on a busy machine, the short stall limit would free the slot first
+        self.patch(backup, "BackupStream", lambda request, source, _, clock: stream(request, source, WAIT_S, clock))
         self.chunks = repeat(LARGE)
         client = await self.raw(GET)
         await until(lambda: client.got)
