@@ -12,7 +12,7 @@ unset PYTHONDONTWRITEBYTECODE  # otherwise every node start recompiles the packa
 # Prefer the distribution's interpreter: production hosts run it, and it can be much faster than one compiled with
 # default options (docs/reference/performance.md).
 find_python() {
-    local candidate candidates=(/usr/bin/python3 python3 python3.13 python3.12 python3.11)
+    local candidate candidates=(/usr/bin/python3 python3 python3.15 python3.14 python3.13 python3.12 python3.11)
     if [ -n "${PYTHON:-}" ]; then
         candidates=("$PYTHON")
     fi

@@ -60,7 +60,7 @@ def read(connection: apsw.Connection) -> tuple[tuple[PastAbsence, ...], str]:
     problem = ""
     for (row,) in reversed(rows):
         try:
-            records.append(past_absence_of(msgspec.json.decode(row or b"", type=dict)))
+            records.append(past_absence_of(msgspec.json.decode(row if isinstance(row, bytes) else b"", type=dict)))
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             problem = str(error)
     return tuple(records), problem
