@@ -171,7 +171,7 @@ class MetadataClient:
         self, request_line: str, method: str, address: str, headers: Mapping[str, str], sent: dict[str, Any]
     ) -> MetadataResponse:
         pool = _SingleConnection(self._reactor)
-        agent = _UndecodingAgent(self._reactor, self._tls, connectTimeout=self._timeout_s, pool=pool)
+        agent = _UndecodingAgent(self._reactor, self._tls, self._timeout_s, pool)
         response = await HTTPClient(agent).request(  # a new client each time, so that no cookies are kept
             method,
             _EncodedURL.from_text(address),
@@ -226,7 +226,9 @@ class _UndecodingAgent(Agent):
     Twisted's decoder never ends a corrupt body if zlib raises again in ``flush``, as it does in recent Pythons.
     """
 
-    is_gzip = False
+    def __init__(self, reactor: Any, tls: Any, connect_timeout_s: float, pool: HTTPConnectionPool) -> None:
+        super().__init__(reactor, tls, connectTimeout=connect_timeout_s, pool=pool)  # type: ignore[no-untyped-call]
+        self.is_gzip = False
 
     def request(self, *args: Any, **kwargs: Any) -> Any:
         return super().request(*args, **kwargs).addCallback(self._on_response)
