@@ -71,24 +71,27 @@ class SyntaxTests(AnsibleCase):
 class CheckModeCase(AnsibleCase):
     """Runs ``--check`` for hosts that are all this machine, each with a directory in place of ``/etc/txvbcast``."""
 
-    def check(self, code: int, nodes: dict[str, str], **variables: object) -> str:
-        """:param nodes: the configuration of each host's node, or an empty string if it has none."""
+    def check(self, code: int, nodes: dict[str, str | None], **variables: object) -> str:
+        """:param nodes: each host's configuration, which is empty if it has no node, or None if ssh fails."""
         hosts = {}
         for k, (name, text) in enumerate(nodes.items(), 1):
             (home := self.folder / name).mkdir()
             if text:
                 (home / f"node{k}.yaml").write_text(text)
-            hosts[name] = {"txvbcast_address": f"192.0.2.{k}"}
+            connection = {} if text is None else {"ansible_connection": "local"}
+            hosts[name] = {"txvbcast_address": f"192.0.2.{k}", **connection}
         (self.folder / "txvbcast.deb").touch()
+        (ssh := self.folder / "ssh").write_text("#!/bin/sh\nexit 255\n")
+        ssh.chmod(0o755)
         variables |= {
-            "ansible_connection": "local",
+            "ansible_ssh_executable": str(ssh),
             "ansible_become": False,
             "ansible_python_interpreter": "/usr/bin/python3",
             "ansible_remote_tmp": str(self.folder),
             "txvbcast_package": str(self.folder / "txvbcast.deb"),
             "txvbcast_find_config": [
                 "find",
-                f"{self.folder}/{{{{ item | default(inventory_hostname) }}}}",
+                f"{self.folder}/{{{{ txvbcast_asked | default(inventory_hostname) }}}}",
                 "-type",
                 "f",
             ],
@@ -120,6 +123,9 @@ class NewestCheckModeTests(CheckModeCase):
     def test_no_cluster_is_created_while_hosts_are_retired(self) -> None:
         output = self.check(2, {"host1": ""}, txvbcast_retired=["192.0.2.9"])
         self.assertIn("Keep the old hosts in the inventory", output)
+
+    def test_no_cluster_is_created_while_a_host_is_unreachable(self) -> None:
+        self.assertIn("[host1 -> host2]: UNREACHABLE", self.check(4, {"host1": "", "host2": None}))
 
     def test_hosts_in_different_generations_are_refused(self) -> None:
         output = self.check(2, {"host1": "cluster: {id: a}", "host2": "cluster: {id: a, generation: 7}"})

@@ -22,9 +22,11 @@
 - name: Remember the node's configuration file
   ansible.builtin.set_fact: {txvbcast_config: "{{ txvbcast_found.stdout }}"}
 
+# For a new node, new_node.yml compares them.
 - name: Compare the hosts' clusters before the first change
   ansible.builtin.include_tasks: same_cluster.yml
-  when: inventory_hostname == ansible_play_hosts_all | first and txvbcast_hosts | length > 1
+  vars: {txvbcast_allow_unreachable: true}  # --limit may have left such a host out on purpose
+  when: inventory_hostname == ansible_play_hosts_all | first and txvbcast_config | length > 0
 
 - name: Check the address of a new node
   ansible.builtin.include_tasks: listen.yml
@@ -46,7 +48,7 @@
   block:
     - name: Compare the hosts' clusters again, because another run may have created one meanwhile
       ansible.builtin.include_tasks: same_cluster.yml
-      when: txvbcast_hosts | length > 1
+      vars: {txvbcast_allow_unreachable: true}
 
     - name: Remove the members of retired hosts
       ansible.builtin.include_tasks: remove.yml

@@ -1,17 +1,11 @@
-# All hosts are asked, even with --limit, so that an empty first host never creates a second cluster.
+# Every host must answer, so that an empty first host never creates a second cluster.
 - name: Look for nodes on the other hosts
-  ansible.builtin.command: {argv: "{{ txvbcast_find_config }}"}
-  delegate_to: "{{ item }}"
-  loop: "{{ txvbcast_hosts | reject('eq', inventory_hostname) | list }}"
-  register: txvbcast_others
-  changed_when: false
-  check_mode: false
+  ansible.builtin.import_tasks: same_cluster.yml
 
 - name: Choose a member to join through
   ansible.builtin.set_fact:
     txvbcast_own_address: "{{ txvbcast_address }}"  # in a delegated task, ansible_host can be that of the other host
-    txvbcast_member: >-
-      {{ txvbcast_others.results | default([]) | selectattr('stdout') | map(attribute='item') | first | default('') }}
+    txvbcast_member: "{{ txvbcast_nodes | map('first') | first | default('') }}"
   changed_when: ansible_check_mode  # reports the new node, whose commands are skipped
 
 - name: Check that a new cluster would not take the place of an old one
