@@ -25,6 +25,7 @@ from tests.released.trees import (
     VERSION_0_8,
     VERSION_0_9,
     VERSION_0_10,
+    VERSION_0_11,
     WITH_MEMBERS,
     unpack_earlier,
 )
@@ -202,15 +203,21 @@ class UpgradeFromVersion09Tests(UpgradeFromLevel16Tests):
     commit = VERSION_0_9
 
 
-class UpgradeAndRollbackTests(UpgradeFromLevel7Tests):
-    """The same upgrade from version 0.10.0, to which all nodes then return."""
+class UpgradeFromVersion010Tests(UpgradeFromLevel16Tests):
+    """The same upgrade from version 0.10.0."""
 
     commit = VERSION_0_10
+
+
+class UpgradeAndRollbackTests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.11.0, to which all nodes then return."""
+
+    commit = VERSION_0_11
     rolls_back = True
 
     def check_cluster(self) -> None:
         super().check_cluster()
-        self.assertEqual([node.status()["version"] for node in self.cluster.nodes.values()], ["0.10.0"] * 3)
+        self.assertEqual([node.status()["version"] for node in self.cluster.nodes.values()], ["0.11.0"] * 3)
 
 
 @extended

@@ -21,6 +21,7 @@ from tests.released.trees import (
     VERSION_0_8,
     VERSION_0_9,
     VERSION_0_10,
+    VERSION_0_11,
     tree_of,
 )
 from tests.tiers import extended, thorough
@@ -109,8 +110,14 @@ class ReleasedClientTests(ClusterCase):
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 
+    @thorough
     def test_command_of_version_0_10_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_10)
+        self.check_hook()
+        self.assertEqual(self.result("check-corruption")["result"], "ok")
+
+    def test_command_of_version_0_11_uses_and_operates_the_cluster(self):
+        self.check_command(VERSION_0_11)
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 

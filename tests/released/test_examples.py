@@ -23,6 +23,7 @@ from tests.released.trees import (
     VERSION_0_8,
     VERSION_0_9,
     VERSION_0_10,
+    VERSION_0_11,
     tree_of,
 )
 from tests.tiers import extended, thorough
@@ -124,8 +125,13 @@ class OwnLibrary09Tests(OwnLibrary01Tests):
     commit = VERSION_0_9
 
 
+@thorough
 class OwnLibrary010Tests(OwnLibrary01Tests):
     commit = VERSION_0_10
+
+
+class OwnLibrary011Tests(OwnLibrary01Tests):
+    commit = VERSION_0_11
 
 
 class Counter01Tests(Version01, test_votes.CounterExampleTests):

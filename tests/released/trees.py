@@ -41,6 +41,7 @@ RELEASES = (
     VERSION_0_8,
     VERSION_0_9,
     VERSION_0_10,
+    VERSION_0_11,
 )
 #: The feature level of the last release.
 RELEASED_LEVEL = 16
