@@ -36,11 +36,13 @@ class TextTests(unittest.SynchronousTestCase):
 
     def test_gain_of_stepping_down_is_the_smallest_on_the_performance_page(self) -> None:
         steps_down, _, silent = (row[1].split() for row in rows(PERFORMANCE, "## Leader election"))
-        self.assertIn(f"from {silent[0]} s to {steps_down[2]} s", README)
+        self.assertIn(f"from {float(silent[0]):.0f} s to under a second", README)
+        self.assertLess(float(steps_down[2]), 1)
 
     def test_catch_up_times_match_the_performance_page(self) -> None:
         (row,) = [row for row in rows(PERFORMANCE, "## Realistic networks and disks") if "freeze" in row[0]]
-        self.assertIn(f"catches up in {row[1]}, against etcd's {row[2]}", " ".join(README.split()))
+        self.assertIn("Catching up after a freeze takes twice as long", " ".join(README.split()))
+        self.assertEqual(round(float(row[1].split()[0]) / float(row[2].split()[0])), 2)
 
 
 @sensitive

@@ -30,13 +30,15 @@ class ReadmeTests(unittest.SynchronousTestCase):
         self.readme = " ".join((ROOT / "README.md").read_text().split())
 
     def test_ratios_are_the_range_on_the_performance_page(self) -> None:
-        ratios = sorted((row[-1] for row in RATES), key=float)
-        self.assertIn(f"{ratios[0]} to {ratios[-1]} of", self.readme)
+        ratios = sorted(float(row[-1]) for row in RATES)
+        self.assertIn(f"{ratios[0]:.1f} to {ratios[-1]:.1f} of", self.readme)
 
     def test_gaps_are_the_longest_of_txvbcast_and_the_shortest_of_galera(self) -> None:
-        announced, silent, default, desynchronized, tuned = (row[2].split() for row in GAPS)
-        self.assertIn(f"for {announced[2]} s ({silent[2]} s unannounced)", self.readme)
-        self.assertIn(f"Galera's {min(default[0], desynchronized[0], key=float)} s, or {tuned[0]} s", self.readme)
+        announced, _, default, desynchronized, tuned = (row[2].split() for row in GAPS)
+        galera_s, tuned_s = min(float(default[0]), float(desynchronized[0])), float(tuned[0])
+        self.assertIn(
+            f"for {float(announced[2]):.1f} s, against Galera's {galera_s:.0f} s, or {tuned_s:.0f} s", self.readme
+        )
 
 
 @thorough
