@@ -8,7 +8,7 @@ import enum
 class CopyLimit(enum.Enum):
     """A limit, by the name under which a campaign counts it."""
 
-    # docs/operations/repair.md, "Differing databases"
+    # docs/operations/databases.md, "Differing databases"
     NOT_REPORTED = "a source that no check has reported"
     CATCH_UP = "a catch-up from a differing node"
     # docs/reference/recovery.md, "Reports of differing databases"
@@ -20,5 +20,5 @@ class CopyLimit(enum.Enum):
     VOTER_OR_CANDIDATE = "a new disk that is a voter or candidate"
     # docs/development/database-managers.md, "Initial rows"
     SOURCE_OMITS = "a source that omits the manager"
-    # docs/operations/backup-restore.md, "Databases"
+    # docs/operations/databases.md, "Backup"
     OMITTED_EVERYWHERE = "a manager that no linked member runs"
