@@ -11,6 +11,25 @@ from tests.docs.pages import DOCS, anchors
 #: The most words that a new user is asked to read. Corner cases belong in the reference.
 WORD_LIMIT = 32_000
 
+#: Only the operators of databases read this page, so it does not count towards the guide.
+DATABASES = DOCS / "operations/databases.md"
+
+#: The general procedures that are unsafe or incomplete if a resource manager has a database.
+PROCEDURES = [
+    "backup-restore.md#taking-a-backup",
+    "backup-restore.md#restoring-a-backup",
+    "backup-restore.md#restoring-a-cluster-that-replaced-etcd",
+    "backup-restore.md#restoring-into-generated-files",
+    "recovery.md#lost-data-directory",
+    "recovery.md#restored-disk-or-vm-snapshot",
+    "recovery.md#diverged-logs",
+    "recovery.md#reading-a-quarantined-directory",
+    "recovery.md#diverged-data",
+    "recovery.md#quorum-lost-with-the-disks",
+    "recovery.md#permanent-loss-of-a-majority",
+    "upgrading.md#the-way-back",
+]
+
 #: The pages and headings that a released message, help text or alert names, each with words of the text that it means.
 #: Users keep running those releases, and keep their alert rules, so add to this list and never remove from it.
 RELEASED_NAMES = [
@@ -50,6 +69,8 @@ RELEASED_NAMES = [
     ("operations/repair.md", "TxvbcastDatabaseNotCompared"),
     ("operations/repair.md", "TxvbcastStateDiffers"),
     ("operations/repair.md", "## Differing databases"),
+    ("operations/repair.md", "(databases.md#differing-databases)"),
+    ("operations/repair.md", "(databases.md#overdue-comparisons)"),
     ("operations/security.md", "## Client authentication"),
     ("operations/security.md", "## Enabling TLS on a running cluster"),
     ("operations/security.md", "[Expired certificates](certificates.md#expired-certificates)"),
@@ -74,7 +95,11 @@ def text_at(name: str) -> str:
 class GuideTests(unittest.SynchronousTestCase):
     def test_guide_is_within_the_word_limit(self) -> None:
         pages = [page for folder in (".", "operations", "development") for page in (DOCS / folder).glob("*.md")]
-        self.assertLessEqual(sum(len(page.read_text().split()) for page in pages), WORD_LIMIT)
+        self.assertLessEqual(sum(len(page.read_text().split()) for page in pages if page != DATABASES), WORD_LIMIT)
+
+    def test_general_procedures_begin_with_a_link_to_the_steps_for_databases(self) -> None:
+        first_sentences = {name: text_at(f"operations/{name}").partition(". ")[0] for name in PROCEDURES}
+        self.assertEqual([name for name, text in first_sentences.items() if "](databases.md#" not in text], [])
 
     def test_every_released_name_leads_to_its_text(self) -> None:
         self.assertEqual([(name, words) for name, words in RELEASED_NAMES if words not in text_at(name)], [])
