@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 
 import click
 from click.testing import CliRunner
@@ -25,6 +26,9 @@ COMMON_OPTIONS = {
     "--json": "Print only JSON on stdout.",
     "-h, --help": "Show this message and exit.",
 }
+#: The reference describes an option only once if this many commands have it, with the same text of this many words.
+SHARED_COMMANDS_MIN, SHARED_WORDS_MIN = 3, 10
+OPTION = re.compile(r"\n  (?P<option>-\S+(?: \S+)*)(?P<meaning>.*(?:\n   .*)*)")
 #: The guides to which the reference links, after a command's help.
 GUIDES = {
     "create": "getting-started.md#three-hosts",
@@ -94,6 +98,12 @@ def _options(command: click.Command) -> dict[str, click.Option]:
 def command_reference() -> str:
     """Generate the command reference from the current help texts. It lists the benchmarks without their own help."""
     context = click.Context(root, info_name="vbcast", terminal_width=HELP_COLUMNS, **root.context_settings)
+    helps = {
+        name: without_common_options(command.get_help(inner))
+        for name, command, inner in _walk("vbcast", root, context)
+        if not name.startswith("vbcast bench ")
+    }
+    shared = shared_options(helps.values())
     lines = [
         "# Command reference",
         "",
@@ -110,11 +120,15 @@ def command_reference() -> str:
         "| option | meaning |",
         "| --- | --- |",
         *(f"| `{option}` | {meaning} |" for option, meaning in COMMON_OPTIONS.items()),
+        "",
+        "## Shared options",
+        "",
+        "The entries below mark these options as `(shared)`.",
+        "",
+        *(f"- `{option}`: {meaning}" for option, meaning in shared.items()),
     ]
-    for name, command, inner in _walk("vbcast", root, context):
-        if name.startswith("vbcast bench "):
-            continue
-        text = without_common_options(command.get_help(inner))
+    for name, whole in helps.items():
+        text = OPTION.sub(lambda found: _marked(found, shared), whole)
         if name not in ("vbcast", "vbcast bench"):  # any other group's commands follow it, each with its summary
             text = re.sub(r"\n\nCommands:(?:\n  .*)+", "", text)
         lines += ["", f"## {name}", "", f"```text\n{text}\n```"]
@@ -130,6 +144,28 @@ def without_common_options(text: str) -> str:
         if " ".join(option.split()) in common:
             text = text.replace(option, "")
     return re.sub(r"\n\nOptions:(?=\n\n|$)", "", text)
+
+
+def shared_options(helps: Iterable[str]) -> dict[str, str]:
+    """Return the meanings of the options that many commands describe alike. Each name has only its commonest one."""
+    counts = Counter(_described(found) for text in helps for found in OPTION.finditer(text))
+    shared: dict[str, str] = {}
+    for (option, meaning), count in counts.most_common():
+        if count >= SHARED_COMMANDS_MIN and len(meaning.split()) >= SHARED_WORDS_MIN and option not in COMMON_OPTIONS:
+            shared.setdefault(option, meaning)
+    return dict(sorted(shared.items()))
+
+
+def _described(found: re.Match[str]) -> tuple[str, str]:
+    return found["option"], " ".join(found["meaning"].split())
+
+
+def _marked(found: re.Match[str], shared: dict[str, str]) -> str:
+    option, meaning = _described(found)
+    if shared.get(option) != meaning:
+        return found[0]
+    padding = found["meaning"].removesuffix(found["meaning"].lstrip())
+    return f"\n  {option}{padding}(shared)"
 
 
 def _walk(
@@ -161,7 +197,12 @@ class CommandTests(unittest.TestCase):
     def test_reference_has_all_that_the_help_option_prints_except_the_common_options(self) -> None:
         for words in (["restore"], ["master", "move"], ["members", "force-quorum"]):
             ran = CliRunner().invoke(root, [*words, "--help"], prog_name="vbcast", terminal_width=HELP_COLUMNS)
-            self.assertIn(f"```text\n{without_common_options(ran.output.rstrip())}\n```", CLI_PAGE.read_text())
+            page = CLI_PAGE.read_text()
+            shared = dict(re.findall(r"(?m)^- `(-.*?)`: (.*)$", page))
+            for option, meaning in shared.items():
+                page = re.sub(rf"{re.escape(option)} +\(shared\)", f"{option} {meaning}", page)
+            printed = f"```text\n{without_common_options(ran.output.rstrip())}\n```"
+            self.assertIn(" ".join(printed.split()), " ".join(page.split()))
 
     def test_only_options_with_the_common_text_are_removed(self) -> None:
         usage, own = "Usage: x\n\nOptions:", "\n  --json  Print a report,\n          as JSON."

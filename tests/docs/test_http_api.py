@@ -71,6 +71,14 @@ def normalized(text: str) -> str:
     return re.sub(r"[0-9]+(\.[0-9]+)?", "0", json.dumps(document, sort_keys=True))
 
 
+def unabridged(example: Example) -> str:
+    """Return the JSON response of an example. That of the status shows only the first of three similar members."""
+    if example.target != "/v1/status":
+        return example.response
+    status = json.loads(example.response)
+    return json.dumps({**status, "members": status["members"] * 3})
+
+
 def event_fields(text: str) -> dict[str, set[str]]:
     """Return the field names of each kind of event in a stream of server-sent events."""
     documents = [json.loads(line[6:]) for line in text.splitlines() if line.startswith("data: ")]
@@ -126,6 +134,6 @@ class HttpTests(unittest.SynchronousTestCase):
                 {each: now[each] for each in event_fields(example.response)}, event_fields(example.response), exchange
             )
         elif "json" in kind:
-            self.assertEqual(normalized(body), normalized(example.response), exchange)
+            self.assertEqual(normalized(body), normalized(unabridged(example)), exchange)
         else:
             self.assertEqual(body, example.response, exchange)
