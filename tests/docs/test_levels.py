@@ -22,6 +22,7 @@ def protocol_table() -> Iterator[str]:
     yield "| level | adds on the wire |\n| --- | --- |"
     for level in LEVELS:
         added = "; ".join(each.wire for each in FEATURES if each.wire and each.level == level)
+        added = added.replace("](", "](docs/protocol/")
         yield f"| {level} | {added or 'nothing'} |"
 
 
@@ -41,7 +42,7 @@ def release_table() -> Iterator[str]:
         before = level
 
 
-TABLES = {ROOT / "CHANGELOG.md": (release_table, format_table), ROOT / "docs/protocol/README.md": (protocol_table,)}
+TABLES = {ROOT / "CHANGELOG.md": (release_table, protocol_table, format_table)}
 
 
 def regenerated(page: Path) -> str:

@@ -27,7 +27,7 @@ class Feature(NamedTuple):
     """A feature's descriptions in Markdown. A table omits the feature if its description is empty.
 
     :ivar level: the feature level that adds the feature.
-    :ivar wire: what it adds to the protocol, for ``docs/protocol/README.md``.
+    :ivar wire: what it adds to the protocol, for the changelog. Its links are relative to ``docs/protocol``.
     :ivar store: how it changes a data directory, for the changelog.
     :ivar user: what becomes available to users, for the changelog.
     """
