@@ -60,6 +60,8 @@ def spawn(way: str, prefix: str, is_stubborn: bool) -> None:
             os._exit(0)
     if way == "stopped" and not prefix:
         os.waitpid(pid, os.WUNTRACED)
+    elif way == "daemon":
+        os.waitpid(pid, 0)  # a signal that the intermediate process blocks would not reach the daemon
 
 
 def spawn_all(prefix: str, is_stubborn: bool) -> None:
