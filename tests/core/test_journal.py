@@ -120,6 +120,16 @@ class AppendTests(unittest.TestCase):
         self.assertTrue(self.journal.is_fenced(flight(1, origin=9), self.journal.table))
         self.assertFalse(self.journal.is_fenced(flight(1, origin=3), self.journal.table))
 
+    def test_snapshot_may_precede_or_follow_a_bootstrap_entry_but_not_end_with_a_pending_one(self) -> None:
+        rows = tuple(Member(node_id).row() for node_id in (1, 2, 3))
+        self.journal.append((entry(1), Entry(2, E1_1, members=MembersEntry(rows, founding=True))))
+        for seq, is_allowed in (0, False), (1, True), (2, False):
+            self.apply(seq)
+            self.assertEqual(self.journal.may_snapshot, is_allowed, seq)
+        self.journal.append((entry(3),))
+        self.apply(3)
+        self.assertTrue(self.journal.may_snapshot)
+
     def test_tables_follow_the_applied_committed_and_last_entry(self) -> None:
         self.journal.append((entry(1, AWAY), entry(2), entry(3, BACK)))
         self.journal.commit(1)
