@@ -564,10 +564,10 @@ class LoadTests(unittest.TestCase):
         kinds = [client.put(1, DemoWrite(1, 1, 0.0)).kind for _ in range(3)]
         self.assertEqual(kinds, ["outcome-unknown", "committed", "committed"])
 
-    async def run_load(self, first: Api, second: Api) -> tuple[DemoLoad, list[DemoWrite]]:
+    async def run_load(self, first: Api, second: Api, timeout_s: float) -> tuple[DemoLoad, list[DemoWrite]]:
         """Run the load on two nodes. Return it, with the writes whose home is the first node."""
         with mock.patch.object(demo_load, "CLIENTS_PER_NODE", 2):
-            load = DemoLoad({1: first, 2: second}, timeout_s=0.2)
+            load = DemoLoad({1: first, 2: second}, timeout_s=timeout_s)
             load.start()
             await until(lambda: len(load.writes) >= 6)
             load.stop()
@@ -576,7 +576,8 @@ class LoadTests(unittest.TestCase):
         return load, [each for each in load.writes if each.home == 1]
 
     async def check(self, first: Any, second: Any, outcome: WriteOutcome, reason: str, is_repeated: bool) -> None:
-        load, writes = await self.run_load(first, second)
+        ends_at_timeout = outcome is WriteOutcome.UNKNOWN or reason.startswith("unreachable")
+        load, writes = await self.run_load(first, second, 0.2 if ends_at_timeout else WAIT_S)
         for each in writes:
             self.assertEqual((each.outcome, each.retries > 0), (outcome, is_repeated))
             self.assertIn(reason, each.reason)
