@@ -131,6 +131,7 @@ class NewestCheckModeTests(CheckModeCase):
         output = self.check(2, {"host1": "cluster: {id: a}", "host2": "cluster: {id: a, generation: 7}"})
         self.assertIn("host1 is in cluster a, generation 0; host2 is in cluster a, generation 7.", output)
         self.assertIn("vbcast reset --yes", output)
+        self.assertIn("move /etc/txvbcast/certs away", output)  # a join refuses the CA that a reset keeps
 
     def test_new_node_on_a_loopback_address_is_refused_among_several_hosts(self) -> None:
         output = self.check(2, {"host1": "", "host2": ""}, txvbcast_listen="localhost")

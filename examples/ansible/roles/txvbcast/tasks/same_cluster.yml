@@ -13,5 +13,6 @@
     msg: >-
       The hosts are in different clusters or generations: {{ txvbcast_nodes | map('join', ' is in ') | join('; ') }}.
       Decide which one has the data to keep. Run 'vbcast reset --yes' on the hosts of the others, which sets their data
-      aside, and run the playbook again.
+      aside. If one of them has the CA key of a cluster with another ID, also move /etc/txvbcast/certs away there. Then
+      run the playbook again.
   when: txvbcast_nodes | map('last') | unique | list | length > 1
