@@ -348,6 +348,22 @@ class EventTests(AdapterCase):
         self.send_event(tracker, LIFECYCLE, 5, 1)
         self.assertEqual(self.reports()[1:], [("end", "suspend", "failed")])
 
+    def test_crashed_guest_is_not_an_absence_of_its_member(self) -> None:
+        """QEMU pauses a guest whose kernel panics, and libvirt may then keep it or dump it."""
+        tracker, dump = self.make(members=["web1=node2"]), {"type": 2, "operation": 8}
+        self.send_event(tracker, LIFECYCLE, 3, 0)
+        self.send_event(tracker, LIFECYCLE, 8, 0)
+        self.assertEqual(self.reports()[1:], [("end", "suspend", "failed")])
+        for job in ({}, dump):
+            self.assertEqual(self.poll(tracker, self.guest(job=job, paused=True, crashed=True)), [])
+        self.poll(tracker, self.guest(job=dump, paused=True))  # libvirt begins the job before it notes the crash
+        ends = self.poll(tracker, self.guest(job=dump, paused=True, crashed=True))
+        self.assertEqual(ends, [("end", "snapshot", "cancelled"), ("end", "suspend", "failed")])
+
+    def test_dump_of_crashed_guest_still_keeps_host_busy(self) -> None:
+        crashed = self.guest(job={"type": 2, "operation": 8}, paused=True, crashed=True)
+        self.assertEqual(self.poll(self.make(), crashed), [("begin", "snapshot", {}, {})])
+
     def test_hotplug_is_ignored_unless_enabled(self) -> None:
         tracker = self.make(hotplug=False)
         self.send_event(tracker, "BALLOON_CHANGE", 1024)
@@ -530,14 +546,14 @@ class PollTests(AdapterCase):
 class FakeDomain:
     """A fake QEMU guest in post-copy, a state that the tests cannot produce with a real guest."""
 
-    def __init__(self, reason: int) -> None:
-        self._reason = reason
+    def __init__(self, reason: int, state: int = 3) -> None:
+        self._reason, self._state = reason, state
 
     def info(self) -> list[int]:
-        return [3, 1024, 1024, 2, 0]
+        return [self._state, 1024, 1024, 2, 0]
 
     def state(self) -> list[int]:
-        return [3, self._reason]
+        return [self._state, self._reason]
 
     def jobStats(self, flags: int) -> dict[str, int]:
         return {"type": 2, "operation": 5}
@@ -567,6 +583,12 @@ class DomainTests(LibvirtCase):
             connection._domains = {UUID: FakeDomain(reason)}
             seen = connection.inspect(GuestState(UUID, "web1"))
             self.assertEqual((seen.paused, seen.left_behind, seen.job), (True, left_behind, job))
+
+    def test_crash_is_recognized_by_state(self) -> None:
+        connection = LibvirtConnection("", 1.0, EventQueue(None, print))
+        for state, crashed in ((3, False), (6, True)):
+            connection._domains = {UUID: FakeDomain(1, state)}
+            self.assertIs(connection.inspect(GuestState(UUID, "web1")).crashed, crashed)
 
     def test_save_that_completes_during_inspection_shows_paused_guest(self) -> None:
         connection = LibvirtConnection("", 1.0, EventQueue(None, print))

@@ -44,6 +44,7 @@ class GuestState:
     :ivar incoming: whether the guest is being migrated to this host.
     :ivar left_behind: whether a post-copy migration failed after the switchover, so that only a paused remnant of the
         guest is left on this host.
+    :ivar crashed: whether the guest's kernel has panicked. libvirt may keep such a guest, or dump it.
     """
 
     uuid: str
@@ -54,6 +55,7 @@ class GuestState:
     job: dict[str, Any] | None = None
     incoming: bool = False
     left_behind: bool = False
+    crashed: bool = False
 
 
 class LibvirtConnection:
@@ -176,6 +178,7 @@ def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
         vcpus=vcpus,
         memory_bytes=memory_kib * 1024,
         left_behind=left_behind,
+        crashed=state == libvirt.VIR_DOMAIN_CRASHED,
         job=job,
         incoming=incoming,
     )

@@ -228,6 +228,7 @@ class ChangeTracker:
             libvirt.VIR_DOMAIN_EVENT_SUSPENDED: self._on_suspended,
             libvirt.VIR_DOMAIN_EVENT_PMSUSPENDED: self._on_pm_suspended,
             libvirt.VIR_DOMAIN_EVENT_STOPPED: self._on_stopped,
+            libvirt.VIR_DOMAIN_EVENT_CRASHED: self._on_crashed,
         }.get(what)
         if handle is not None:
             handle(event.uuid, subject, detail)
@@ -270,6 +271,9 @@ class ChangeTracker:
         else:
             self._end("suspend", uuid, "failed")
             self._end("snapshot", uuid, "failed")
+
+    def _on_crashed(self, uuid: str, subject: Subject, detail: int) -> None:
+        self._end("suspend", uuid, "failed")  # libvirt first reports a kernel panic as a pause
 
     def _on_migration_iteration(self, event: DomainEvent, subject: Subject) -> None:
         """Report the start of an outgoing migration when libvirt begins its first pass over the guest's memory.

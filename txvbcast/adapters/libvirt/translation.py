@@ -88,8 +88,8 @@ def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, objec
 
     :return: a dict that maps each kind of change to the values for estimating its duration.
     """
-    if guest.left_behind:
-        return {}
+    if guest.left_behind or (guest.crashed and not subject.is_host):
+        return {}  # a dead member's absence would only hold its leases
     job = guest.job or {}
     changes: dict[str, dict[str, object]] = {}
     kind = job_kind(job, subject)
@@ -105,7 +105,7 @@ def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, objec
 def outcome_of(kind: str, guest: GuestState) -> ChangeOutcome:
     """Return the outcome of a finished VM change: ``done``, ``failed`` or ``cancelled``."""
     if kind not in JOB_KINDS:
-        return "done"
+        return "failed" if guest.crashed else "done"
     if guest.left_behind:
         return "failed"
     # libvirt lists a failed job only briefly. Report every incomplete job as cancelled, so that the outcome does not
