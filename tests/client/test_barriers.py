@@ -109,17 +109,44 @@ class SessionTests(SessionCase):
         dials = self.of(Dial, self.ask(1) + self.lose(-1))
         self.assertEqual([each.address for each in dials], ["tcp:tunnel:1", "tcp:node1:8411"])
 
-    def test_members_are_those_that_the_node_in_use_reports(self) -> None:
+    def test_barrier_before_the_first_connection_waits_for_the_members(self) -> None:
         self.begin()
         self.ask("node3")  # as after a fork
         self.welcome(1, 1)
         self.welcome(2, 2, nodes=NODES[:2])  # a node that is behind
         self.welcome(-1, 3)
         self.assertEqual((self.reads(), self.failures()), ([-1], []))
-        produced = self.receive(1, wire.Pong(0, (*NODES[:2], NodeLine(4, "node4", ""))))
-        reason = "'node3' is not a member; the members are node1, node2, node4"
-        self.assertEqual(self.failures(), [(FailureKind.BAD_REQUEST, reason)])
-        self.assertIn(-1, [each.link for each in self.of(Close, produced)])
+
+    def test_new_member_is_dialled_once_any_connected_node_lists_it(self) -> None:
+        for member, link in ("node4", 1), (4, 1), ("node4", 2):
+            self.setUp()
+            self.connect()
+            self.assertEqual((self.of(Dial, self.ask(member) + self.wait(1.0)), self.failures()), ([], []))
+            produced = self.receive(link, wire.Pong(0, (*NODES, NodeLine(4, "node4", "node4:8441"))))
+            self.assertEqual(self.of(Dial, produced), [Dial(-1, "tcp:node4:8441")])
+            self.welcome(-1, 4)
+            self.assertEqual(len(self.of(DeliverResponse, self.answer())), 1)
+
+    def test_barrier_survives_a_failover_to_a_node_that_does_not_list_its_member_yet(self) -> None:
+        self.begin()
+        self.welcome(1, 1)
+        self.welcome(2, 2, nodes=NODES[:2])
+        self.ask(3)
+        self.lose(1)
+        self.welcome(-1, 3)
+        self.assertEqual((self.reads(), self.failures()), ([-1], []))
+        self.assertEqual(len(self.of(DeliverResponse, self.answer())), 1)
+
+    def test_timeout_names_the_members_if_no_node_lists_the_requested_one(self) -> None:
+        self.connect()
+        self.ask("node3", timeout_s=0.5)
+        self.ask("nobody", 2, timeout_s=0.5)
+        for link in 1, 2:
+            self.receive(link, wire.Pong(0, NODES[:2]))
+        self.wait(0.5)
+        self.assertEqual([kind for kind, _ in self.failures()], [FailureKind.NO_QUORUM] * 2)
+        for name, (_, reason) in zip(("node3", "nobody"), self.failures(), strict=True):
+            self.assertRegex(reason, f"member {name} timed out.*not among the members.*: node1, node2\\)")
 
     def test_refused_read_fails_at_once(self) -> None:
         self.connect()
@@ -177,7 +204,7 @@ class MemoryClusterTests(unittest.SynchronousTestCase):
         self.cluster.crash(3)
         for arguments, error, text in (
             ((3, 1.0), NoQuorum, "member node3 timed out"),
-            (("nobody",), BadRequest, "'nobody' is not a member"),
+            (("nobody",), NoQuorum, "not among the members"),
             ((2, 1.0, "other"), BadRequest, "no key-value store named 'other'"),
             ((True,), TypeError, "name or ID"),
             ((2, 0), ValueError, "timeout"),

@@ -4,6 +4,8 @@ A node answers a linearizable read only once all its resource managers have appl
 the request. A barrier is such a read, of no keys. Another node's response would say nothing about the member, so a
 barrier never fails over. It has a connection of its own, which stays in use while the member is absent. These
 connections have negative numbers, and their state does not influence the session's choice of a node.
+
+Any node's member list may be outdated, so a barrier on a member that none lists waits until its timeout too.
 """
 
 from __future__ import annotations
@@ -44,7 +46,8 @@ class MemberBarriers:
         self._pool = pool
         self._numbers = numbers
         self._out = out
-        self._line: NodeLine | None = None
+        self._members: Sequence[NodeLine] = ()
+        self._line: NodeLine | None = None  # the member, as it was last listed
         self._targets: dict[str, DialTarget] = {}
         self._problem = ""  # the node's last reason for failing a barrier on this connection
         self._pings = count(1)
@@ -54,17 +57,10 @@ class MemberBarriers:
         """The connection, once the member has identified itself on it."""
         return self.link if self.link is not None and self.link.state is LinkState.READY else None
 
-    def update(self, now_s: float, members: Sequence[NodeLine], is_current: bool) -> None:
-        """Look the member up, and dial it if a barrier waits.
-
-        :param is_current: whether a serving node is connected, which keeps ``members`` up to date.
-        """
-        self._line = find_member(members, self._member)
+    def update(self, now_s: float, members: Sequence[NodeLine]) -> None:
+        """Look the member up, and dial it if a barrier waits."""
+        self._members, self._line = members, find_member(members, self._member) or self._line
         if self._line is None:
-            if is_current:
-                known = ", ".join(line.name for line in members)
-                self._give_up(f"{self._member!r} is not a member; the members are {known}", FailureKind.BAD_REQUEST)
-            self._targets.clear()
             return
         if self.link is not None and self.link.idle:
             self.link.busy_s = None
@@ -123,7 +119,7 @@ class MemberBarriers:
         self.disconnect(refused.reason)
         link.target.rejected(now_s, refused.reason, is_temporary=bool(refused.nodes))
         if self._line is not None and released_text.refusing_witness(refused.reason) == self._line.node_id:
-            self._give_up(f"member {self._line.name} is a witness and has no data", FailureKind.NO_QUORUM)
+            self.queries.close(f"member {self._line.name} is a witness and has no data")
 
     def on_time(self, now_s: float, was_paused: bool) -> None:
         """Check the connection for silence, and fail the barriers that have timed out."""
@@ -160,13 +156,11 @@ class MemberBarriers:
             if is_open:
                 self._out.append(Close(link.number, reason))
 
-    def _give_up(self, reason: str, kind: FailureKind) -> None:
-        self.queries.close(reason, kind)
-        self.disconnect(reason)
-
     def _timeout_reason(self) -> str:
-        if self._line is None:
+        if not self._members:
             cause = f"no node has reported its address: {self._pool.targets.problems()}"
+        elif find_member(self._members, self._member) is None:
+            cause = f"it is not among the members that the nodes report: {', '.join(n.name for n in self._members)}"
         elif self.ready_link is not None:
             cause = self._problem or "it has not caught up, or cannot reach the master"
         else:
@@ -205,12 +199,15 @@ class Barriers:
                 call(entry, entry.link)
 
     def update(self, now_s: float) -> None:
-        """Follow the members that the node in use reports, dial those that are needed, and drop unused entries."""
-        in_use = self._pool.in_use
-        if in_use is not None:
-            self._members = in_use.members
+        """Follow the members that the connected nodes report, dial those that are needed, and drop unused entries."""
+        if (in_use := self._pool.in_use) is not None:
+            lines: dict[int, NodeLine] = {}
+            for link in in_use, *self._pool.of_state(LinkState.READY):
+                for line in link.members:
+                    lines.setdefault(line.node_id, line)
+            self._members = tuple(lines.values())
         for key, entry in tuple(self._entries.items()):
-            entry.update(now_s, self._members, in_use is not None and in_use.state is LinkState.READY)
+            entry.update(now_s, self._members)
             if entry.queries.is_empty and (entry.link is None or isinstance(key, str)):
                 entry.disconnect("no barrier needs the connection")  # the name may pass to another node
                 del self._entries[key]

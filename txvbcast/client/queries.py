@@ -221,10 +221,10 @@ class Queries:
                 if link is not None:
                     self._resend(now_s, query, link)
 
-    def close(self, reason: str, kind: FailureKind = FailureKind.NO_QUORUM) -> None:
+    def close(self, reason: str) -> None:
         """Fail all open queries and subscriptions with ``reason``."""
         for query in tuple(self._open.values()):
-            self._fail(query, reason, kind)
+            self._fail(query, reason)
 
     def _fail(self, query: Query, reason: str, kind: FailureKind = FailureKind.NO_QUORUM) -> None:
         del self._open[query.ticket]
