@@ -122,6 +122,18 @@ class DescendantTests(SynchronousTestCase):
         process.stdin.close()
         self.assertEqual(self.ended(process), (7, [], ""))
 
+    def test_burst_of_exits_does_not_delay_the_next_signal(self) -> None:
+        """Each step reads all of /proc, so a lost lock must not wait for one step per exited orphan."""
+        setup = (
+            "def handle(run, handle=command_run.CommandRun._handle_next_signal, steps=[]):\n"
+            "    if not steps:\n"
+            "        [signal.raise_signal(signal.SIGCHLD) for _ in range(100)], run.end(60.0)\n"
+            "    steps.append(signal.SIGTERM in run._sent or print('waiting', flush=True))\n"
+            "    handle(run)\n"
+            "command_run.CommandRun._handle_next_signal = handle"
+        )
+        self.assertEqual(self.ended(self.start("exec sleep 120", setup=setup)), (143, ["waiting"] * 2, ""))
+
     def test_earlier_processes_are_spared_with_their_later_children_and_orphans(self) -> None:
         later = f"read line; {DETACHED} & (sleep 120 >&- 2>&- & echo $!); exec sleep 120 >&- 2>&-"
         process = self.start(f"{DETACHED}; :", before=f"exec 3<&0; ({later}) <&3 & echo $!")

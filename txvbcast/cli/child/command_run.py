@@ -184,7 +184,8 @@ class CommandRun:
 
     def _on_signal(self, number: int, frame: object) -> None:
         self.was_signalled |= number not in (*_JOB_CONTROL, signal.SIGCHLD)
-        self._signals.put((number, self._grace_s))
+        if number != signal.SIGCHLD or self._signals.empty():  # it only ends the wait, and must not delay the others
+            self._signals.put((number, self._grace_s))
 
     def _handle_next_signal(self) -> None:
         """Wait briefly for a signal and act on it. Kill the group if its time is up."""
