@@ -420,6 +420,18 @@ class EndingTests(WatcherCase):
         self.advance(10)
         self.assertEqual(self.sent(), ["POST 2", "POST 2"])
 
+    def test_node_that_was_down_gets_no_end_of_suspension_after_guest_has_left(self):
+        """The guest may be suspended on another host by then, under the same source."""
+        self.start_running()
+        self.begin()
+        self.down = {"2"}
+        self.advance(2)
+        self.end()
+        self.poll(is_here=False)
+        self.down = set()
+        self.advance(10)
+        self.assertEqual(self.sent(), ["POST 2", "DELETE 3"])
+
     def test_end_is_given_up_after_limit(self):
         self.start_running()
         self.begin()

@@ -18,6 +18,7 @@ from twisted.python.failure import Failure
 from txvbcast.adapters.platform_adapter import LIMIT_S, PROXY_KINDS
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.watcher.cluster import Endpoint, WatchedCluster, error_of, is_rejection
+from txvbcast.cli.watcher.sources import SUSPEND
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
 from txvbcast.node.absence.deferrable_changes import cancel
@@ -255,6 +256,8 @@ class GuestAbsence:
             self.needs_end = False
         if self._guest.is_announcing:
             return  # one operation follows another, and the member must stay absent in between
+        if self.kind == SUSPEND and not self.needs_end and not self._guest.is_visible:
+            return  # a further end could hit a suspension on another host, which shares this source
         while node := self._pick([each for each in self._holders if each.responds]):
             self._send_end(member, node)
         if self.needs_end and not self._ending and (node := self._pick(self._guest.announcers())):
