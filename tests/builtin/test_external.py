@@ -393,7 +393,10 @@ class HomeTests(unittest.SynchronousTestCase):
         missing = self.successResultOf(self.prepare())
         client, vote = self.manager.register("", "client"), self.prepare()
         self.manager.cast(client.life, [ProgramVote("1.1.2", 0, "no")])
-        self.assertEqual((type(missing), self.successResultOf(vote)), (BuiltinRefusal, BuiltinRefusal("no")))
+        answer = self.successResultOf(vote)
+        self.assertEqual((type(missing), type(answer), answer.reason), (BuiltinRefusal, BuiltinRefusal, "no"))
+        self.assertEqual((answer, {Refused("no")}), (Refused("no"), {answer}))
+        self.assertNotEqual(Refused("no", retry=True), answer)
 
     def test_unknown_value_of_the_guests_option_is_rejected(self) -> None:
         config = PluginConfig(name="journal", plugin="program", options={"guests": True})
