@@ -364,7 +364,7 @@ class NodeStep:
     def _refusals(self, flight: Flight) -> tuple[Refusal, ...]:
         me = self.replica.context.me
         refused = {each.payload for each in self.scope.submissions if me in each.refused_by}
-        return tuple(Refusal(offset, "no") for offset, item in enumerate(flight.items) if item in refused)
+        return tuple(Refusal(offset, "no", veto=True) for offset, item in enumerate(flight.items) if item in refused)
 
     def _record_result(self, tx_slices: tuple[SubmissionSlice, ...], seq: int | None) -> None:
         payloads = tuple(self._payloads[tx_slice.ticket] for tx_slice in tx_slices)
