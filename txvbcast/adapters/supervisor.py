@@ -12,9 +12,9 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.adapters import BUILT_IN, pause
-from txvbcast.adapters.own_kinds import own_kinds
 from txvbcast.adapters.sink import ChangeSink, SinkHost
 from txvbcast.config import PluginConfig
+from txvbcast.config.own_kinds import own_kinds
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory
 from txvbcast.plugins import make
 from txvbcast.wire.status import AdapterStatus

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.adapters.own_kinds import own_kinds
 from txvbcast.admin_client.status_fields import outcome_of
 from txvbcast.cli.absences.freeze_hook import SOURCE
 from txvbcast.cli.platform.guest_agents import (
@@ -25,6 +24,7 @@ from txvbcast.cli.platform.hook_script import SETUP
 from txvbcast.cli.platform.machine import Machine, Platform
 from txvbcast.cli.watcher.sources import is_watcher
 from txvbcast.config import Config
+from txvbcast.config.own_kinds import own_kinds
 from txvbcast.wire.status import NodeStatus
 
 YES, BEST_EFFORT, PARTLY, NO, NOT_APPLICABLE = "yes", "best effort", "partly", "no", "not applicable"

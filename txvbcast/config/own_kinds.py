@@ -1,11 +1,11 @@
 """The kinds of VM change that an adapter can announce in time for its own node, as ``vbcast platform`` counts them.
 
-This is not in the adapter's package, because that command also reads a configuration without libvirt's Python module.
+That command also reads them from a configuration, and must not load an adapter for that.
 """
 
 from __future__ import annotations
 
-from txvbcast.config import PluginConfig
+from txvbcast.config.settings import PluginConfig
 
 
 def own_kinds(adapter: PluginConfig, node_name: str) -> list[str] | None:
