@@ -68,6 +68,8 @@ def real_status() -> dict[str, Any]:
     )
     assert found is not None
     document: dict[str, Any] = json.loads(found[1])
+    (first,) = document["members"]  # the example omits the two similar ones
+    document["members"] += [{**first, "node_id": k, "name": f"node{k}"} for k in (2, 3)]
     return document
 
 
@@ -239,7 +241,7 @@ class MetricsTests(unittest.SynchronousTestCase):
 
     def test_failure_labels_match_the_http_error_kinds(self) -> None:
         counted = [labels[0] for name, *labels in self.samples() if name == "txvbcast_transactions_failed_total"]
-        self.assertEqual(sorted(counted), sorted(FAILURES.values()))
+        self.assertEqual(sorted(counted), sorted(set(FAILURES.values())))
 
 
 class ExampleTests(unittest.SynchronousTestCase):
