@@ -16,7 +16,9 @@ from txvbcast.core.queue.fetch_sources import SPARED_ENTRIES
 from txvbcast.core.queue.new_disks import must_wait
 from txvbcast.errors import Committed, StoreError
 from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers import manager_snapshots
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
+from txvbcast.node.snapshots.free_space import FreeSpace, InsufficientSpace
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.sim.node import SimNode
 from txvbcast.store.memory import Disk
@@ -43,6 +45,14 @@ class DumpCase(DatabaseCase):
             payload = put_payload(f"k{next(self.numbers)}", bytes(EVERY))
             self.assertIsInstance(self.outcome(self.driver(1).submit("kv", payload)), Committed)
             self.world.run(0.5)
+
+    def fail_rewrite(self):
+        """Make one rewrite of node 3 fail. No regular snapshot is due."""
+        self.settle()
+        self.databases[3].failing.add("snapshot")
+        self.assertIsInstance(self.outcome(self.driver(3).rewrite_snapshot()), StoreError)
+        self.databases[3].failing.clear()
+        self.assertIn("snapshot failed", self.snapshot()["problem"])
 
     def restart_empty(self, node=3):
         """Restart a node with an empty database, and check that its own disk brings it back."""
@@ -166,6 +176,28 @@ class StreamTests(DumpCase):
         self.assertIsNone(self.outcome(self.driver(3).rewrite_snapshot()))
         self.restart_empty()
 
+    def test_failure_is_forgotten_when_a_rewrite_that_does_not_fit_replaces_its_retry(self):
+        self.write(1)
+        self.fail_rewrite()
+        self.patch(self.driver(3).snapshotter._storage.files, "measure", lambda done: done(FreeSpace(1 << 20, 1 << 20)))
+        self.assertIsInstance(self.outcome(self.driver(3).rewrite_snapshot()), InsufficientSpace)
+        made = self.snapshot()["made"]
+        self.world.run(SNAPSHOT_RETRY_S + 1)
+        self.assertEqual((self.snapshot()["problem"], self.snapshot()["made"]), (None, made))
+
+    def test_failure_is_forgotten_when_a_received_snapshot_cancels_its_retry(self):
+        self.write(1)
+        self.fail_rewrite()
+        self.databases[3].held.add("read")
+        self.until(lambda: self.world.nodes[3].table.views, SNAPSHOT_RETRY_S + 1)
+        self.world.network.part({3}, {1, 2})
+        self.write(1, 3, Mode.BROADCAST)
+        self.grow_log(4)
+        self.until(lambda: self.driver(1).view.log_begin > self.driver(3).view.tail)
+        self.world.network.heal()
+        self.settle()
+        self.assertEqual((self.databases[3].calls.count("restore"), self.snapshot()["problem"]), (1, None))
+
 
 class SpacingTests(DumpCase):
     def make_database(self, node):
@@ -180,6 +212,25 @@ class SpacingTests(DumpCase):
         self.grow_log()
         self.assertEqual(self.dumps(), 2)
         self.restart_empty()
+
+    def test_failure_is_forgotten_when_its_retry_comes_too_soon(self):
+        self.until(lambda: self.snapshot()["made"])
+        self.write(1)
+        self.fail_rewrite()
+        self.put(3)
+        self.world.run(SNAPSHOT_RETRY_S - 1)
+        self.assertIn("snapshot failed", self.snapshot()["problem"])
+        self.world.run(2.0)
+        self.assertEqual((self.snapshot()["problem"], self.dumps()), (None, 2))
+
+    def test_failure_that_needs_a_restart_is_not_forgotten(self):
+        self.until(lambda: self.snapshot()["made"])
+        self.write(1)
+        self.patch(manager_snapshots, "UNSAVED_TRANSACTIONS_MAX", 0)
+        self.patch(manager_snapshots, "is_scannable", lambda rows: False)
+        self.fail_rewrite()
+        self.world.run(SNAPSHOT_RETRY_S + 1)
+        self.assertIn("until it is restarted", self.snapshot()["problem"])
 
     def test_required_disk_space_allows_for_the_log_between_two_dumps(self):
         self.until(lambda: self.snapshot()["made"])
