@@ -145,7 +145,7 @@ class WorkTests(ClusterCase):
 
     def test_work_per_flight_does_not_grow_with_the_backlog(self):
         self.patch(admission, "OVERLOAD_PENDING_MIN", 100_000)
-        self.patch(queue_forwarding, "FORWARDED_MAX", 256)  # a node beyond it also proposes, so both backlogs exceed it
-        for node in 1, 2:
-            small, large = (self.calls_per_flight(node, backlog) for backlog in (1000, 10_000))
+        beyond_forwards = 2 * queue_forwarding.FORWARDED_MAX  # each tick of a follower reads all of its forwards
+        for node, least in (1, 1000), (2, beyond_forwards):
+            small, large = (self.calls_per_flight(node, backlog) for backlog in (least, 10_000))
             self.assertLess(large / small, 1.05, (node, small, large))

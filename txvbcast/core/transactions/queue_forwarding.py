@@ -38,6 +38,7 @@ from txvbcast.wire.messages import (
 #: The master gets at least this share of a transaction's remaining time. The rest is for its response.
 TIME_SHARE = 0.9
 #: While this many transactions are forwarded, a node proposes for itself. No master would accept more.
+#: The limit also bounds the work of a tick, which reads all of them.
 FORWARDED_MAX: Final = 1024
 
 
