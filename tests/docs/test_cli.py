@@ -26,8 +26,8 @@ COMMON_OPTIONS = {
     "--json": "Print only JSON on stdout.",
     "-h, --help": "Show this message and exit.",
 }
-#: The reference describes an option only once if this many commands have it, with the same text of this many words.
-SHARED_COMMANDS_MIN, SHARED_WORDS_MIN = 3, 10
+#: The reference describes an option only once if its text has this many words, and its repetitions have this many.
+SHARED_WORDS_MIN, REPEATED_WORDS_MIN = 10, 12
 OPTION = re.compile(r"\n  (?P<option>-\S+(?: \S+)*)(?P<meaning>.*(?:\n   .*)*)")
 #: The guides to which the reference links, after a command's help.
 GUIDES = {
@@ -147,11 +147,12 @@ def without_common_options(text: str) -> str:
 
 
 def shared_options(helps: Iterable[str]) -> dict[str, str]:
-    """Return the meanings of the options that many commands describe alike. Each name has only its commonest one."""
+    """Return the meanings of the options that several commands describe alike. Each name has only its commonest one."""
     counts = Counter(_described(found) for text in helps for found in OPTION.finditer(text))
     shared: dict[str, str] = {}
     for (option, meaning), count in counts.most_common():
-        if count >= SHARED_COMMANDS_MIN and len(meaning.split()) >= SHARED_WORDS_MIN and option not in COMMON_OPTIONS:
+        words = len(meaning.split())
+        if words >= SHARED_WORDS_MIN and (count - 1) * words >= REPEATED_WORDS_MIN and option not in COMMON_OPTIONS:
             shared.setdefault(option, meaning)
     return dict(sorted(shared.items()))
 
