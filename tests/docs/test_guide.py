@@ -20,6 +20,7 @@ PROCEDURES = [
     "backup-restore.md#restoring-a-backup",
     "backup-restore.md#restoring-a-cluster-that-replaced-etcd",
     "backup-restore.md#restoring-into-generated-files",
+    "membership.md#adding-a-node",
     "recovery.md#lost-data-directory",
     "recovery.md#restored-disk-or-vm-snapshot",
     "recovery.md#diverged-logs",
