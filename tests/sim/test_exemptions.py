@@ -9,12 +9,16 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
 from txvbcast.config import ProtocolConfig, QueueConfig, QuorumConfig
+from txvbcast.core.base import journal
 from txvbcast.core.elections import election
 from txvbcast.core.terms.pace import Pace
 from txvbcast.core.terms.reads import QuorumChecks
+from txvbcast.core.transactions import participant
+from txvbcast.errors import Aborted, OutcomeUnknown
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.campaign import Result, skipped_checks
 from txvbcast.sim.checks.catch_up import OneSnapshot
+from txvbcast.sim.checks.dropped_proposals import DroppedProposals
 from txvbcast.sim.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
 from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.checks.verdict import Exemption, Verdict
@@ -25,7 +29,7 @@ from txvbcast.sim.machines.impairments import Machines
 from txvbcast.sim.machines.scarcity import Ballast
 from txvbcast.sim.options import ROTATION, SITUATIONS, Options
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import ChangeMember, MemberChange, Role, SnapshotChunk
+from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role, SnapshotChunk
 
 
 def start(**options):
@@ -284,6 +288,46 @@ class QueuedSnapshotTests(unittest.SynchronousTestCase):
     def test_short_wait_or_replacement_after_the_arrival_is_a_violation(self):
         for times_s in (2.0, 1.0), (9.0, 9.5):
             self.assertEqual(self.assertRaises(Violation, self.start_over, *times_s).invariant, 39)
+
+
+class DroppedProposalTests(unittest.SynchronousTestCase):
+    def vote_during_stall(self, flights_max):
+        """Propose a 2PC transaction on node 2 while the disk of node 3 stalls briefly, and return its outcome."""
+        self.patch(journal, "WRITES_MAX", 1)
+        self.patch(participant, "LAGGING_FLIGHTS_MAX", flights_max)
+        world = self.world = start()
+        self.dropped = DroppedProposals(world)
+        world.watchers.add(self.dropped)
+        machines = Machines(world)
+        machines.change(3, disk_hangs=True)
+        for number in range(3):
+            self.ended(world.submit(2, b"before %d" % number))
+        outcome = world.submit(2, b"voted", Mode.TWO_PHASE)
+        world.run(0.01)
+        machines.change(3, disk_hangs=False)
+        return self.ended(outcome)
+
+    def ended(self, outcome):
+        self.world.run_until(lambda: outcome.answer is not None, 20, "a response", 0.005)
+        return outcome
+
+    def test_transaction_times_out_and_its_repetition_commits(self):
+        outcome = self.vote_during_stall(1)
+        self.assertEqual((outcome.kind, outcome.answer.who), ("Aborted", (3,)))
+        self.assertEqual(self.ended(self.dropped.repeat_if_excused(outcome)).kind, "committed")
+        self.assertEqual(self.world.exemptions, {Exemption.DROPPED_PROPOSAL.value: 1})
+
+    def test_other_coordinators_modes_and_failures_are_not_excused(self):
+        outcome = self.vote_during_stall(1)
+        for changes in {"node_id": 1}, {"mode": Mode.BROADCAST}, {"answer": OutcomeUnknown("lost")}:
+            other = attrs.evolve(outcome, **changes)
+            self.assertIs(self.dropped.repeat_if_excused(other), other)
+
+    def test_member_below_its_limit_votes_and_excuses_nothing(self):
+        outcome = self.vote_during_stall(100)
+        self.assertEqual(outcome.kind, "committed")
+        aborted = attrs.evolve(outcome, answer=Aborted("timed out"))
+        self.assertIs(self.dropped.repeat_if_excused(aborted), aborted)
 
 
 class SummaryTests(unittest.SynchronousTestCase):

@@ -15,6 +15,7 @@ from txvbcast.interfaces import Tx
 from txvbcast.kv.watches.cursor import CHANGES_AT_ONCE
 from txvbcast.sim.bookings.run import BookingRun
 from txvbcast.sim.checks import Violation
+from txvbcast.sim.checks.dropped_proposals import DroppedProposals
 from txvbcast.sim.checks.lasting_state import UNTIL_NEXT_WRITES
 from txvbcast.sim.checks.leaks import Leaks
 from txvbcast.sim.checks.progress import WritesCommit
@@ -400,7 +401,8 @@ class Swarm:
 
     def _check_progress(self) -> None:
         """Check that every node can serve a read and commit a transaction in every mode."""
-        world = self.world
+        world, dropped = self.world, DroppedProposals(self.world)
+        world.watchers.add(dropped)
         asked = [
             world.submit(node_id, b"%d %b" % (node_id, mode.value.encode()), mode)
             for node_id in world.serving
@@ -408,6 +410,9 @@ class Swarm:
         ]
         reads = [world.read(node_id, b"k0") for node_id in world.serving]
         self._settle("responses to the requests made after the faults ended")
+        asked = [dropped.repeat_if_excused(outcome) for outcome in asked]
+        if any(outcome.answer is None for outcome in asked):
+            self._settle("responses to the requests that were repeated after a dropped proposal")
         for program in self._remote.programs:  # one at a time, because they might all use the same node
             asked += program.demand()
             self._settle("responses to a remote client's requests after the faults ended")

@@ -64,6 +64,7 @@ class Exemption(enum.Enum):
     LEASES_SUSPENDED = "leases suspended on request"
     SHORT_LOG = "a lag above the retained log"
     QUEUED_SNAPSHOT = "a snapshot that waits for ten timeouts"
+    DROPPED_PROPOSAL = "a dropped proposal"
     NOT_READMITTED = "no majority without the reverted nodes"
     ALL_COPIES_REVERTED = "every copy of a write reverted"
     ACTED_UNAWARE = "a reverted node acted before evidence reached it"
