@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 
 from twisted.internet.defer import Deferred
@@ -268,3 +269,14 @@ class FairQueueTests(SynchronousTestCase):
             queue.add("new", -5)
             served.append(queue.pop())
         self.assertEqual(served, ["new"] * 5 + [1, 2, "new"])
+
+    def test_removed_item_is_released_once_the_others_have_had_their_turns(self) -> None:
+        queue: FairQueue[Sink] = FairQueue()
+        first, removed = Sink([]), Sink([])
+        queue.add(first, 1)
+        queue.add(removed, 2)
+        queue.remove(removed)
+        reference = weakref.ref(removed)
+        del removed
+        self.assertIs(queue.pop(), first)
+        self.assertIsNone(reference())

@@ -39,7 +39,7 @@ class FairQueue(Generic[T]):
             heappush(self._heap, (self._now + work, number, item))
 
     def remove(self, item: T) -> None:
-        """Remove an item that is waiting."""
+        """Remove an item that is waiting. Its entry stays in the heap until such entries are the majority."""
         del self.waiting[item]
         if len(self._heap) > 2 * len(self.waiting):
             self._heap = [entry for entry in self._heap if self.waiting.get(entry[2]) == entry[1]]
@@ -51,7 +51,7 @@ class FairQueue(Generic[T]):
             due, number, item = heappop(self._heap)
             if self.waiting.get(item) == number:
                 self._now = due if due >= self._now else self._now + 1
-                del self.waiting[item]
+                self.remove(item)
                 return item
 
 
