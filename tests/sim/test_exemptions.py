@@ -14,7 +14,7 @@ from txvbcast.core.elections import election
 from txvbcast.core.terms.pace import Pace
 from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.core.transactions import participant
-from txvbcast.errors import Aborted, OutcomeUnknown
+from txvbcast.errors import Aborted, OutcomeUnknown, Vetoed
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.campaign import Result, skipped_checks
 from txvbcast.sim.checks.catch_up import OneSnapshot
@@ -319,7 +319,8 @@ class DroppedProposalTests(unittest.SynchronousTestCase):
 
     def test_other_coordinators_modes_and_failures_are_not_excused(self):
         outcome = self.vote_during_stall(1)
-        for changes in {"node_id": 1}, {"mode": Mode.BROADCAST}, {"answer": OutcomeUnknown("lost")}:
+        answers = OutcomeUnknown("lost"), Vetoed("sold", (3,)), Aborted("timed out", (1, 3))
+        for changes in {"node_id": 1}, {"mode": Mode.BROADCAST}, *({"answer": each} for each in answers):
             other = attrs.evolve(outcome, **changes)
             self.assertIs(self.dropped.repeat_if_excused(other), other)
 

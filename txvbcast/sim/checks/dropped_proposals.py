@@ -20,7 +20,7 @@ class DroppedProposals(Watcher):
 
     def __init__(self, world: Cluster) -> None:
         self.world = world
-        self._coordinators: set[int] = set()
+        self._dropped_by: dict[int, set[int]] = {}  # the members, by coordinator
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         if isinstance(event, Received) and isinstance(event.message, Propose):
@@ -28,14 +28,15 @@ class DroppedProposals(Watcher):
             journal = participant.journal
             is_at_limits = journal.tail < flight.seen and participant.is_full and not journal.may_grow
             if is_at_limits and flight.mode.voted and flight.id not in participant.held:
-                self._coordinators.add(flight.id.origin)
+                self._dropped_by.setdefault(flight.id.origin, set()).add(node.node_id)
 
     def repeat_if_excused(self, outcome: Outcome) -> Outcome:
         """Return the outcome that must be a commit: this one, or a new attempt's if the limit explains its abort.
 
-        The coordinator's other voted transactions are also excused, because they may have waited for the flight.
+        An abort that names no member is also excused, because its transaction may have waited for the flight.
         """
-        if not (outcome.node_id in self._coordinators and outcome.mode.voted and isinstance(outcome.answer, Aborted)):
+        answer, members = outcome.answer, self._dropped_by.get(outcome.node_id)
+        if not (members and outcome.mode.voted and type(answer) is Aborted and members.issuperset(answer.who)):
             return outcome
         self.world.exemptions[Exemption.DROPPED_PROPOSAL.value] += 1
         return self.world.submit(outcome.node_id, outcome.payload + b" again", outcome.mode)
