@@ -3,6 +3,10 @@
 A failure detector must not mistake a starved host for a dead one. An overcommitted host often stalls a guest briefly,
 and occasionally for a large fraction of a second, so the stall lengths have a heavy tail. Here every node of a healthy
 cluster stalls independently in this way. Any report of a failed member or a new master is a false alarm.
+
+The tolerated stall is about two heartbeat intervals shorter than the timeout. The last heartbeat can be one interval
+old when a stall begins, and the next can take another interval. Lost datagrams, late reads and consecutive stalls use
+up any remaining margin.
 """
 
 from __future__ import annotations

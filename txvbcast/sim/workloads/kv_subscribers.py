@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import islice, zip_longest
+from itertools import islice, takewhile, zip_longest
 from typing import Final
 
 from txvbcast.kv.service import KeyValueService
@@ -20,6 +20,8 @@ from txvbcast.wire.kv_values import KeyEvent
 POLL_INTERVAL_S: Final = 0.3
 #: A reading client must receive an event within this many polls of its node's clock after that node has applied it.
 STALLED_POLLS_MAX: Final = 8
+#: The name under which a campaign counts a limit that ``docs/reference/etcd-api.md`` states.
+OVERWRITTEN_WRITE: Final = "an overwritten write in a trimmed revision"
 
 
 class Subscriber:
@@ -72,6 +74,8 @@ class Subscriber:
         """Check that a batch holds exactly the next events, and that it splits no unit without saying so."""
         if self.has_ended:
             self._fail("received a batch after its end")
+        if batch.events:
+            self._skip_overwritten(batch.events[0])
         expected = list(islice(self._expected(), len(batch.events)))
         for event, due in zip_longest(batch.events, [event for _, event in expected]):
             if event != due and not self._lacks_compacted_value(event, due):
@@ -106,6 +110,15 @@ class Subscriber:
             self._on_progress(delivered(self._watch))
             if self.unit is REVISION and not self._watch_set.behind:  # as for a stream with several watches
                 self._on_progress(watches.synced_revision(self._watch_set))
+
+    def _skip_overwritten(self, event: KeyEvent) -> None:
+        """Excuse the earlier writes of a key in the trimmed revision whose last put a watch on that key receives."""
+        revision, is_eligible = event.after.modified, self.unit is REVISION and self.keys.is_single
+        if is_eligible and event.before is None and event.after.writes and self._check.is_compacted(revision):
+            writes = list(takewhile(lambda each: each[1].after.modified == revision, self._expected()))
+            if len(writes) > 1 and writes[-1][1].after == event.after:
+                self._position = writes[-1][0]
+                self._check.world.exemptions[OVERWRITTEN_WRITE] += 1
 
     def _lacks_compacted_value(self, event: KeyEvent, due: KeyEvent | None) -> bool:
         """Return whether an event differs only in its previous value, which a compaction has discarded."""

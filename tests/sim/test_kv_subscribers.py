@@ -1,0 +1,73 @@
+"""The check of invariant 42 excuses only the writes that a watch cannot get from a trimmed revision."""
+
+from __future__ import annotations
+
+from twisted.trial import unittest
+
+from txvbcast.config import KvConfig
+from txvbcast.kv import history
+from txvbcast.kv.service import KeyValueService
+from txvbcast.kv.watches.cursor import REVISION, Batch
+from txvbcast.sim.checks.kv_store import KvCheck
+from txvbcast.sim.watch import Watcher
+from txvbcast.sim.workloads.kv_subscribers import OVERWRITTEN_WRITE, Subscriber
+from txvbcast.sim.world import World
+from txvbcast.wire.key_range import KeyRange
+from txvbcast.wire.kv_operations import PutOp, TxnCommand, encode_command
+from txvbcast.wire.kv_values import KeyEvent
+
+CHANGES = 4
+
+
+class ShortHistory(Watcher):
+    def on_life(self, node):
+        node.kv_config = KvConfig(history_changes=CHANGES)
+
+
+class OverwrittenWriteTests(unittest.SynchronousTestCase):
+    """One transaction puts the key ``a`` twice."""
+
+    def setUp(self):
+        self.patch(history, "PART_CHANGES", 2)
+        self.check = KvCheck(CHANGES)
+        self.world = World(1, 3, watchers=[ShortHistory(), self.check])
+        self.world.run_until(lambda: self.world.quiet() and self.check.first_revision > 0, 30.0, "the start")
+        self.violations = []
+        self.world.violated = self.violations.append
+        self.write(PutOp(b"a", b"first"), PutOp(b"a", b"second"))
+        self.revision, self.last = self.check.model.revision, self.check.model.events[-1]
+
+    def write(self, *operations):
+        self.world.nodes[1].driver.submit("kv", encode_command(TxnCommand(operations)))
+        self.world.run(0.1)
+
+    def trim(self):
+        for number in range(3 * CHANGES):
+            self.write(PutOp(b"other", b"%d" % number))
+
+    def subscriber(self):
+        """Return a watch on the key, from the transaction's revision, that has not received anything."""
+        node = self.world.nodes[1]
+        lessor, later = node.assembled.leases, node.assembled.environment.turn.at_end
+        service = KeyValueService(node.driver, node.kv_managers[0], node.clock, lessor, later)
+        self.start, service.watches.start = service.watches.start, lambda watch: None
+        return Subscriber(self.check, node, service, KeyRange(b"a", b"a\0"), REVISION, self.revision)
+
+    def test_watch_from_the_trimmed_revision_gets_the_last_put_and_is_counted(self):
+        self.trim()
+        subscriber = self.subscriber()
+        self.start(subscriber._watch)
+        self.world.run(0.1)
+        self.assertEqual((subscriber.missing, subscriber.has_ended, self.violations), (None, False, []))
+        self.assertEqual(self.world.exemptions, {OVERWRITTEN_WRITE: 1})
+
+    def test_omission_from_a_retained_revision_is_a_violation(self):
+        self.subscriber().on_batch(Batch([KeyEvent("a", self.last.after, None)], revision=self.revision))
+        self.assertEqual([each.invariant for each in self.violations], [42])
+
+    def test_omission_of_an_earlier_revision_is_a_violation(self):
+        self.write(PutOp(b"a", b"third"), PutOp(b"a", b"fourth"))
+        later = self.check.model.events[-1].after
+        self.trim()
+        self.subscriber().on_batch(Batch([KeyEvent("a", later, None)], revision=later.modified))
+        self.assertEqual([each.invariant for each in self.violations], [42])
