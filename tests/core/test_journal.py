@@ -130,6 +130,22 @@ class AppendTests(unittest.TestCase):
         self.apply(3)
         self.assertTrue(self.journal.may_snapshot)
 
+    def bootstrap_entry(self, seq: int) -> Entry:
+        rows = tuple(Member(node_id).row() for node_id in (1, 2, 3))
+        return Entry(seq, E1_1, members=MembersEntry(rows, founding=True))
+
+    def test_snapshot_may_end_with_a_completed_bootstrap_while_a_later_one_is_pending(self) -> None:
+        self.journal.append((self.bootstrap_entry(1), entry(2), self.bootstrap_entry(3)))
+        self.apply(1)
+        self.assertTrue(self.journal.may_snapshot)
+
+    def test_snapshot_that_ends_with_a_bootstrap_entry_may_always_be_replaced(self) -> None:
+        self.journal.append((self.bootstrap_entry(1), self.bootstrap_entry(2)))
+        self.apply(1)
+        self.assertFalse(self.journal.may_snapshot)
+        self.journal.snapshot_seq = 1
+        self.assertTrue(self.journal.may_snapshot)
+
     def test_tables_follow_the_applied_committed_and_last_entry(self) -> None:
         self.journal.append((entry(1, AWAY), entry(2), entry(3, BACK)))
         self.journal.commit(1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from txvbcast.core.base.inputs import EntriesCorrupt
 from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.errors import CorruptStore
 from txvbcast.sim.base.recorder import Recorder
@@ -64,6 +65,22 @@ class CorruptEntryTests(unittest.SynchronousTestCase):
         world.run(3.0)
         world.restart(2)
         self.assert_recovers()
+
+    def test_snapshot_of_the_first_bootstrap_is_replaced_while_a_second_waits_for_it(self) -> None:
+        world = self.world = World(1, 2)
+        saved = world.disks[2].backup()
+        world.run_until(lambda: world.nodes[1].driver.replica.journal.tail == 2, 30.0, "the bootstrap", 0.0001)
+        world.crash(2)
+        master = world.nodes[1]
+        master.driver.replica.recovery.on_corrupt(EntriesCorrupt(0, 1))
+        world.run_until(lambda: world.disks[1].begin == 1, 5.0, "a snapshot of the bootstrap entry")
+        master.store.snapshots.fails_next_read = True
+        world.revert(2, saved.copy(next_disk_id(saved.disk_id, "restored")))
+        world.run(3.0)
+        world.restart(2)
+        world.run_until(world.quiet, 30.0, "the second bootstrap")
+        self.assertEqual(self.reports(), [1])
+        world.check()
 
     def test_node_without_snapshots_keeps_running_while_it_has_the_only_copy(self) -> None:
         self.patch(Recorder, "snapshot", lambda recorder: b"")

@@ -242,9 +242,12 @@ class Journal:
     def may_snapshot(self) -> bool:
         """Whether a snapshot can be taken now. One that ended with a pending bootstrap would make it look complete.
 
-        The entries before that bootstrap do not wait for it, because its members may need them as a snapshot.
+        No other snapshot waits for that bootstrap, because its members may need one. An earlier bootstrap is complete
+        if an ordinary entry follows it, or if a snapshot already ends with it.
         """
-        return self.is_bootstrapped or self.dispatched not in (0, *self._bootstrap_seqs)
+        seq = self.dispatched
+        is_pending = seq > self.snapshot_seq and all(each in self._bootstrap_seqs for each in range(seq, self.tail + 1))
+        return self.is_bootstrapped or (seq > 0 and not is_pending)
 
     def may_snapshot_after(self, seq: int) -> bool:
         """Return whether a snapshot can be taken now that covers an entry after ``seq``, and after the bootstrap."""
