@@ -96,10 +96,16 @@ class RevertEvidence(Watcher):
                 committed = (entry.flight.id for entry in self.world.applied if entry.flight)
                 if effect.message.flight in committed:  # its vote has timed out in the image
                     self.world.falsely_aborted.add(flight_name(effect.message.flight))
-            elif type(effect) is Send and isinstance(effect.message, _ACTIONS):
+            elif type(effect) is Send and self._is_action(node, effect.message):
                 is_linked = self.world.network.sample_link(node.node_id, effect.to) is not None
                 has_evidence = (self.world.nodes[effect.to], replica.context.disk_id) in self._lost
                 self.has_acted_unaware |= is_linked and not has_evidence
+
+    def _is_action(self, node: SimNode, message: Message) -> bool:
+        """Return whether a message counts as an action. A fetched entry does if the node has ordered it unaware."""
+        if type(message) is messages.Entries and node in self._ordered:
+            return any(entry.seq >= self._ordered[node].seq for entry in message.entries)
+        return isinstance(message, _ACTIONS)
 
     def _check_hello(self, node: SimNode, event: PeerUp, effects: Sequence[Effect]) -> None:
         hello = event.identity
