@@ -6,13 +6,15 @@ from itertools import product
 
 from twisted.trial import unittest
 
+from txvbcast.core.base.effects import Persist, Send
+from txvbcast.core.base.inputs import TimerFired
 from txvbcast.errors import OutcomeUnknown
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.reverts import IntactDisks, RevertEvidence
 from txvbcast.sim.faults.reverts import Generations
 from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import GrantLease, encode_command
-from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
+from txvbcast.wire.messages import ChangeMember, Entries, MemberChange, Mode, Role
 
 
 def announce(world, node_id=3):
@@ -130,6 +132,21 @@ class DetectionTests(RevertCase):
         self.revert(1)
         self.assertEqual(self.write(1, b"k=after").kind, "OutcomeUnknown")
         self.assert_readmitted(1)
+
+
+class FetchFromUnawareMasterTests(RevertCase):
+    def test_only_an_entry_that_was_ordered_since_the_revert_counts_as_an_action(self):
+        world, evidence = self.start(), RevertEvidence()
+        evidence.on_world(world)
+        self.write(1)
+        master = world.nodes[1]
+        older, ordered = world.disks[1].entries[-2:]
+        evidence.on_revert(1)
+        event = TimerFired("turn")
+        evidence.on_step(master, event, [Persist(0, entries=(ordered,))])
+        for entry, has_acted in (older, False), (ordered, True):
+            evidence.on_step(master, event, [Send(3, Entries(entry.epoch, entry.epoch, (entry,)))])
+            self.assertEqual(evidence.has_acted_unaware, has_acted, entry.seq)
 
 
 class FalseAbortTests(RevertCase):
