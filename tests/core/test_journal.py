@@ -120,31 +120,13 @@ class AppendTests(unittest.TestCase):
         self.assertTrue(self.journal.is_fenced(flight(1, origin=9), self.journal.table))
         self.assertFalse(self.journal.is_fenced(flight(1, origin=3), self.journal.table))
 
-    def test_snapshot_may_precede_or_follow_a_bootstrap_entry_but_not_end_with_a_pending_one(self) -> None:
-        rows = tuple(Member(node_id).row() for node_id in (1, 2, 3))
-        self.journal.append((entry(1), Entry(2, E1_1, members=MembersEntry(rows, founding=True))))
-        for seq, is_allowed in (0, False), (1, True), (2, False):
-            self.apply(seq)
-            self.assertEqual(self.journal.may_snapshot, is_allowed, seq)
-        self.journal.append((entry(3),))
-        self.apply(3)
-        self.assertTrue(self.journal.may_snapshot)
-
-    def bootstrap_entry(self, seq: int) -> Entry:
-        rows = tuple(Member(node_id).row() for node_id in (1, 2, 3))
-        return Entry(seq, E1_1, members=MembersEntry(rows, founding=True))
-
-    def test_snapshot_may_end_with_a_completed_bootstrap_while_a_later_one_is_pending(self) -> None:
-        self.journal.append((self.bootstrap_entry(1), entry(2), self.bootstrap_entry(3)))
-        self.apply(1)
-        self.assertTrue(self.journal.may_snapshot)
-
-    def test_snapshot_that_ends_with_a_bootstrap_entry_may_always_be_replaced(self) -> None:
-        self.journal.append((self.bootstrap_entry(1), self.bootstrap_entry(2)))
-        self.apply(1)
+    def test_applied_entries_may_be_snapshotted_although_the_log_ends_with_a_bootstrap_entry(self) -> None:
+        bootstrap = MembersEntry(tuple(Member(node_id).row() for node_id in (1, 2, 3)), founding=True)
+        self.journal.append((entry(1), Entry(2, E1_1, members=bootstrap), Entry(3, E1_1, members=bootstrap)))
         self.assertFalse(self.journal.may_snapshot)
-        self.journal.snapshot_seq = 1
-        self.assertTrue(self.journal.may_snapshot)
+        for seq in 1, 2, 3:
+            self.apply(seq)
+            self.assertTrue(self.journal.may_snapshot, seq)
 
     def test_tables_follow_the_applied_committed_and_last_entry(self) -> None:
         self.journal.append((entry(1, AWAY), entry(2), entry(3, BACK)))

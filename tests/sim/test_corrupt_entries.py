@@ -82,6 +82,34 @@ class CorruptEntryTests(unittest.SynchronousTestCase):
         self.assertEqual(self.reports(), [1])
         world.check()
 
+    def test_older_snapshot_is_replaced_if_a_bootstrap_directly_follows_a_committed_one(self) -> None:
+        world = self.start(2)
+        saved, source = world.disks[2].backup(), world.nodes[1].driver.replica
+        world.submit(1, b"k=first")
+        world.run(0.2)
+        source.recovery.on_corrupt(EntriesCorrupt(0, source.journal.tail))
+        world.run_until(lambda: world.disks[1].begin > 0, 5.0, "a snapshot")
+        world.submit(1, b"k=precious")
+        world.run(0.2)
+        bootstrap_seq = len(world.disks[1].entries) + 1
+        world.revert(1, world.disks[1].backup().copy(next_disk_id(world.disks[1].disk_id, "restored")))
+        world.restart(1)
+        journal = world.nodes[1].driver.replica.journal
+        world.run_until(lambda: journal.tail == bootstrap_seq, 30.0, "the first bootstrap entry", 0.00002)
+        world.network.drop_flow(2, 1)  # heartbeats still report the commit, but the next entry is lost
+        world.run(0.3)
+        self.assertEqual((journal.dispatched, journal.tail), (bootstrap_seq, bootstrap_seq))
+        world.crash(2)
+        world.nodes[1].store.snapshots.fails_next_read = True
+        world.revert(2, saved.copy(next_disk_id(saved.disk_id, "restored")))
+        world.network.heal()
+        world.run(3.0)
+        world.restart(2)
+        world.run_until(world.quiet, 30.0, "the second bootstrap")
+        self.assertEqual([node.recorder.registers[b"k"] for node in world.nodes.values()], [b"precious"] * 2)
+        self.assertEqual(self.reports(), [1])
+        world.check()
+
     def test_node_without_snapshots_keeps_running_while_it_has_the_only_copy(self) -> None:
         self.patch(Recorder, "snapshot", lambda recorder: b"")
         world = self.start(2)

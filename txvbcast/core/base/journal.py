@@ -240,14 +240,11 @@ class Journal:
 
     @property
     def may_snapshot(self) -> bool:
-        """Whether a snapshot can be taken now. One that ended with a pending bootstrap would make it look complete.
+        """Whether a snapshot can be taken now. None waits for a bootstrap, because its members may need one.
 
-        No other snapshot waits for that bootstrap, because its members may need one. An earlier bootstrap is complete
-        if an ordinary entry follows it, or if a snapshot already ends with it.
+        A snapshot cannot make a pending bootstrap look complete: its entry commits only once all have stored it.
         """
-        seq = self.dispatched
-        is_pending = seq > self.snapshot_seq and all(each in self._bootstrap_seqs for each in range(seq, self.tail + 1))
-        return self.is_bootstrapped or (seq > 0 and not is_pending)
+        return self.is_bootstrapped or self.dispatched > 0
 
     def may_snapshot_after(self, seq: int) -> bool:
         """Return whether a snapshot can be taken now that covers an entry after ``seq``, and after the bootstrap."""
