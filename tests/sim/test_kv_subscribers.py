@@ -13,7 +13,7 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.sim.workloads.kv_subscribers import OVERWRITTEN_WRITE, Subscriber
 from txvbcast.sim.world import World
 from txvbcast.wire.key_range import KeyRange
-from txvbcast.wire.kv_operations import PutOp, TxnCommand, encode_command
+from txvbcast.wire.kv_operations import DeleteRangeOp, PutOp, TxnCommand, encode_command
 from txvbcast.wire.kv_values import KeyEvent
 
 CHANGES = 4
@@ -25,7 +25,7 @@ class ShortHistory(Watcher):
 
 
 class OverwrittenWriteTests(unittest.SynchronousTestCase):
-    """One transaction puts the key ``a`` twice."""
+    """One transaction deletes the key ``a`` and puts it again."""
 
     def setUp(self):
         self.patch(history, "PART_CHANGES", 2)
@@ -34,7 +34,8 @@ class OverwrittenWriteTests(unittest.SynchronousTestCase):
         self.world.run_until(lambda: self.world.quiet() and self.check.first_revision > 0, 30.0, "the start")
         self.violations = []
         self.world.violated = self.violations.append
-        self.write(PutOp(b"a", b"first"), PutOp(b"a", b"second"))
+        self.write(PutOp(b"a", b"old"))
+        self.write(DeleteRangeOp(b"a", b"a\0"), PutOp(b"a", b"new"))
         self.revision, self.last = self.check.model.revision, self.check.model.events[-1]
 
     def write(self, *operations):

@@ -5,8 +5,8 @@ history: if that was written at or before the watch's revision, no dropped event
 nothing, and neither does a range, because a deletion leaves no trace. The proof uses only replicated state.
 
 If the key was last put at exactly the requested revision, that put is delivered, without ``prev_kv``. If its
-transaction wrote the key several times, only the last put is delivered. The store cannot tell whether it did, and
-ending all such watches would fail etcd's Go client, which resumes at the revision of an idle watch's creation.
+transaction wrote the key several times, only the last put is delivered. The store cannot always tell whether it did,
+and ending all such watches would fail etcd's Go client, which resumes at the revision of an idle watch's creation.
 """
 
 from __future__ import annotations
