@@ -132,6 +132,9 @@ class FaultInjector:
         node = max(candidates or asked or present, key=_log_of)
         if not node.driver.replica.journal.tail or not node.driver.replica.election.blocked_reason:
             return
+        disks = node.driver.replica.disks
+        if strangers and strangers <= disks.lost and self.newest.node_id in self.world.witnesses:
+            strangers |= disks.strangers  # its older log still waits for a disk that the witness knows to be replaced
         for member in strangers - {node.node_id}:
             self.world.given_up.add(member)
             self.world.note(f"the disk of node {member} is given up at node {node.node_id}")

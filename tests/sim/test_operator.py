@@ -1,0 +1,38 @@
+"""The simulated operator follows the manual's steps for lost disks."""
+
+from __future__ import annotations
+
+from random import Random
+
+from twisted.trial import unittest
+
+from txvbcast.sim.faults.injection import FaultInjector
+from txvbcast.sim.world import World
+from txvbcast.store.memory import Disk
+
+
+class LostDiskTests(unittest.SynchronousTestCase):
+    def wipe(self, node_id):
+        self.world.crash(node_id)
+        self.world.change_disk(node_id, Disk(self.injector.new_disk_id()))
+        self.world.restart(node_id)
+
+    def test_disk_that_only_a_witness_knows_to_be_replaced_is_given_up_next(self):
+        world = self.world = World(1, 3, witnesses=frozenset({3}))
+        self.injector = FaultInjector(world, Random(1))
+        world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "the start")
+        world.submit(1, b"k=precious")
+        world.run(0.1)
+        world.network.cut_off([(1, 2), (2, 1)])  # node 2 keeps the Hello in which the witness has an empty log
+        self.wipe(3)
+        world.run_until(lambda: len(world.disks[3].entries) > len(world.disks[2].entries), 5.0, "the re-admission")
+        self.wipe(1)
+        world.network.heal()
+        for given_up in {1}, {1, 3}:
+            world.run(3.0)
+            self.assertFalse(world.master())
+            self.injector.operate()
+            self.assertEqual(world.given_up, given_up)
+        world.run_until(world.quiet, 30.0, "the bootstrap")
+        self.assertEqual(world.nodes[1].recorder.registers[b"k"], b"precious")
+        world.check()
