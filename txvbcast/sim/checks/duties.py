@@ -15,6 +15,7 @@ from txvbcast.core.base.effects import Effect, Persist, Send, SendDatagram
 from txvbcast.core.base.inputs import Arriving, Input, Received, TimerFired
 from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.core.queue.transit import TRANSIT_TIMEOUTS_MAX
+from txvbcast.core.replication.follower import RETRY_S
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
@@ -151,6 +152,9 @@ class Duties(Check):
         journal, follower = replica.journal, replica.follower
         has_full_backlog = node.driver.backlog.size_bytes > min(journal.progress.bytes_max, FETCH_BYTES_MAX)
         is_busy = journal.writing or has_full_backlog or (follower.transfer is not None and follower.transfer.name)
+        # After an unusable snapshot, a node deliberately waits before it asks the same source again.
+        pause_s = follower.transfer.asked_s - replica.context.now_s if follower.transfer else 0.0
+        is_busy = is_busy or 0 < pause_s <= RETRY_S
         is_behind = replica.term is None and follower.adopted and follower.ordered > journal.tail
         if is_busy or not is_behind or follower.master == node.node_id or journal.tail != self._tails.get(node.node_id):
             self._tails[node.node_id], self._idle_ticks[node.node_id] = journal.tail, 0
