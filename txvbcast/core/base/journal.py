@@ -240,9 +240,10 @@ class Journal:
 
     @property
     def may_snapshot(self) -> bool:
-        """Whether a snapshot can be taken now. None waits for a bootstrap, because its members may need one.
+        """Whether a snapshot can be taken now to replace a corrupt snapshot or corrupt log entries.
 
-        A snapshot cannot make a pending bootstrap look complete: its entry commits only once all have stored it.
+        A pending bootstrap does not prevent that, because its members may need the snapshot. The snapshot cannot make
+        the bootstrap look complete, because a bootstrap entry commits only once all its members have stored it.
         """
         return self.is_bootstrapped or self.dispatched > 0
 

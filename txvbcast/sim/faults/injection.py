@@ -134,7 +134,8 @@ class FaultInjector:
             return
         disks = node.driver.replica.disks
         if strangers and strangers <= disks.lost and self.newest.node_id in self.world.witnesses:
-            strangers |= disks.strangers  # its older log still waits for a disk that the witness knows to be replaced
+            # Only the witness's log may register its new disk. The asked node then still waits for the former one.
+            strangers |= disks.strangers
         for member in strangers - {node.node_id}:
             self.world.given_up.add(member)
             self.world.note(f"the disk of node {member} is given up at node {node.node_id}")
