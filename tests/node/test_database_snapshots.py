@@ -143,14 +143,18 @@ class StreamTests(DumpCase):
         self.assertIn("read failed", self.snapshot()["problem"])
         self.assertEqual(set(self.world.disks[3].files), files)
 
-    def test_received_snapshot_cancels_a_dump(self):
-        self.begin_dump(3)
+    def send_snapshot_to_node_3(self):
+        """Cut node 3 off until the master has compacted the entries that it lacks, and let it catch up."""
         self.world.network.part({3}, {1, 2})
         self.write(1, 3, Mode.BROADCAST)
         self.grow_log(4)
         self.until(lambda: self.driver(1).view.log_begin > self.driver(3).view.tail)
         self.world.network.heal()
         self.settle()
+
+    def test_received_snapshot_cancels_a_dump(self):
+        self.begin_dump(3)
+        self.send_snapshot_to_node_3()
         self.assertEqual((self.databases[3].calls.count("restore"), self.world.nodes[3].table.views), (1, []))
 
     def test_halt_closes_the_view(self):
@@ -190,12 +194,7 @@ class StreamTests(DumpCase):
         self.fail_rewrite()
         self.databases[3].held.add("read")
         self.until(lambda: self.world.nodes[3].table.views, SNAPSHOT_RETRY_S + 1)
-        self.world.network.part({3}, {1, 2})
-        self.write(1, 3, Mode.BROADCAST)
-        self.grow_log(4)
-        self.until(lambda: self.driver(1).view.log_begin > self.driver(3).view.tail)
-        self.world.network.heal()
-        self.settle()
+        self.send_snapshot_to_node_3()
         self.assertEqual((self.databases[3].calls.count("restore"), self.snapshot()["problem"]), (1, None))
 
 
