@@ -1,0 +1,215 @@
+"""Read a cluster's contents over HTTP, in the same way from every release."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import shutil
+import sqlite3
+import ssl
+import urllib.error
+import urllib.request
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from tests.patience import WAIT_S
+
+#: The folder that holds the fixtures.
+DATA: Final = Path(__file__).with_name("data")
+NODES: Final = (1, 2, 3)
+#: The text that stands for the cluster's directory in stored configuration files.
+DIRECTORY_MARK: Final = "@DIRECTORY@"
+
+#: A fixture has each kind of data twice: in its snapshot, and in the log entries after that.
+STAGES: Final = ("early", "late")
+LEASES: Final = {"early": 4711, "late": 4712}
+PASSWORD: Final = "correct horse battery"
+#: A request ID that was settled before any attempt was made.
+SETTLED_ID: Final = "never-sent"
+#: The key history is compacted up to this revision.
+COMPACTED_REVISION: Final = 10
+
+ACTIONS: Final = 'actions: {greet: {check: ["true"], apply: [echo, applied], args: {name: "[a-z]+"}}}\n'
+
+_WAITING_PATHS: Final = ("/v1/kv", "/v1/users", "/v1/roles", "/v1/runs")
+
+
+def b64(data: bytes | str) -> str:
+    return base64.b64encode(data if isinstance(data, bytes) else data.encode()).decode()
+
+
+@attrs.frozen
+class Ports:
+    """A client for the HTTP and etcd ports of a cluster that ``vbcast init`` has configured in ``directory``.
+
+    :ivar is_patient: whether requests wait for a master for longer than the node's default timeout.
+    """
+
+    directory: Path
+    base_port: int
+    is_patient: bool = False
+
+    def address(self, node_id: int, offset: int = 2) -> str:
+        """Return the address of a node's HTTP port, or of the port at another offset."""
+        return f"127.0.0.1:{self.base_port + 10 * node_id + offset}"
+
+    def request(
+        self,
+        node_id: int,
+        path: str,
+        body: Mapping[str, Any] | bytes | None = None,
+        method: str | None = None,
+        login: str | None = None,
+        etcd: bool = False,
+    ) -> tuple[int, Any]:
+        """Send a request, and return the status and the body, which is parsed if it is JSON.
+
+        :param login: the Authorization header, in place of the administrator's certificate.
+        :param etcd: use the etcd port, as every path below ``/v3/`` does.
+        :raises OSError: if the node is unreachable.
+        """
+        certs, context = self.directory / "certs", None
+        if certs.exists():
+            context = ssl.create_default_context(cafile=certs / "ca.pem")
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default differs between versions of Python
+            if login is None:
+                context.load_cert_chain(certs / "admin.pem", certs / "admin-key.pem")
+        if self.is_patient and path.startswith(_WAITING_PATHS) and "timeout_ms" not in path:
+            path += f"{'&' if '?' in path else '?'}timeout_ms={WAIT_S * 1000:.0f}"
+        if self.is_patient and path == "/v1/tx":
+            body = {"timeout_ms": round(WAIT_S * 1000), **body}
+        address = self.address(node_id, 3 if etcd or path.startswith("/v3/") else 2)
+        headers = {"Content-Type": "application/json", **({"Authorization": login} if login else {})}
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        url = f"{'https' if context else 'http'}://{address}{path}"
+        opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+        )
+        try:
+            response = opener.open(urllib.request.Request(url, data, headers, method=method), timeout=WAIT_S)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            content = response.read()
+        try:
+            return response.status, json.loads(content)
+        except ValueError:
+            return response.status, content
+
+    def call(self, node_id: int, path: str, body: Any = None, method: str | None = None) -> Any:
+        """Return the body of the response to a request that must succeed."""
+        status, content = self.request(node_id, path, body, method)
+        if status >= 300:
+            raise AssertionError(f"node {node_id} responded to {path} with {status}: {content}")
+        return content
+
+
+def named_put(stage: str) -> dict[str, str]:
+    """Return the body of the transaction that has the request ID of a stage."""
+    key = f"order/{stage}".encode()
+    payload = b"\x94\xa3put" + bytes([0xA0 + len(key)]) + key + b"\xc4\x04paid\xc0"  # MessagePack
+    return {"rm": "kv", "payload_b64": b64(payload), "request_id": f"order-{stage}"}
+
+
+def all_logins(tokens: Mapping[str, str]) -> dict[str, str]:
+    """Return the Authorization header of each token and password, by a description."""
+    by_token = {f"token {name}": f"Bearer {token}" for name, token in tokens.items()}
+    return by_token | {f"password {stage}": "Basic " + b64(f"{stage}:{PASSWORD}") for stage in STAGES}
+
+
+def add_sql_manager(directory: Path) -> None:
+    """Give each node that is configured in ``directory`` an SQL manager with an empty database."""
+    for node_id in NODES:
+        database = directory / f"seats{node_id}.db"
+        with contextlib.closing(sqlite3.connect(database)) as connection:
+            connection.execute("CREATE TABLE seats (seat TEXT PRIMARY KEY, owner TEXT NOT NULL)")
+        manager = f'{{name: seats, plugin: seats, options: {{url: "sqlite://{database}"}}}}'
+        with (directory / f"node{node_id}.yaml").open("a") as config:
+            config.write(f"resource_managers: [{{name: kv, plugin: kv}}, {manager}]\n")
+
+
+def install_plugin(directory: Path) -> None:
+    """Make the SQL manager available to nodes that have ``directory`` on their Python path."""
+    plugins = directory / "twisted" / "plugins"
+    plugins.mkdir(parents=True)
+    shutil.copy(Path(__file__).with_name("seats_plugin.py"), plugins)
+
+
+def read_seats(directory: Path, node_id: int) -> list[list[str]]:
+    """Return the rows in a node's database."""
+    with contextlib.closing(sqlite3.connect(directory / f"seats{node_id}.db", timeout=WAIT_S)) as connection:
+        return [list(row) for row in connection.execute("SELECT seat, owner FROM seats ORDER BY seat")]
+
+
+def _only(document: Mapping[str, Any], *fields: str) -> dict[str, Any]:
+    """Select fields, so that a later version may add others."""
+    return {field: document[field] for field in fields if field in document}
+
+
+def read_contents(ports: Ports, node_id: int, features: Collection[str], logins: Mapping[str, str]) -> dict[str, Any]:
+    """Return the data of a node that must survive a restart, a bootstrap and a restore.
+
+    :param features: the kinds of data that the fixture has.
+    :param logins: the credentials whose access is tried, as :func:`all_logins` returns them.
+    """
+
+    def get(path: str, body: Any = None) -> Any:
+        return ports.call(node_id, path, body)
+
+    contents: dict[str, Any] = {
+        "keys": [_only(item, "key", "value", "value_b64", "version") for item in get("/v1/kv?prefix=app/")["items"]],
+        "orders": [_only(item, "key", "value", "version") for item in get("/v1/kv?prefix=order/")["items"]],
+        "requests": [
+            _only(get(f"/v1/tx/order-{stage}"), "request_id", "outcome", "seq", "index", "result_b64")
+            for stage in STAGES
+        ],
+    }
+    if "etcd" in features:
+        contents["etcd keys"] = get("/v3/kv/range", {"key": b64(b"\0"), "range_end": b64(b"\0")})["kvs"]
+        contents["leases"] = [
+            _only(get("/v3/lease/timetolive", {"ID": lease, "keys": True}), "ID", "grantedTTL", "keys")
+            for lease in LEASES.values()
+        ]
+    if "users" in features:
+        contents["users"] = [
+            {**_only(user, "name", "roles", "has_password"), "tokens": [_only(each, "id") for each in user["tokens"]]}
+            for user in get("/v1/users")["users"]
+        ]
+        contents["roles"] = [_only(get(f"/v1/roles/{stage}"), "name", "allows") for stage in STAGES]
+        contents["access"] = {
+            name: {stage: ports.request(node_id, f"/v1/kv/app/{stage}/text", login=login)[0] for stage in STAGES}
+            for name, login in logins.items()
+        }
+    if "actions" in features:
+        fields = "id", "action", "seq", "user", "began", "args", "input_bytes", "state"
+        contents["runs"] = [_only(get(f"/v1/runs/{stage}"), *fields) for stage in STAGES]
+    if "settlements" in features:
+        attempt = {**named_put("settled"), "request_id": SETTLED_ID}
+        contents["settled request"] = _only(ports.request(node_id, "/v1/tx", attempt)[1], "type", "code")
+    if "sql" in features:
+        contents["seats"] = read_seats(ports.directory, node_id)
+    return contents
+
+
+def read_history(ports: Ports, node_id: int, features: Collection[str]) -> dict[str, Any]:
+    """Return the data of a node that must survive a restart, but that a bootstrap or a restore may discard."""
+    history: dict[str, Any] = {}
+    if "etcd" in features:
+        keys = {"key": b64("app/"), "range_end": b64("app0")}
+        oldest = ports.call(node_id, "/v3/kv/range", {**keys, "revision": COMPACTED_REVISION})
+        history["revision"] = oldest["header"]["revision"]
+        history["oldest keys"] = oldest["kvs"]
+        compacted = ports.request(node_id, "/v3/kv/range", {**keys, "revision": COMPACTED_REVISION - 1})[1]
+        history["compacted revision"] = _only(compacted, "code")
+    if "members" in features:
+        history["removed"] = ports.call(node_id, "/v1/status")["removed"]
+    if "actions" in features:
+        history["hosts of runs"] = [
+            [_only(host, "node_id", "state", "retries", "apply") for host in run["hosts"]]
+            for run in (ports.call(node_id, f"/v1/runs/{stage}") for stage in STAGES)
+        ]
+    return history
