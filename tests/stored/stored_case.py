@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import json
 import lzma
 import os
@@ -71,9 +72,9 @@ class Fixture:
 
     def unpack(self, directory: Path) -> None:
         """Put the configuration files, certificates and data directories into ``directory``."""
-        with tarfile.open(self.folder / "cluster.tar.xz") as tar:
+        with tarfile.open(self.folder / "cluster.tar.xz", "r|xz") as tar:
             tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python has filters from 3.11.4 on
-            tar.extractall(directory, [_owned(member) for member in tar])
+            tar.extractall(directory, map(_owned, tar))
         for config in directory.glob("node?.yaml"):
             config.write_text(config.read_text().replace(DIRECTORY_MARK, str(directory)))
 
@@ -224,14 +225,16 @@ class StoredCase(unittest.TestCase):
         return [entry.members for entry in added if entry.members is not UNSET]
 
     def assert_contents(self, expected: Mapping[str, Any], node_ids: tuple[int, ...] = NODES) -> None:
-        """Compare the contents of these nodes. Only the last one checks passwords, because hashing them is slow."""
+        """Compare the contents of these nodes. Each password is tried only once, because hashing it is slow."""
+        logins = all_logins(self.fixture.tokens)
+        passwords = {stage: logins.pop(f"password {stage}") for stage in STAGES}
+        if "users" in self.fixture.features:
+            for node_id, (stage, login) in zip(itertools.cycle(node_ids[::-1]), passwords.items()):
+                self.assertEqual(self.ports.request(node_id, f"/v1/kv/app/{stage}/text", login=login)[0], 200)
+            expected = {**expected, "access": {name: expected["access"][name] for name in logins}}
         for node_id in node_ids:
-            logins = all_logins(self.fixture.tokens)
-            if node_id != node_ids[-1]:
-                logins = {name: login for name, login in logins.items() if not name.startswith("password")}
-            access = {"access": {name: expected["access"][name] for name in logins}} if "access" in expected else {}
             found = read_contents(self.ports, node_id, self.fixture.features, logins)
-            self.assertEqual(found, {**expected, **access}, f"contents of node {node_id}")
+            self.assertEqual(found, expected, f"contents of node {node_id}")
 
     def assert_writable(self, expected: Mapping[str, Any], node_ids: tuple[int, ...] = NODES) -> None:
         """Check that each node commits new writes, and applies no stored request for a second time."""
