@@ -70,6 +70,15 @@ class Fixture:
     history: dict[str, Any]
     backup: dict[str, Any] | None = None
 
+    @property
+    def release(self) -> tuple[int, ...]:
+        return tuple(map(int, self.version.split(".")))
+
+    @property
+    def has_requested_dump(self) -> bool:
+        """Whether node 1 took a new snapshot for the backup, in order to dump its database."""
+        return "sql" in self.features and self.release >= (0, 9)
+
     def unpack(self, directory: Path) -> None:
         """Put the configuration files, certificates and data directories into ``directory``."""
         with tarfile.open(self.folder / "cluster.tar.xz", "r|xz") as tar:

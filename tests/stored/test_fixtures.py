@@ -11,6 +11,7 @@ from twisted.trial import unittest
 from tests.cli.invocation import vbcast
 from tests.stored.contents import NODES, STAGES, read_history
 from tests.stored.stored_case import FIXTURES, Fixture, StoredCase
+from tests.tiers import extended
 from txvbcast.node.formats.backup_format import BackupHeader, unpack
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.store.verify import verify
@@ -42,7 +43,7 @@ class _DirectoryTests:
             self.assertIn(late, seqs)
             self.assertEqual(early not in seqs, "snapshot" in features)
             self.assertEqual(early <= meta["begin"] < found.state_seq < found.seq, "snapshot" in features)
-            if node_id != 1 or "sql" not in features:  # for its backup, node 1 dumped its database in a new snapshot
+            if node_id != 1 or not self.fixture.has_requested_dump:
                 self.assertLess(found.state_seq, late)
             has_dump = any(SQL_DUMP in path.read_bytes() for path in data_dir.glob("states/*"))
             self.assertEqual(has_dump, "sql" in features)
@@ -113,9 +114,8 @@ class _BackupTests:
         early, late = (request["seq"] for request in self.fixture.backup["requests"])
         self.assertGreater(header.state_bytes, 0)
         self.assertNotIn(early, seqs)
-        has_sql = "sql" in self.fixture.features
-        self.assertEqual(SQL_DUMP in backup, has_sql)
-        self.assertEqual(late in seqs, not has_sql)  # a backup of databases takes a new snapshot
+        self.assertEqual(SQL_DUMP in backup, "sql" in self.fixture.features)
+        self.assertEqual(late in seqs, not self.fixture.has_requested_dump)
 
     def test_restored_backup_has_all_data(self) -> None:
         self.restore(self.fixture.backup_bytes())
@@ -126,9 +126,12 @@ class _BackupTests:
 
 
 def _case_of(fixture: Fixture) -> type:
+    """Return the tests of a fixture. Only the last release of each level is in the default tier."""
     name = f"Level{fixture.level}Version{fixture.version.replace('.', '_')}Tests"
     mixins = (_DirectoryTests, _BackupTests) if fixture.backup else (_DirectoryTests,)
-    return type(name, (*mixins, StoredCase), {"fixture": fixture, "__module__": __name__})
+    case = type(name, (*mixins, StoredCase), {"fixture": fixture, "__module__": __name__})
+    is_last = not any(other.level == fixture.level and other.release > fixture.release for other in FIXTURES)
+    return case if is_last else extended(case)
 
 
 globals().update({case.__name__: case for case in map(_case_of, FIXTURES)})
