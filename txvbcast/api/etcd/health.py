@@ -76,8 +76,9 @@ class HealthEndpoints:
         return "alarm activated: CORRUPT" if is_corrupt else ""
 
     def _why_not_ready(self) -> str:
-        # gRPC's health service leaves the lag out, because connected clients and liveness probes act on it.
-        return self._stopping() or why_not_ready(self._node) or self._node.driver.lag_reason()
+        # gRPC's health service leaves the last two out, because connected clients and liveness probes act on it.
+        driver = self._node.driver
+        return self._stopping() or why_not_ready(self._node) or driver.view.level_wait or driver.lag_reason()
 
 
 def _run_checks(checks: Mapping[str, Check], request: WebRequest) -> Page:
