@@ -1,4 +1,4 @@
-"""The kinds of error in the HTTP API's problem documents (RFC 9457), and the codes that refine a kind."""
+"""The kinds of error in the HTTP API's problem documents (RFC 9457), and the codes of errors on the wire."""
 
 from enum import StrEnum
 from typing import Final, Literal
@@ -28,3 +28,18 @@ class FailureCode(StrEnum):
     SESSION_FORGOTTEN = "session-forgotten"
     NO_SPACE = "no-space"
     SETTLED = "settled"
+
+
+class RefusalCode(StrEnum):
+    """The ``code`` with which a node refuses a client. It is sent as a string, like :class:`FailureCode`."""
+
+    PROTOCOL_ERROR = "protocol-error"
+    TIMEOUT = "timeout"
+    VERSION = "version"
+    OTHER_CLUSTER = "other-cluster"
+    TLS_REQUIRED = "tls-required"
+    UNAUTHENTICATED = "unauthenticated"
+    NO_QUORUM = "no-quorum"
+    FULL = "full"
+    STOPPING = "stopping"
+    WITNESS = "witness"

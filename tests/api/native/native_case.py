@@ -144,11 +144,12 @@ class ClientCase(NetCase):
         (answer,) = await self.answers(client)
         return answer
 
-    async def refused(self, client: Client, *parts: str) -> str:
-        """Assert that the client is rejected and disconnected, and that the reason and the log contain ``parts``."""
+    async def refused(self, client: Client, *parts: str, code: str = "protocol-error") -> str:
+        """Assert that the client is disconnected with ``code``, and that the reason and the log contain ``parts``."""
         await self.until(lambda: client.lost)
         (last,) = client.of(m.Refused)
         self.assertIs(client.got[-1], last)
+        self.assertEqual(last.code, code)
         for part in parts:
             self.assertIn(part, last.reason)
         self.assertTrue(self.log_has("closing the connection of client", "at 127.0.0.1", *parts), self.logged)

@@ -33,6 +33,7 @@ from txvbcast.security.access import AuthContext
 from txvbcast.wire.client_messages import Changes, ClientMessage, ToClient
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
+from txvbcast.wire.problems import RefusalCode
 
 log = Logger()
 
@@ -148,11 +149,11 @@ class ClientProtocol(TwistedProtocol):
         self._tcp.abortConnection()
 
     def reject(self, reason: str) -> None:
-        """Reject a connection that has not yet sent ClientHello."""
+        """Reject a connection that has not yet sent ClientHello, because the port is full."""
         if self._port.has_tls and not self._start and not ISSLTransport.providedBy(self._tcp):
             self.close(f"rejected: {reason}")  # a TLS client would take a plaintext message for a permanent error
         else:
-            self._connection.reject(reason)
+            self._connection.reject(RefusalCode.FULL, reason)
 
     def _leave(self, reason: str) -> None:
         """Enter the closing state and release the connection's resources. Log ``reason`` unless it is empty."""
@@ -184,8 +185,9 @@ class ClientProtocol(TwistedProtocol):
 
     def _on_hello_timeout(self) -> None:
         self._connection.refuse(
+            RefusalCode.TIMEOUT,
             f"no ClientHello received within {self._port.hello_timeout_s:g} s; this is {CLIENTS.port}, "
-            "where the client must send the first message"
+            "where the client must send the first message",
         )
 
     # --- receiving ---
@@ -230,7 +232,8 @@ class ClientProtocol(TwistedProtocol):
         """Disconnect the client, because its partial frame has stalled while other clients are waiting for memory."""
         if not self._full:  # otherwise the stall is due to this node having paused reading
             self._connection.refuse(
-                "a partial message stalled while other clients were waiting for memory; send smaller messages"
+                RefusalCode.TIMEOUT,
+                "a partial message stalled while other clients were waiting for memory; send smaller messages",
             )
 
     def _on_complete_frame(self) -> None:
@@ -239,7 +242,9 @@ class ClientProtocol(TwistedProtocol):
         self._port.budget.leave(self)
 
     def _on_frame_timeout(self) -> None:
-        self._connection.refuse(f"message still incomplete after {FRAME_S:g} s; send smaller messages")
+        self._connection.refuse(
+            RefusalCode.TIMEOUT, f"message still incomplete after {FRAME_S:g} s; send smaller messages"
+        )
 
     def _messages(self, data: bytes) -> Iterator[ClientMessage | RemoteProtocolError]:
         """Yield the decoded messages, followed by the decoding error, if any.
@@ -270,9 +275,11 @@ class ClientProtocol(TwistedProtocol):
             send(self._tcp, _http_response())
             self.close("the client sent HTTP to the native port")
         elif start.startswith(_TLS_START):
-            self._connection.refuse(f"TLS is not enabled on {CLIENTS.port}; connect without TLS")
+            self._connection.refuse(
+                RefusalCode.PROTOCOL_ERROR, f"TLS is not enabled on {CLIENTS.port}; connect without TLS"
+            )
         else:
-            self._connection.refuse(error.reply)
+            self._connection.refuse(RefusalCode.PROTOCOL_ERROR, error.reply)
 
     # --- sending ---
 
