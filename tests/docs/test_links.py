@@ -48,9 +48,7 @@ class PathTests(unittest.TestCase):
             self.assertTrue(f"# {heading}" in (ROOT / page).read_text(), (page, heading))
 
     def test_index_links_to_every_page(self) -> None:
-        """The site's navigation is made from the index. The changelog lists the former pages instead."""
+        """The site's navigation is made from the index."""
         index = (DOCS / "README.md").read_text()
-        former = (ROOT / "CHANGELOG.md").read_text().partition("\n## Former pages\n")[2]
         names = [str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")]
-        names = [name for name in names if f"](docs/{name})" not in former]
         self.assertEqual([name for name in names if f"]({name})" not in index], ["README.md"])

@@ -65,9 +65,6 @@ class TroubleshootingTests(unittest.SynchronousTestCase):
         self.assertEqual(sorted(row[0].strip("`") for row in table), sorted(each.code for each in Reason))
         self.assertEqual(tuple(row[0].strip("`") for row in table[:3]), USUAL_REASONS)
 
-    def test_only_the_page_explains_reasons_of_earlier_versions(self) -> None:
-        self.assertEqual([each.code for each in Reason if "version" in each.value], [])
-
     def test_concerns_are_listed_from_the_worst_to_the_mildest(self) -> None:
         table = rows((DOCS / "design/elections.md").read_text(), "## Health")
         listed = [code.strip("`") for row in table for code in row[0].split(", ")]

@@ -11,9 +11,11 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.docs.pages import DOCS, PAGES, rows
 from txvbcast import __version__
-from txvbcast.wire.messages import LEVEL
+from txvbcast.store.database import FORMAT
+from txvbcast.wire.messages import LEVEL, LEVEL_MIN
 
 UPGRADING = DOCS / "operations/upgrading.md"
+FORMATS = DOCS / "reference/file-formats.md"
 CHANGELOG = ROOT / "CHANGELOG.md"
 
 
@@ -32,7 +34,7 @@ def sentences(page: str) -> set[str]:
 
 class FeatureLevelTests(unittest.SynchronousTestCase):
     def test_only_upgrading_the_specification_and_the_file_formats_mention_levels(self) -> None:
-        allowed = {UPGRADING, CHANGELOG, DOCS / "reference/file-formats.md", *(DOCS / "protocol").glob("*.md")}
+        allowed = {UPGRADING, CHANGELOG, FORMATS, *(DOCS / "protocol").glob("*.md")}
         found = {str(page): level_mentions(page.read_text()) for page in PAGES if page not in allowed}
         self.assertEqual({page: mentions for page, mentions in found.items() if mentions}, {})
 
@@ -40,10 +42,18 @@ class FeatureLevelTests(unittest.SynchronousTestCase):
         page = "Needs [feature\nlevel](a.md) 4, or [level](a.md) 5. See [this](a.md#feature-levels) and the log level."
         self.assertEqual(level_mentions(page), ["feature\nlevel", "level 5"])
 
-    def test_latest_release_has_the_current_version_and_level(self) -> None:
-        table = rows(CHANGELOG.read_text(), "## Feature levels")
-        releases = [release for release, _, _ in table if release != "unreleased"]
-        self.assertEqual((releases[-1], int(table[-1][1])), (__version__, LEVEL))
+    def test_table_of_formats_ends_with_the_current_format_and_level(self) -> None:
+        table = rows(FORMATS.read_text(), "### Store format versions")
+        self.assertEqual([int(row[0]) for row in table], list(range(1, FORMAT + 1)))
+        self.assertEqual(FORMAT, LEVEL)
+
+    def test_table_of_formats_ends_with_the_current_version(self) -> None:
+        table = rows(FORMATS.read_text(), "### Store format versions")
+        self.assertEqual(re.findall(r"\d+\.\d+\.\d+", " ".join(row[1] for row in table))[-1], __version__)
+
+    def test_upgrade_guide_asks_for_the_lowest_level_of_a_peer(self) -> None:
+        self.assertIn(f"must show `level` {LEVEL_MIN}.", UPGRADING.read_text())
+        self.assertIn(f"### Waiting for level {LEVEL_MIN}\n", UPGRADING.read_text())
 
 
 class VersionTests(unittest.SynchronousTestCase):
@@ -56,11 +66,12 @@ class ChangeListTests(unittest.SynchronousTestCase):
     """The changelog has each release's changes and upgrade steps. The upgrade guide has only the procedure."""
 
     def test_each_release_has_the_steps_from_the_one_before_it(self) -> None:
-        releases = [row[0] for row in rows(CHANGELOG.read_text(), "## Feature levels")]
         sections = dict(re.findall(r"(?ms)^## (\S+)$(.*?)(?=^## |\Z)", CHANGELOG.read_text()))
-        for old, new in itertools.pairwise(releases):
-            self.assertEqual(re.findall(r"(?m)^### Upgrading from (\S+)$", sections[new]), [old])
-        self.assertNotIn("# Upgrading from", UPGRADING.read_text())
+        origins = {name: re.findall(r"(?m)^### Upgrading from (\S+)$", text) for name, text in sections.items()}
+        for new, old in itertools.pairwise(sections):
+            self.assertEqual(origins[new], [old])
+        self.assertEqual(len(origins[list(sections)[-1]]), 1)
+        self.assertNotRegex(UPGRADING.read_text(), r"# Upgrading from \d")
 
     def test_upgrade_guide_copies_no_sentence_of_the_changelog(self) -> None:
         self.assertEqual(sentences(UPGRADING.read_text()) & sentences(CHANGELOG.read_text()), set())
