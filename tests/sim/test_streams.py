@@ -205,7 +205,6 @@ class LargeWriteTests(unittest.SynchronousTestCase):
         self.assertEqual(self.crossings(world), 1)
 
     def test_receiver_that_keeps_asking_gets_one_copy_from_each_member(self) -> None:
-        """Version 0.6.0 does not know which messages are arriving."""
         self.patch(LinkMonitor, "report_arrivals", lambda monitor: None)
         world = self.begin(3)
         world.submit(1, b"k=" + bytes(self.SIZE))

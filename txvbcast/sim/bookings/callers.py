@@ -10,7 +10,6 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from txvbcast.client.failures import BadRequest
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement, SubmissionError
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
@@ -159,8 +158,6 @@ class Callers(Watcher):
             if isinstance(answer, Settlement):
                 seen = SeenSettlement(answer, _name(via), since is not None, began_at_seq, len(self.world.applied))
                 self._on_settled(request, seen)
-            elif isinstance(answer, ValueError | BadRequest):  # a member runs an earlier version
-                self._later(tries + 1, self._resubmit, request)
             elif not isinstance(answer, SubmissionError) or isinstance(answer, Aborted):
                 raise answer
             elif self._is_dropped(answer) or self._is_forgotten(answer):

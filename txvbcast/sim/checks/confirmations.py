@@ -35,8 +35,7 @@ class Exchanges:
     """The requests and responses of one process. Times are simulation steps.
 
     :ivar checks: when each QUORUM_CHECK was first sent, by nonce.
-    :ivar confirmed: by peer and disk ID, when the latest check that it has confirmed was sent. A peer can respond
-        twice to one check, and name its disk only once it has learned the feature level.
+    :ivar confirmed: by peer and disk ID, when the latest check that it has confirmed was sent.
     :ivar asked: when each peer's READ first arrived, by peer and nonce.
     :ivar promises: the promised epoch and the disk in the latest copy of each such READ.
     :ivar requests: when each of its own READs was first sent, by nonce.

@@ -14,7 +14,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from txvbcast.errors import SubmissionError, Unsafe
-from txvbcast.node.formats.backup_format import BackupHeader, mark_without_quorum, pack, unpack
+from txvbcast.node.formats.backup_format import BackupHeader, pack, unpack
 from txvbcast.node.formats.restored_log import RestoredLog
 from txvbcast.node.formats.snapshot_format import DeltaHeader
 from txvbcast.sim.base.violations import Violation
@@ -112,7 +112,7 @@ class Operators(Watcher):
         driver.snapshotter.unpin_snapshot(snapshot)
         header = BackupHeader(seq, "simulation", "simulation", node.node_id, members, 0.0, snapshot.size, level=level)
         restored = RestoredLog(header, members)
-        for content in unpack(mark_without_quorum(pack(header, deltas, [log] if log else []))):
+        for content in unpack(pack(header, deltas, [log] if log else [])):
             if isinstance(content, DeltaHeader):
                 restored.begin_with(content.prefix)
             elif isinstance(content, Entry) and bool(restored.follow(content).flight) != self._has_effect[content.seq]:
