@@ -48,6 +48,8 @@ MAIN = (
     "acknowledgements_not_remembered",
     "log_not_retained_for_the_absent",
     "log_is_never_compacted",
+    "proposed_below_the_minimum_level",
+    "forwarded_below_the_minimum_level",
     # lasting faults
     "platform_takes_votes",
     "any_round_keeps_pace",

@@ -163,7 +163,7 @@ class OperatorTests(unittest.SynchronousTestCase):
         self.assertLessEqual({"disk_full", "bad_read"}, set(result.faults))
 
     def test_log_is_spared_only_until_the_feature_level_permits_snapshots(self) -> None:
-        world = World(1, 3, upgraded=True)
+        world = World(1, 3, upgraded=1)
         BadReads(Random(1)).on_world(world)
         world.crash(3)  # the level does not rise without a member
 

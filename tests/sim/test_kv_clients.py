@@ -31,7 +31,7 @@ class KvClientTests(unittest.SynchronousTestCase):
         self.fail(f"never injected: {missing}")
 
     def test_upgraded_cluster_with_a_witness_matches_the_model(self) -> None:
-        world = Swarm(0, attrs.evolve(PROFILES["key-value clients"], upgraded=True, witness=True)).run()
+        world = Swarm(0, attrs.evolve(PROFILES["key-value clients"], upgraded=1, witness=True)).run()
         self.assertGreater(world.nodes[1].kv_managers[0].store.history.end, 0)
 
     def test_revision_jump_discards_lease_checkpoints_in_the_model_too(self) -> None:

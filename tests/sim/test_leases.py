@@ -26,7 +26,7 @@ def run(seed: int) -> int:
     """Run one seed with a lease holder on each machine. Return the number of expired leases."""
     holders = Holders()
     options = attrs.evolve(
-        Options.draw(seed), rate=5.0, seconds=20.0, programs=0, upgraded=False, preset="lan", comings=False
+        Options.draw(seed), rate=5.0, seconds=20.0, programs=0, upgraded=0, preset="lan", comings=False
     )
     Swarm(seed, attrs.evolve(options, kv_clients=False, aimed=False), (holders,)).run()
     return holders.ended

@@ -14,11 +14,11 @@ from twisted.python.failure import Failure
 
 from txvbcast.config import Address, LeasesConfig, MemberConfig, ProtocolConfig
 from txvbcast.config.addresses import parse_address
-from txvbcast.core.base import epochs
 from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.events import Event
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
+from txvbcast.sim.base import stored_logs
 from txvbcast.sim.base.callbacks import Callbacks
 from txvbcast.sim.base.clock import SimClock
 from txvbcast.sim.base.network import Conditions, SimNetwork
@@ -27,7 +27,7 @@ from txvbcast.sim.base.recorder import Recorder
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.store.memory import Disk
-from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Mode, Role, Standing, StandingEntry
+from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Mode, Role
 
 
 class Cluster:
@@ -36,9 +36,9 @@ class Cluster:
     :param watchers: the callbacks to notify of every event.
     :param disk_s: the minimum and maximum duration of a sync. A write takes as many syncs as in the real store.
     :param vote_delay: returns how long a resource manager takes to vote. None makes it vote immediately.
-    :param upgraded: whether the cluster was bootstrapped by an old version (feature level 1), so that its log records
-        no disk IDs.
+    :param upgraded: the feature level of a log that an earlier release has left on all disks, or 0 for empty disks.
     :param witnesses: the IDs of the witness nodes.
+    :ivar stored_log: that log.
     :ivar make_recorder: creates the resource manager that records a node's applied transactions.
     :ivar further_managers: creates the resource managers that each node has in addition to the one that records applied
         transactions.
@@ -75,7 +75,7 @@ class Cluster:
         disk_s: tuple[float, float],
         config: ProtocolConfig | None,
         vote_delay: Callable[[], float] | None,
-        upgraded: bool,
+        upgraded: int,
         witnesses: frozenset[int],
     ) -> None:
         self.clock = SimClock()
@@ -93,11 +93,12 @@ class Cluster:
         self.witness_managers: Callable[[], Sequence[Any]] = tuple
         self.make_recorder: Callable[[], Recorder] = Recorder
         self.refuse: Callable[[int, Tx], str] = lambda node_id, tx: ""
-        self.outcomes: list[Outcome] = []
+        self.stored_log = stored_logs.stored_log(upgraded, members, witnesses) if upgraded else []
+        self.outcomes: list[Outcome] = stored_logs.outcomes_of(self.stored_log)
         self.reads: list[ClientRead] = []
         self.events: list[tuple[float, int, Event]] = []
         self.applied: list[Entry] = []
-        self.disks = {member.id: _disk(member.id, upgraded) for member in members}
+        self.disks = {member.id: stored_logs.disk_with(member.id, self.stored_log) for member in members}
         self.disk_factor = dict.fromkeys(self.disks, 1.0)
         self.stalled_disks: set[int] = set()
         self.leases_config = LeasesConfig()
@@ -308,7 +309,7 @@ class Cluster:
         if node_id in self.nodes:
             return
         self.configure(node_id, asked)
-        self.disks[node_id] = _disk(node_id, upgraded=False)
+        self.disks[node_id] = Disk(f"{NEW_DISK}{node_id}")
         self.disk_factor[node_id] = 1.0
         self._create(node_id).start()
 
@@ -435,15 +436,6 @@ class Cluster:
                 f"sees {[(k, p.core.standing.value) for k, p in replica.peers.items()]}"
             )
         return "\n".join(lines)
-
-
-def _disk(node_id: int, upgraded: bool) -> Disk:
-    """Return a node's initial disk."""
-    if not upgraded:
-        return Disk(f"{NEW_DISK}{node_id}")
-    epoch = epochs.pair(1, 1)
-    begun = Entry(1, epoch, standing=StandingEntry(1, Standing.NORMAL, True, 1, 0, source="master"))
-    return Disk(f"disk-{node_id}", incarnation=1, promised_epoch=epoch, log_epoch=epoch, entries=[begun])
 
 
 def _raise(violation: Violation) -> None:

@@ -25,10 +25,11 @@ from txvbcast.config import (
 )
 from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.sim.base.network import Conditions
+from txvbcast.sim.base.stored_logs import STORED_LEVELS
 from txvbcast.sim.bookings.options import BookingOptions
 from txvbcast.sim.copies.options import CopyOptions
 from txvbcast.sim.faults.chosen_masters import REINSTATEMENT
-from txvbcast.sim.faults.injection import FAULTS
+from txvbcast.sim.faults.injection import FAULTS, UPGRADE_FAULTS
 from txvbcast.sim.faults.starved_masters import MOVING, STAYING
 from txvbcast.sim.faults.unhealthy_members import OCCASIONS
 from txvbcast.sim.machines import capacities
@@ -112,7 +113,8 @@ class Options:
     :ivar reads: the number of linearizable reads per transaction.
     :ivar programs: the number of clients that run the production client code over faulty connections. Together they
         double the load.
-    :ivar upgraded: whether the cluster was bootstrapped by an old version (feature level 1).
+    :ivar upgraded: the feature level of the stored log on which the nodes start, or 0 if their disks are empty.
+    :ivar upgrade_fault: the one of ``UPGRADE_FAULTS`` that keeps a member from starting with the others, if any.
     :ivar window: the number of log entries that nodes transfer at a time.
     :ivar state_bytes: the amount of log between two snapshots.
     :ivar queue_bytes: the amount of log that is retained for absent members.
@@ -169,7 +171,8 @@ class Options:
     handback: bool
     inactive_s: float
     programs: int = 0
-    upgraded: bool = False
+    upgraded: int = 0
+    upgrade_fault: str = ""
     window: int = WINDOW_ENTRIES
     state_bytes: int = STATE_BYTES
     queue_bytes: int = QueueConfig().max_bytes
@@ -265,6 +268,7 @@ class Options:
         most = min((rate for least, rate in RATE_MAX.items() if nodes >= least), default=100.0)
         special = {LOSSY_FAULT, CONFIRMED_FAULT, EVACUATION_FAULT, WATCHED_FAULT, *LINK_FAULTS}
         kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - special)
+        stored_level = Random(f"stored level {seed} {soak}").choice((1, 1, 7, 15, *STORED_LEVELS))
         return cls(
             nodes=nodes,
             seconds=random.uniform(1500.0, 2500.0) if soak else random.choice([8.0, 15.0, 15.0, 40.0]),
@@ -289,7 +293,7 @@ class Options:
             inactive_s=random.choice([0.0, 0.0, 0.2]),
             # These options have their own generators, so that adding one does not change what existing seeds draw.
             programs=Random(f"programs {seed} {soak}").choice([0, 0, 1, 3]),
-            upgraded=Random(f"upgraded {seed} {soak}").random() < 0.2,
+            upgraded=stored_level if Random(f"upgraded {seed} {soak}").random() < 0.2 else 0,
             # A long run's log grows faster than it could be sent entry by entry.
             window=WINDOW_ENTRIES if soak else Random(f"window {seed} {soak}").choice([1, 3, 10, WINDOW_ENTRIES]),
             state_bytes=Random(f"states {seed} {soak}").choice([10_000, 30_000, 100_000, STATE_BYTES]),
@@ -314,6 +318,8 @@ class Options:
         operators = Random(f"operators' commands {seed} {soak}").random() < OPERATORS_SHARE
         bad_reads = Random(f"bad reads {seed} {soak}").random() < BAD_READS_SHARE
         options = attrs.evolve(options, full_disks=full_disks, bad_reads=bad_reads, operators=operators)
+        if self.upgraded:
+            options = attrs.evolve(options, upgrade_fault=Random(f"upgrade {seed}").choice(("", *UPGRADE_FAULTS)))
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:
             options = options.with_scarcity(Scarcity.draw(scarce, self.nodes))
         if Random(f"watchers {seed} {soak}").random() < WATCHED_SHARE:
@@ -350,7 +356,7 @@ class Options:
         The other clients use no request IDs, because their checks assume that no session is forgotten.
         """
         quiet = attrs.evolve(self, rate=1.0, retries=0.0, programs=0, kv_clients=False, compactions=False, aimed=False)
-        return attrs.evolve(quiet, bookings=bookings, vote_s=min(self.vote_s, 0.02), upgraded=False)
+        return attrs.evolve(quiet, bookings=bookings, vote_s=min(self.vote_s, 0.02), upgraded=0)
 
     def _draw_lasting(self, random: Random, kind: str) -> Options:
         has_defaults = random.random() < DEFAULTS_SHARE
@@ -388,7 +394,7 @@ class Options:
 
     def with_default_quorum(self, nodes: int = 3) -> Options:
         """Return a copy of these options with the default quorum rules, and with announcements from platforms."""
-        return attrs.evolve(self, nodes=nodes, planned_floor=1, last_man_standing=False, traits=True, upgraded=False)
+        return attrs.evolve(self, nodes=nodes, planned_floor=1, last_man_standing=False, traits=True, upgraded=0)
 
     def with_lasting_faults(self) -> Options:
         """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
@@ -398,7 +404,7 @@ class Options:
 
     def with_reverts(self) -> Options:
         """Return a copy of these options with lasting faults, in which machines are reverted to VM snapshots."""
-        return attrs.evolve(self.with_lasting_faults(), reverts=True, seconds=15.0, rate=5.0, upgraded=False)
+        return attrs.evolve(self.with_lasting_faults(), reverts=True, seconds=15.0, rate=5.0, upgraded=0)
 
     @property
     def has_passing_faults(self) -> bool:
@@ -454,7 +460,7 @@ class Options:
         Features that rely on IDs never being reused are turned off, because a rolled-back disk reuses them.
         """
         return attrs.evolve(
-            self, faults=LOSSY_RUN_FAULTS, modes=(Mode.BROADCAST,), programs=0, comings=False, upgraded=False
+            self, faults=LOSSY_RUN_FAULTS, modes=(Mode.BROADCAST,), programs=0, comings=False, upgraded=0
         )
 
     def config(self) -> ProtocolConfig:

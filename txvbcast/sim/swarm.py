@@ -238,6 +238,8 @@ class Swarm:
     def _run_passing_faults(self) -> None:
         world, options, aimed = self.world, self.options, None
         world.clock.post(1.5, self._inject)
+        if options.upgraded and options.upgrade_fault:
+            self._injector.delay_upgrade(options.upgrade_fault, options.seconds * self._injector.random.random())
         if self.copies:
             self.copies.begin(self._injector)
         if options.aimed and not (options.must_commit or options.lossy):

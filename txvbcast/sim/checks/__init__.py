@@ -30,7 +30,7 @@ conditions for a skip are:
 * ``commit between stops``, ``commit under overload``: The round also has other faults that excuse it.
 * ``silent replay``: A round with announcements is not compared with a replay, because the run has reverts or
   ``last_man_standing``, a member has given up its vote, or scarce machines stop for longer than the timeout.
-* ``unhealthy successor``: The term has just begun, a member runs an older version, or there is a partial partition.
+* ``unhealthy successor``: The term has just begun, or there is a partial partition.
 * ``second snapshot``: A fault or the growth of the log explains it.
 * ``snapshot merge``: The run has already compared enough merges of that kind.
 * ``suspended lease``: A machine was reverted.
@@ -65,6 +65,7 @@ from txvbcast.sim.checks.ended_absences import EndedAbsences
 from txvbcast.sim.checks.entry_holders import EntryHolders
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
+from txvbcast.sim.checks.levels import LevelCheck
 from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.positions import Positions
 from txvbcast.sim.checks.promises import Promises
@@ -101,6 +102,7 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]
         LimitCheck(facts),
         StarvationCheck(facts),
         ChoiceCheck(facts),
+        LevelCheck(facts),
         *((EndedAbsences(facts),) if strict else ()),
         *((Confirmations(facts), EntryHolders(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )

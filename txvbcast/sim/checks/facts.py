@@ -26,6 +26,7 @@ class MembersView:
 
     :ivar are_named: whether the log, rather than the configuration, lists the members.
     :ivar taken_votes: the members that lost their vote while inactive, and still have the same disk.
+    :ivar levels: the feature level of each member that has a row.
     """
 
     standings: Mapping[int, Standing]
@@ -33,6 +34,7 @@ class MembersView:
     disks: Mapping[int, str]
     are_named: bool = False
     taken_votes: frozenset[int] = frozenset()
+    levels: Mapping[int, int] = attrs.field(factory=dict)
 
     @classmethod
     def first(cls, node_ids: Collection[int]) -> MembersView:
@@ -58,7 +60,13 @@ class MembersView:
             {node_id: disk_id for node_id, disk_id in {**self.disks, **named}.items() if node_id not in gone},
             self.are_named or bool(lists_members),
             (self.taken_votes | taken) - voters - replaced - gone,
+            {**self.levels, **{row.node_id: row.level for row in entry.members.rows}} if entry.members else self.levels,
         )
+
+    @property
+    def level(self) -> int:
+        """The log's feature level, which is that of its lowest member."""
+        return min(self.levels.get(node_id, 1) for node_id in self.standings)
 
     def normal(self, node_id: int) -> bool:
         """Return whether the node is a member whose status is normal, rather than inactive, catching up or failed."""
@@ -204,9 +212,11 @@ class Observations:
     def begin_incarnation(self, node: SimNode) -> None:
         """Rebuild the reconstructed log of a node from its disk when the node starts."""
         configured = MembersView.first([member.id for member in node.driver.config.members])
+        disk = node.disk
         if not self.views:
             self.members = configured
-        disk = node.disk
+            for entry in disk.entries[: disk.committed]:
+                self._commit(entry, entry.epoch)
         view = LogView(0, disk.promised_epoch, disk.log_epoch, [MemberEntryView(0, 0, frozenset(), configured)])
         for entry in disk.entries:
             view.put(entry, 0)
@@ -220,12 +230,14 @@ class Observations:
 
     def on_apply(self, node: SimNode, apply: Apply) -> None:
         """Extend the committed log if this node is the first to apply the entry."""
-        entry = apply.entry
-        if entry.seq == len(self.log) + 1:
-            self.log.append(entry)
-            self.committed_in.append(node.driver.replica.journal.log_epoch)
-            if entry.flight is None:
-                self.members = self.members.after(entry)
+        if apply.entry.seq == len(self.log) + 1:
+            self._commit(apply.entry, node.driver.replica.journal.log_epoch)
+
+    def _commit(self, entry: Entry, epoch: int) -> None:
+        self.log.append(entry)
+        self.committed_in.append(epoch)
+        if entry.flight is None:
+            self.members = self.members.after(entry)
 
     def committed_before(self, epoch: int) -> list[Entry]:
         """Return the log up to the last entry that was committed in an epoch below ``epoch``."""

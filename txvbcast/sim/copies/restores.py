@@ -78,7 +78,7 @@ def restored_rows(chunks: Sequence[bytes]) -> list[Row]:
     """
     disk, watchers = _restored_disk(chunks), Callbacks(Watcher)
     watchers.add(host := _EmptyDatabase(disk))
-    cluster = Cluster(watchers, 0, 1, Conditions(), (0.0002, 0.002), None, None, False, frozenset())
+    cluster = Cluster(watchers, 0, 1, Conditions(), (0.0002, 0.002), None, None, 0, frozenset())
     cluster.disks[1], cluster.further_managers = disk, lambda: [CopiedLedger()]
     cluster.start()
     cluster.run_until(cluster.quiet, RESTORE_S, "the restored cluster", every_s=0.05)

@@ -34,6 +34,9 @@ NODES_MAX = 7
 #: How long a change of the ``queued`` fault may wait, and how long it says that it will last. No run reaches either.
 QUEUED_S = 120.0
 
+#: What becomes of the member that does not start with the others after an upgrade.
+UPGRADE_FAULTS = ("late", "wiped", "removed")
+
 Fault = Callable[["FaultInjector", int], None]
 
 #: Every kind of fault, by name.
@@ -93,6 +96,30 @@ class FaultInjector:
         node_id = self.random.choice(list(self.world.nodes))
         self.world.note(f"{kind} at node {node_id}")
         FAULTS[kind](self, node_id)
+
+    def delay_upgrade(self, kind: str, down_s: float) -> None:
+        """Keep a random member down from the start, so that the stored log cannot rise for ``down_s``.
+
+        :param kind: one of ``UPGRADE_FAULTS``.
+        """
+        world, node_id = self.world, self.random.choice(list(self.world.nodes))
+        world.note(f"{kind}_in_upgrade at node {node_id}")
+        world.crash(node_id)
+        if kind == "wiped" and world.serving.keys() - {node_id}:
+            world.change_disk(node_id, Disk(self.new_disk_id()))
+        if kind == "removed" and len(world.nodes) > 2:
+            self.later(down_s, self._remove, node_id)
+        else:
+            self.revive(node_id, down_s)
+
+    def _remove(self, node_id: int) -> None:
+        """Request the removal of a member again and again, for as long as it is down."""
+        if self.world.nodes[node_id].running or self.faults_stopped:
+            return
+        self.later(1.0, self._remove, node_id)
+        if self.knows(asked := self.random.choice(self.others(node_id)), node_id):
+            removed = self.world.change_member(asked, ChangeMember(MemberChange.REMOVE, node_id))
+            removed.addErrback(_swallow, Unsafe, NoQuorum, OutcomeUnknown)
 
     def stop_faults(self) -> None:
         """End all faults: heal the network, resume or restart every node, and end every VM change."""
