@@ -12,7 +12,7 @@ from twisted.internet import reactor
 from twisted.web.iweb import IRequest
 from twisted.web.server import Site
 
-from txvbcast import Service, Tx, exit_on_halt
+from txvbcast import Service, Tx
 from txvbcast.monotonic import use_monotonic_time
 
 
@@ -37,7 +37,7 @@ class Visits:
 
 
 use_monotonic_time(reactor)  # before the first timer is set
-node = Service.from_config(os.environ["NODE_CONFIG"], managers=[Visits()], on_halt=exit_on_halt)
+node = Service.from_config(os.environ["NODE_CONFIG"], managers=[Visits()])
 web = Klein()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import json
 import os
+import socket
 import sys
 from pathlib import Path
 from typing import Any
@@ -125,6 +126,45 @@ react(main)
 
     async def test_node_survives_a_clock_step_if_the_application_uses_monotonic_time(self) -> None:
         self.assertEqual(await self.run_node("monotonic"), {"touched": [], "threads": []})
+
+
+class HaltTests(EmbeddedCase):
+    """The exit status of a program whose node cannot open its port. Each test runs one in a new process."""
+
+    PROGRAM = """
+import pathlib, signal, sys
+signal.alarm(300)
+from twisted.internet import reactor
+from txvbcast import Service
+from txvbcast.config.file import load
+
+path = pathlib.Path(sys.argv[1])
+service = {}
+service.startService()
+reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+reactor.run()
+print("running:", bool(service.running))
+"""
+
+    async def run_program(self, constructor: str) -> tuple[bytes, int]:
+        """Return the program's output and exit status."""
+        peer = self.configs[0].listen.peer
+        self.addCleanup(socket.create_server((peer.host, peer.port)).close)
+        arguments = ["-c", self.PROGRAM.format(constructor), str(self.configs[0].file)]
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": ""}
+        stdout, stderr, status = await getProcessOutputAndValue(sys.executable, arguments, environment)
+        self.assertRegex(stderr.decode(), f"stopping node 1: .*{peer.port}")
+        return stdout, status
+
+    async def test_program_exits_with_1_after_a_clean_stop_by_default(self) -> None:
+        self.assertEqual(await self.run_program("Service(load(path))"), (b"running: False\n", 1))
+
+    async def test_from_config_has_the_same_default(self) -> None:
+        self.assertEqual(await self.run_program("Service.from_config(path, reactor=reactor)"), (b"running: False\n", 1))
+
+    async def test_on_halt_replaces_the_default(self) -> None:
+        constructor = "Service(load(path), on_halt=lambda error: reactor.callWhenRunning(reactor.stop))"
+        self.assertEqual(await self.run_program(constructor), (b"running: False\n", 0))
 
 
 class TlsTests(EmbeddedCase):

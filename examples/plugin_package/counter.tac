@@ -11,12 +11,12 @@ from twisted.application import service, strports
 from twisted.internet import reactor
 from twisted.web.server import Site
 
-from txvbcast import Service, errors, exit_on_halt
+from txvbcast import Service, errors
 from txvbcast.monotonic import use_monotonic_time
 
 use_monotonic_time(reactor)  # before the first timer is set
 try:
-    node = Service.from_config(os.environ["NODE_CONFIG"], on_halt=exit_on_halt)
+    node = Service.from_config(os.environ["NODE_CONFIG"])
     counter = node.resource_manager("counter")  # the plugin has created it from the configuration
 except (errors.ConfigError, ValueError) as error:
     sys.exit(str(error))  # twistd would print a traceback
