@@ -97,7 +97,7 @@ class KeepsLockInCommit(Locks):
 
 
 class RejectsCommitAfterAbort(Locks):
-    """Relies on earlier releases, in which a transaction got either ``commit`` or ``abort``."""
+    """Wrongly assumes that a transaction gets either ``commit`` or ``abort``, and never both."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -19,6 +19,7 @@ from tests.testing.locking_managers import ROWS
 from tests.tiers import extended
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.testing import ManagerMistake, MemoryCluster, check_manager
+from txvbcast.testing import check as stages
 from txvbcast.wire.kv import put_payload
 
 #: Timeouts that tolerate a busy machine: for managers that must not hang, and for those that hang after little work.
@@ -105,28 +106,35 @@ class ReservationTests(LockCase):
         self.assert_mistake(locking.RejectsCommitAfterAbort, "recommit", "AssertionError")
         check_manager(locking.RejectsCommitAfterAbort, ROWS)
 
-    @extended
-    def test_restore_meets_prepared_transactions_without_the_option_as_in_earlier_releases(self) -> None:
-        met = []
+    def test_prepared_transaction_is_aborted_before_restore_without_the_option(self) -> None:
+        stranded, held_at_restore = [], []
 
         class Recording(managers.Tally):
             def restore(self, state: bytes, seq: int) -> None:
-                met.extend(self.reserved)
+                if self in stranded:
+                    held_at_restore.append(dict(self.reserved))
                 super().restore(state, seq)
 
-        for aborts in (True, False):
-            cluster = MemoryCluster(Recording, snapshot_every=1)
-            cluster.simulation.aborts_before_restore = aborts
-            submitted = cluster.submit_nowait(b"1", "2pc")
-            while not cluster.manager(3).reserved:
+        def strand(cluster: MemoryCluster[Any], node: int) -> None:
+            """Cut a node off with a prepared transaction, until it needs a snapshot."""
+            cluster.advance(1)
+            master = cluster.master
+            node = next(each for each in (node, 1, 2) if each != master)
+            submitted = cluster.submit_nowait(b"1", "2pc", node=master)
+            while not cluster.manager(node).reserved:
                 cluster.advance(0.00005)
-            cluster.partition(3)
+            stranded.append(cluster.manager(node))
+            cluster.partition(node)
             cluster.wait(submitted)
             for _ in range(6):
-                cluster.submit(b"1")
+                cluster.submit(b"1", node=master)
                 cluster.advance(0.5)
             cluster.recover()
-            self.assertEqual((bool(met), cluster.manager(3).reserved), (not aborts, {}))
+
+        self.patch(stages, "_FAULTS", {"strand": strand})
+        self.patch(stages, "_STAGES", [stages._Stage("snapshot", ("strand",), snapshot_every=1)])
+        check_manager(Recording, [b"1"], seeds=[0])
+        self.assertEqual(held_at_restore, [{}])
 
     def test_correct_manager_with_one_lock_passes(self) -> None:
         check(locking.Locks, [b"a"])

@@ -50,7 +50,6 @@ class ObservedManager(ResourceManagers):
     :ivar is_restored: whether the manager has been given a snapshot.
     :ivar was_prepared: whether the manager was asked to vote on the latest entry.
     :ivar vetoes: whether this node refuses every transaction without asking the manager.
-    :ivar aborts_before_restore: returns whether a manager without a database gets its aborts before a snapshot.
     :ivar on_prepared: called after the manager has been asked to vote.
     """
 
@@ -70,7 +69,6 @@ class ObservedManager(ResourceManagers):
         self.was_prepared = False
         self.vetoes = False
         self.on_prepared: Callable[[], None] = lambda: None
-        self.aborts_before_restore: Callable[[], bool] = lambda: True
         self._prepared: set[FlightId] = set()
         self._watch = watch
         self._failed = failed
@@ -91,10 +89,6 @@ class ObservedManager(ResourceManagers):
     def restore(self, loaded: Loaded) -> None:
         self.is_restored = True
         super().restore(loaded)
-
-    def _release_all(self) -> None:
-        if self.databases.calls or self.aborts_before_restore():
-            super()._release_all()
 
     def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
         self._watch(entry, skipped)
@@ -124,7 +118,6 @@ class ApplicationNode(SimNode):
         self.observed = ObservedManager(
             self.world.make_manager(self.node_id), self.watch_apply, self.on_halt, self.world.mistakes
         )
-        self.observed.aborts_before_restore = lambda: self.world.aborts_before_restore
         return self.observed
 
     def on_halt(self, error: BaseException) -> None:
@@ -141,7 +134,6 @@ class Simulation(Cluster):
 
     :param make_manager: creates the resource manager of the node with the given ID.
     :ivar halted: the latest node that an error has stopped, or None.
-    :ivar aborts_before_restore: if false, transactions stay prepared during ``restore``, as in earlier releases.
     """
 
     node_class = ApplicationNode
@@ -151,7 +143,6 @@ class Simulation(Cluster):
         self.make_manager = make_manager
         self.halted: ApplicationNode | None = None
         self.mistakes = MistakeLog()
-        self.aborts_before_restore = True
 
     def node(self, node_id: int) -> ApplicationNode:
         """Return the latest incarnation of a node.
