@@ -701,28 +701,11 @@ class CopyTests(unittest.TestCase):
         self.assertRaises(OSError, copy_bytes_per_s, Path(self.mktemp()), 3, 10, 10)
 
 
-class AliasTests(CliCase):
-    """The command and option names of earlier releases."""
-
-    aliases = (("closed", "tls"), ("states", "snapshots"), ("programs", "etcd-api"))
-
-    async def test_help_lists_standard_commands_and_their_aliases(self) -> None:
-        code, out, err = await self.run_here("bench", "--help")
-        self.assertEqual(code, 0, err)
-        for alias, name in self.aliases:
-            self.assertRegex(out.decode(), rf"\n  {name} +\w")
-            self.assertRegex(out.decode(), rf"\n  {alias} +Alias for {name}\.\n")
-
-    def test_alias_has_the_callback_and_options_of_its_command(self) -> None:
-        context = click.Context(bench)
-        for alias, name in self.aliases:
-            old, new = (bench.get_command(context, each) for each in (alias, name))
-            self.assertEqual((old.name, new.name), (alias, name))
-            self.assertEqual((old.callback, old.params), (new.callback, new.params))
-
-    async def test_help_lists_baselines_and_peers_as_one_option(self) -> None:
-        _, out, _ = await self.run_here("bench", "rate", "--help")
-        self.assertIn("--baselines, --peers NAME", out.decode())
+class FormerNameTests(CliCase):
+    async def test_former_names_of_commands_and_options_are_usage_errors(self) -> None:
+        for name in ("closed", "states", "programs"):
+            await self.fails(2, "bench", name, "--help", says=f"No such command '{name}'")
+        await self.fails(2, "bench", "rate", "--peers", "none", says="No such option")
 
 
 @extended

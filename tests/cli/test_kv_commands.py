@@ -215,16 +215,14 @@ class LeaseTests(KeyCase):
         await self.text("kv", "lease", "revoke", lease)
         self.assertEqual(await self.text("kv", "lease", "list"), "there are no leases\n")
         await self.fails(1, "kv", "get", "a", says="key 'a' not found")
-        for word in ("show", "keep-alive", "keep", "revoke"):
+        for word in ("show", "keep-alive", "revoke"):
             await self.fails(1, "kv", "lease", word, lease, says="it has expired, was revoked, or never existed")
 
-    async def test_keep_is_a_listed_alias_of_keep_alive(self) -> None:
+    async def test_keep_alive_renews_once_and_has_no_other_name(self) -> None:
         lease = (await self.text("kv", "lease", "grant", "30s")).strip()
-        listed = await self.text("kv", "lease", "--help")
-        for renewals, name in enumerate(("keep-alive", "keep"), 1):
-            self.assertEqual(await self.text("kv", "lease", name, lease), f"lease {lease}: 30s of 30s left\n")
-            self.assertEqual(len(self.node.leases.kept), renewals)
-            self.assertIn(f"\n  {name} ", listed)
+        await self.fails(2, "kv", "lease", "keep", lease, says="No such command 'keep'")
+        await self.text("kv", "lease", "keep-alive", lease)
+        self.assertEqual(len(self.node.leases.kept), 1)
 
     async def test_chosen_lease_id_must_be_unused(self) -> None:
         self.assertEqual(await self.text("kv", "lease", "grant", "1m", "--id", "7"), "7\n")
@@ -408,7 +406,7 @@ class LockTests(KeyCase):
 
 
 class OldFeatureLevelTests(CliCase):
-    """Tests on a cluster in which a member may still run an older version."""
+    """Tests on a cluster whose log has not risen to a feature level with revisions."""
 
     async def test_lease_lock_txn_and_watch_are_rejected(self) -> None:
         await self.fails(1, "kv", "lease", "grant", "5s", says="upgrade every node to this node's version")

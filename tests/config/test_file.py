@@ -227,6 +227,7 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "unknown key, unlike any": (added("zzz: {}"), 13, "zzz: unknown key: expected one of cluster, node, listen"),
     "unknown inner key": (changed("{id: 1}", "{id: 1, vm: []}"), 2, "node.vm: unknown key, did you mean 'vms'?"),
     "unknown member key": (changed("id: 2", "id: 2, names: a"), 9, "members[1].names: unknown key, did you mean"),
+    "removed key": (added("log: {former_names: true}"), 13, "log.former_names: unknown key: expected one of level"),
     "key of a section": (added("timeout: 5s"), 13, "timeout: unknown key here: move it to 'heartbeat'"),
     "key of some sections": (added("peer: a:1"), 13, "peer: unknown key here: move it to 'listen' or 'members'"),
     "key of the top level": (changed("{id: 1}", "{id: 1, data_dir: x}"), 2, "move it to the top level, without"),

@@ -8,11 +8,9 @@ from pathlib import Path
 from unittest import mock
 
 from twisted.logger import LogEvent, Logger, LogLevel
-from twisted.python.reflect import namedAny
 from twisted.trial import unittest
 
 from txvbcast.daemon import logs
-from txvbcast.daemon.former_loggers import FORMER_NAMES
 from txvbcast.daemon.logs import Level, LogFile
 
 
@@ -149,20 +147,14 @@ class LevelTests(unittest.TestCase):
         level.change("error", {"core": "warn"})
         self.assertEqual(logged(), ["txvbcast.core"])
 
-    def test_former_names_are_given_after_filtering(self) -> None:
+    def test_component_covers_its_packages_whose_events_keep_their_names(self) -> None:
         found: list[LogEvent] = []
-        observer = Level("info", {"ports": "error"}, former_names=True).only(found.append)  # type: ignore[arg-type]
-        for name in ("adapters.aws", "adapters.supervisor", "api.listeners.tls_sniffer", "node.driver"):
+        observer = Level("info", {"ports": "error", "virt": "debug"}).only(found.append)  # type: ignore[arg-type]
+        for name in ("api.listeners.tls_sniffer", "node.driver"):
             Logger(f"txvbcast.{name}", observer=observer).info("x")
-        Logger("other.adapters", observer=observer).info("x")
-        self.assertEqual(
-            [event["log_namespace"] for event in found],
-            ["txvbcast.virt.aws", "txvbcast.virt.adapters", "txvbcast.node.driver", "other.adapters"],
-        )
-
-    def test_every_name_with_a_former_name_exists(self) -> None:
-        for name in FORMER_NAMES:
-            self.assertIsNotNone(namedAny(f"txvbcast.{name}"))
+        for name in ("txvbcast.adapters.aws", "txvbcast.node.driver", "other.adapters"):
+            Logger(name, observer=observer).debug("x")
+        self.assertEqual([event["log_namespace"] for event in found], ["txvbcast.node.driver", "txvbcast.adapters.aws"])
 
 
 class RoutineEventTests(unittest.SynchronousTestCase):

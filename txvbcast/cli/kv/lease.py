@@ -64,11 +64,6 @@ def keep_alive(session: CommandSession, lease_id: int, timeout: float) -> None:
     session.emit(response.to_json(), _line(response.to_json()))
 
 
-lease.add_command(
-    click.Command("keep", callback=keep_alive.callback, params=keep_alive.params, help="Alias for keep-alive.")
-)
-
-
 @lease.command()
 @lease_argument
 @timeout_option
