@@ -9,6 +9,20 @@ from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv import checked_key
 from txvbcast.wire.kv_operations import NUMBER_MAX, Compare, DeleteRangeOp, PutOp, RangeOp, Relation, Target
 
+__all__ = [
+    "AnyLease",
+    "Compare",
+    "DeleteRangeOp",
+    "PutOp",
+    "RangeOp",
+    "delete",
+    "delete_prefix",
+    "get",
+    "items",
+    "put",
+    "when",
+]
+
 
 class AnyLease(Protocol):
     """A lease of any of the clients."""
