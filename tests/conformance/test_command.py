@@ -15,12 +15,13 @@ from xml.etree import ElementTree
 
 from twisted.trial import unittest
 
-from tests.conformance.wrong import wrong_nodes
+from tests.conformance.wrong import WrongNode, wrong_nodes
 from tests.patience import WAIT_S
 from tests.tiers import extended, thorough
 from txvbcast.conformance.catalog import all_cases, select
 from txvbcast.conformance.requirements import load_requirements
 from txvbcast.conformance.target import DEFAULT_COMMAND, Target
+from txvbcast.wire.messages import LEVEL
 
 VBCAST = (sys.executable, "-m", "txvbcast.cli.main", "conformance")
 (WRONG,) = (each for each in wrong_nodes("REPL") if each.name == "commits_before_a_quorum_has_stored")
@@ -69,7 +70,7 @@ class UsageTests(unittest.SynchronousTestCase):
         self.assertEqual(len(select([FOLLOWER_CASE, FOLLOWER_CASE, WRONG.case])), 2)
 
     def test_target_survives_the_environment(self) -> None:
-        target = Target(("my node", "it's", "--config={config}"), "follower", 1.5, 2.5, 3)
+        target = Target(("my node", "it's", "--config={config}"), "follower", 1.5, 2.5)
         self.assertEqual(Target.from_environment(target.to_environment()), target)
         self.assertEqual(Target.from_environment({}), Target())
 
@@ -90,6 +91,12 @@ class StartupTests(unittest.SynchronousTestCase):
         done = vbcast("--command", "/no/such/program {config}")
         self.assertEqual((done.returncode, done.stdout.count("FAILED")), (1, 1), done.stdout)
         self.assertIn("cannot run /no/such/program: No such file or directory", done.stdout)
+
+    def test_program_below_level_16_gives_one_failure(self) -> None:
+        old = WrongNode("states_level_15", "", "txvbcast.wire.messages", f"\nLEVEL = {LEVEL}\n", "\nLEVEL = 15\n")
+        done = vbcast("--command", shlex.join(old.command))
+        self.assertEqual((done.returncode, done.stdout.count("FAILED")), (1, 1), done.stdout)
+        self.assertIn("the node states feature level 15, but every profile needs 16", done.stdout)
 
     def test_output_of_a_program_that_exits_is_limited_and_stays_text_in_every_format(self) -> None:
         command = shell(r"head -c 200000 /dev/zero | tr '\0' x; printf '\033[2J\0\377</failure>]]>' >&2; exit 3")
@@ -133,6 +140,7 @@ class ReportTests(unittest.SynchronousTestCase):
         done = vbcast("--json", "--profile", "follower", WRONG.case, FOLLOWER_CASE)
         report = json.loads(done.stdout)
         self.assertEqual((done.returncode, report["passed"], report["failed"], report["skipped"]), (0, 1, 0, 1))
+        self.assertEqual(report["level"], LEVEL)
         (skipped,) = (case for case in report["cases"] if case["outcome"] == "skipped")
         self.assertIn("applies only to the full profile", skipped["evidence"]["reason"])
 

@@ -18,9 +18,8 @@ from txvbcast.wire.datagram import encode_datagram
 
 @thorough
 class HarnessTests(ConformanceCase):
-    def test_simulated_master_at_level_2_keeps_the_node_through_a_restart_and_a_change_of_master(self) -> None:
-        cluster = self.start_follower(level=2)
-        self.assertEqual(cluster.master.log.table.level, 2)
+    def test_simulated_master_keeps_the_node_through_a_restart_and_a_change_of_master(self) -> None:
+        cluster = self.start_follower()
         cluster.master.replicate()
         cluster.restart()
         cluster.wait_normal()

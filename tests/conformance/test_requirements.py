@@ -15,15 +15,13 @@ from txvbcast.conformance.requirements import SECTIONS, SPEC_DIR, Requirement, l
 
 class ParserTests(unittest.SynchronousTestCase):
     def test_wrapped_paragraph_is_one_requirement_whose_first_keyword_counts(self) -> None:
-        page = (
-            "# Title\n\nProse with MUST.\n\n**SNAP-2** (full, level 3) A node SHOULD NOT [wait](a.md),\nand MUST go.\n"
-        )
-        expected = Requirement("SNAP-2", "SHOULD", "full", 3, "A node SHOULD NOT wait, and MUST go.")
+        page = "# Title\n\nProse with MUST.\n\n**SNAP-2** (full) A node SHOULD NOT [wait](a.md),\nand MUST go.\n"
+        expected = Requirement("SNAP-2", "SHOULD", "full", "A node SHOULD NOT wait, and MUST go.")
         self.assertEqual(list(parse_page(page)), [expected])
 
     def test_not_observable_mark_gives_the_covering_test(self) -> None:
         (found,) = parse_page("**REPL-1** (all) It MUST sync. Not\nobservable; covered by `tests.a.B.test_c`.")
-        self.assertEqual((found.profile, found.level, found.covered_by), ("all", 1, "tests.a.B.test_c"))
+        self.assertEqual((found.profile, found.covered_by), ("all", "tests.a.B.test_c"))
 
     def test_code_blocks_are_ignored(self) -> None:
         self.assertEqual(list(parse_page("```\n\n**REPL-1** (all) It MUST go.\n\n```\n")), [])

@@ -13,7 +13,6 @@ from txvbcast.conformance.report import to_text
 from txvbcast.conformance.results import Outcome
 from txvbcast.conformance.runner import run_cases
 from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
-from txvbcast.wire.messages import LEVEL
 
 #: Connects to the lower members, gives these attempts up after a moment, and then becomes the real node.
 _GIVES_UP = """
@@ -31,7 +30,7 @@ os.execvp(sys.argv[2], sys.argv[2:])
 class RedialTests(unittest.SynchronousTestCase):
     def test_node_that_gives_up_its_first_connection_passes(self) -> None:
         command = (sys.executable, "-c", _GIVES_UP, PLACEHOLDER, *DEFAULT_COMMAND)
-        run = run_cases(Target(command, timeout_s=120, level=LEVEL), select(["LINK-3"]))
+        run = run_cases(Target(command, timeout_s=120), select(["LINK-3"]))
         self.assertEqual([result.outcome for result in run.results], [Outcome.PASSED], to_text(run))
 
 
@@ -45,5 +44,5 @@ class NonceTests(unittest.SynchronousTestCase):
             old="self.nonce += 1\n        self.batches[",
             new="self.nonce = max(self.batches, default=0) + 1\n        self.batches[",
         )
-        run = run_cases(Target(node.command, timeout_s=120, level=LEVEL), select([node.case]))
+        run = run_cases(Target(node.command, timeout_s=120), select([node.case]))
         self.assertEqual([result.outcome for result in run.results], [Outcome.PASSED], to_text(run))

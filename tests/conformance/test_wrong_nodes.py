@@ -15,7 +15,6 @@ from txvbcast.conformance.requirements import SECTIONS
 from txvbcast.conformance.results import Outcome
 from txvbcast.conformance.runner import run_cases
 from txvbcast.conformance.target import Target
-from txvbcast.wire.messages import LEVEL
 
 ALL = [(section, wrong) for section in SECTIONS for wrong in wrong_nodes(section)]
 #: Many wrong nodes fail by never sending a message, and this is how long each of them takes.
@@ -48,7 +47,7 @@ class DetectionTests(unittest.SynchronousTestCase):
 
 def _make_test(wrong: WrongNode) -> Callable[[DetectionTests], None]:
     def test(self: DetectionTests) -> None:
-        target = Target(wrong.command, timeout_s=TIMEOUT_S, level=LEVEL)
+        target = Target(wrong.command, timeout_s=TIMEOUT_S)
         for _ in range(ATTEMPTS):
             (result,) = run_cases(target, select([wrong.case])).results
             if result.outcome is not Outcome.PASSED:

@@ -27,31 +27,28 @@ class ClusterOptions(TypedDict, total=False):
     size: int
     node_id: int
     tls: bool
-    level: int
     config: Mapping[str, object]
 
 
-def skip_reason(requirement_ids: Iterable[str], profile: str, level: int) -> str:
+def skip_reason(requirement_ids: Iterable[str], profile: str, _level: int = 0) -> str:
     """Return why a case with these requirements does not apply to a node, or an empty string if it does."""
     for requirement in map(load_requirements().__getitem__, requirement_ids):
         if requirement.profile not in ("all", profile):
             return f"{requirement.id} applies only to the full profile"
-        if requirement.level > level:
-            return f"{requirement.id} needs feature level {requirement.level}, but the node has level {level}"
     return ""
 
 
 def checks(*requirement_ids: str) -> Callable[[Callable[[C], None]], Callable[[C], None]]:
     """Declare the requirements that a case checks.
 
-    The case is skipped unless all of them apply to the node's profile and feature level. If it fails, the message
-    includes their text and the decoded exchange.
+    The case is skipped unless all of them apply to the node's profile. If it fails, the message includes their text and
+    the decoded exchange.
     """
 
     def decorate(method: Callable[[C], None]) -> Callable[[C], None]:
         @functools.wraps(method)
         def run(case: C) -> None:
-            if reason := skip_reason(requirement_ids, case.target.profile, case.level):
+            if reason := skip_reason(requirement_ids, case.target.profile):
                 raise SkipTest(reason)
             try:
                 method(case)
@@ -71,24 +68,23 @@ def checks(*requirement_ids: str) -> Callable[[Callable[[C], None]], Callable[[C
 class ConformanceCase(SynchronousTestCase):
     """A group of conformance cases. Each case begins with one of the ``start_*`` methods.
 
-    :ivar level: the feature level of the node under test.
+    :ivar is_startup_checked: whether the runner has already checked that the node starts. Under trial, the case does.
     :ivar cluster: the cluster that the case started last, or None.
     :ivar evidence: why the case failed, or None.
     """
 
+    is_startup_checked = False
     cluster: Cluster | None = None
     evidence: Evidence | None = None
 
     def setUp(self) -> None:
         self.target = Target.from_environment()
-        found = self.target.level or check_startup(self.target)
-        if isinstance(found, int):
-            self.level = found
-        elif self.target in _reported:
+        if self.is_startup_checked or not isinstance(found := check_startup(self.target), Evidence):
+            return
+        if self.target in _reported:
             raise SkipTest("the node under test does not start")
-        else:
-            _reported.add(self.target)
-            self.fail(f"cannot test {self.target.name}: {found.explain(())}")
+        _reported.add(self.target)
+        self.fail(f"cannot test {self.target.name}: {found.explain(())}")
 
     def start_node(self, **options: Unpack[ClusterOptions]) -> Cluster:
         """Start a node with an empty log, by default as member 3 of 3. No simulated member establishes a link yet."""

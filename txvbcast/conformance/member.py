@@ -25,8 +25,8 @@ class Member(Follower):
     :ivar beat: the number of the last heartbeat.
     """
 
-    def __init__(self, setting: Setting, node_id: int, level: int, members: Mapping[int, Member]) -> None:
-        super().__init__(setting, node_id, level)
+    def __init__(self, setting: Setting, node_id: int, members: Mapping[int, Member]) -> None:
+        super().__init__(setting, node_id)
         self.node_stored = -1
         self.beat = 0
         self._members = members

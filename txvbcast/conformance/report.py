@@ -34,7 +34,7 @@ def to_text(run: Run) -> str:
     if skipped := run.having(Outcome.SKIPPED):
         parts.append("\n".join(["Skipped:", *(f"  {each.case}: {each.evidence.reason}" for each in skipped)]))
     totals = ", ".join(f"{count} {outcome}" for outcome, count in _counts(run.results).items())
-    summary = f"{name} (profile {run.target.profile}, feature level {run.target.level}): {totals}"
+    summary = f"{name} (profile {run.target.profile}, feature level {run.level}): {totals}"
     return "\n\n".join([*parts, "\n".join(_table(run)), f"{summary} in {run.duration_s:.0f} s"])
 
 
@@ -63,7 +63,7 @@ def to_json(run: Run) -> dict[str, Any]:
     return {
         "command": printable(run.target.name),
         "profile": run.target.profile,
-        "level": run.target.level or None,
+        "level": run.level,
         "duration_s": round(run.duration_s, 3),
         **_counts(run.results),
         "sections": {section: _counts(results) for section, results in _by_section(run).items()},

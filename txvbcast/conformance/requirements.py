@@ -33,7 +33,7 @@ SECTIONS: Final = {
 }
 
 _ID: Final = re.compile(r"^[ \t>*-]*\*\*([A-Z]+-[0-9]+)\*\*", re.MULTILINE)
-_REQUIREMENT: Final = re.compile(r"\*\*[A-Z]+-[0-9]+\*\* \((all|full)(?:, level ([0-9]+))?\) (.+)")
+_REQUIREMENT: Final = re.compile(r"\*\*[A-Z]+-[0-9]+\*\* \((all|full)\) (.+)")
 _KEYWORD: Final = re.compile(r"\b(MUST|SHOULD|MAY)\b")
 _NOT_OBSERVABLE: Final = re.compile(r"Not observable; covered by `([\w.]+)`\.$")
 _CODE_BLOCK: Final = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
@@ -46,14 +46,12 @@ class Requirement:
 
     :ivar keyword: ``MUST``, ``SHOULD`` or ``MAY``. A negated keyword counts as the plain one.
     :ivar profile: ``all`` if the requirement applies to both profiles, otherwise ``full``.
-    :ivar level: the lowest feature level at which the requirement applies.
     :ivar covered_by: the test that covers a requirement which is not observable from outside; otherwise empty.
     """
 
     id: str
     keyword: str
     profile: str
-    level: int
     text: str
     covered_by: str = ""
 
@@ -79,15 +77,15 @@ def parse_page(markdown: str) -> Iterator[Requirement]:
 def _parse_requirement(name: str, paragraph: str) -> Requirement:
     found = _REQUIREMENT.fullmatch(paragraph)
     if found is None:
-        raise ValueError(f"{name} must begin a paragraph, and be followed by (all), (full) or (full, level N)")
-    profile, level, text = found.groups()
+        raise ValueError(f"{name} must begin a paragraph, and be followed by (all) or (full)")
+    profile, text = found.groups()
     keyword = _KEYWORD.search(text)
     if keyword is None:
         raise ValueError(f"{name} must contain MUST, SHOULD or MAY")
     mark = _NOT_OBSERVABLE.search(text)
     if mark is None and "Not observable" in text:
         raise ValueError(f"{name} must end with: Not observable; covered by `tests.MODULE.CLASS.METHOD`.")
-    return Requirement(name, keyword[1], profile, int(level or 1), _LINK.sub(r"\1", text), mark[1] if mark else "")
+    return Requirement(name, keyword[1], profile, _LINK.sub(r"\1", text), mark[1] if mark else "")
 
 
 @functools.cache

@@ -32,12 +32,13 @@ _STOP_S: Final = 5.0
 class Run:
     """The results of a run, in the order of the cases.
 
-    :ivar target: the program that was tested, with the feature level that it stated.
+    :ivar level: the feature level that the program stated, or None if it could not be tested.
     """
 
     target: Target
     results: tuple[Result, ...]
     duration_s: float
+    level: int | None = None
 
     def having(self, outcome: Outcome) -> list[Result]:
         """Return the results with the given outcome."""
@@ -53,11 +54,10 @@ def run_cases(
     raises.
     """
     started_s = time.monotonic()
-    level = target.level or check_startup(target)
+    level = check_startup(target)
     if isinstance(level, Evidence):
         duration_s = time.monotonic() - started_s
         return Run(target, (Result(STARTUP, STARTUP, (), Outcome.FAILED, round(duration_s, 3), level),), duration_s)
-    target = attrs.evolve(target, level=level)
     results: dict[str, Result] = {}
 
     def record(result: Result) -> None:
@@ -65,10 +65,10 @@ def run_cases(
         on_result(result)
 
     for case in cases:
-        if reason := skip_reason(case.requirements, target.profile, level):
+        if reason := skip_reason(case.requirements, target.profile):
             record(case.result(Outcome.SKIPPED, Evidence(reason)))
     _distribute(target, deque(case for case in cases if case.name not in results), jobs, record)
-    return Run(target, tuple(results[case.name] for case in cases), time.monotonic() - started_s)
+    return Run(target, tuple(results[case.name] for case in cases), time.monotonic() - started_s, level)
 
 
 def _distribute(target: Target, waiting: deque[Case], jobs: int, record: Callable[[Result], None]) -> None:

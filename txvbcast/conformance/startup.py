@@ -1,4 +1,4 @@
-"""The check that precedes all cases: the program starts, listens, and states its feature level in a Hello."""
+"""The check that precedes all cases: the program starts, listens, and states a supported feature level."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from txvbcast.conformance.cluster import Cluster
 from txvbcast.conformance.loop import Violation
 from txvbcast.conformance.results import Evidence
 from txvbcast.conformance.target import Target
+from txvbcast.wire.messages import LEVEL_MIN
 
 
 @functools.cache
@@ -18,6 +19,8 @@ def check_startup(target: Target) -> int | Evidence:
         try:
             cluster.start()
             cluster[1].connect()
+            if (level := cluster.hello.level) < LEVEL_MIN:
+                raise Violation(f"the node states feature level {level}, but every profile needs {LEVEL_MIN} (LINK-20)")
         except Violation as error:
             return Evidence.collect(error, cluster)
-        return cluster.hello.level
+        return level

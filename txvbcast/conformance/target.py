@@ -39,14 +39,12 @@ class Target:
 
     :ivar timeout_s: how long a case waits for an expected message.
     :ivar start_timeout_s: how long the program may take to start listening.
-    :ivar level: the feature level in the node's Hello, or 0 if it is not known yet.
     """
 
     command: tuple[str, ...] = DEFAULT_COMMAND
     profile: str = attrs.field(default="full", validator=attrs.validators.in_(PROFILES))
     timeout_s: float = 15.0
     start_timeout_s: float = 30.0
-    level: int = 0
 
     @property
     def name(self) -> str:
@@ -64,7 +62,6 @@ class Target:
             "PROFILE": ("profile", str),
             "TIMEOUT": ("timeout_s", float),
             "START_TIMEOUT": ("start_timeout_s", float),
-            "LEVEL": ("level", int),
         }
         texts = {name: environment.get(_PREFIX + name) for name in variables}
         return cls(**{field: parse(texts[name]) for name, (field, parse) in variables.items() if texts[name]})
@@ -76,6 +73,5 @@ class Target:
             "PROFILE": self.profile,
             "TIMEOUT": self.timeout_s,
             "START_TIMEOUT": self.start_timeout_s,
-            "LEVEL": self.level,
         }
         return {_PREFIX + name: str(value) for name, value in values.items()}

@@ -31,7 +31,6 @@ from txvbcast.conformance.steps import (
 from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Value
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.levels import COHORT_LEVEL
 from txvbcast.wire.messages import (
     AbsenceOver,
     AbsenceTraits,
@@ -363,8 +362,7 @@ class OtherMemberTests(ConformanceCase):
         absent.expect(Propose)
 
         announcement = absent.announce(_LONG_MS)
-        if master.log.table.level >= COHORT_LEVEL:  # otherwise the announcement suffices
-            master.replicate(master.standing_entry(absent.id, Standing.INACTIVE, change_id=announcement.change_id))
+        master.replicate(master.standing_entry(absent.id, Standing.INACTIVE, change_id=announcement.change_id))
         client.expect(client_messages.Committed, batch=outstanding.batch)
         client.put("key", b"value", Mode.TWO_PHASE)
 
@@ -519,6 +517,22 @@ class StandInTests(ConformanceCase):
 
         fall_silent(master)
         other.expect(Probe)
+
+    @checks("ABS-32")
+    def test_inactive_master_keeps_the_node_while_its_heartbeats_say_that_it_stands_in(self) -> None:
+        cluster = self.start_follower()
+        master, other = cluster.master, cluster[2]
+        fall_silent(master)
+        master.announce(expected_ms=_LONG_MS)
+        master.sync()
+
+        heartbeat = master.heartbeat(stands_in=True)
+        master.send_datagram(heartbeat)
+        master.expect(HeartbeatReply, beat=heartbeat.beat, stands_in=True)
+        self.assertFalse(ask_lost(other, 1), "the master stands in")
+
+        self.assertFalse(next_reply(master).stands_in)
+        self.assertTrue(ask_lost(other, 2), "the master no longer stands in")
 
 
 class ForwardingTests(ConformanceCase):

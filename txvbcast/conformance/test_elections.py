@@ -25,6 +25,7 @@ from txvbcast.conformance.steps import (
     switch_off,
 )
 from txvbcast.wire.messages import (
+    LEVEL_MIN,
     Claim,
     ClaimWhy,
     Fetch,
@@ -290,3 +291,22 @@ class BootstrapTests(ConformanceCase):
         slow.auto.stored = True
         prompt.expect(Order, seq=2, members__rows=(), members__founding=False)
         expect_commit(prompt, 2)
+
+    @checks("ELECT-19")
+    def test_bootstrap_from_an_old_log_writes_the_current_level(self) -> None:
+        cluster = self.start_node(node_id=1, config=SHORT_TIMEOUT)
+        switch_off(cluster, "elections", "heartbeats", "commits")
+        cluster.connect()
+        first = cluster[2]
+        epoch = first.claim()
+        first.expect(Grant, epoch=epoch)
+        first.lead(epoch, cluster.old_founding_entry())
+        first.wait_stored()
+
+        for member in cluster.members.values():
+            member.auto.elections = True
+
+        founding = first.expect(Start, last=2, founding=bool).founding
+        assert founding
+        self.assertEqual([row.level >= LEVEL_MIN for row in founding.rows], [True] * 3)
+        self.assertTrue(founding.starts_chain, "the entry must start the hash chain")

@@ -54,6 +54,41 @@ class DiallingTests(ConformanceCase):
             self.assertEqual(sorted(hello.members, key=lambda line: line.id), list(lines))
             self.assertEqual(hello.members_digest, members_digest(lines))
 
+    @checks("LINK-20")
+    def test_hello_states_the_level_and_summarizes_the_log(self) -> None:
+        cluster = self.start_node()
+        empty = link_with(cluster[1])
+        self.assertGreaterEqual(empty.level, m.LEVEL_MIN)
+        self.assertEqual(empty.log, m.LogSummary(0, (), (1, 2, 3), (), has_quorum=False, restored=False))
+
+        cluster.connect()
+        cluster.bootstrap()
+        master = cluster.master
+        master.auto.commits = False
+        master.order()
+        master.wait_stored()
+
+        summary = link_with(cluster[2]).log
+        assert summary, "the Hello has no log"
+        self.assertEqual((summary.committed, summary.members), (master.log.committed, (1, 2, 3)))
+        self.assertEqual(sorted(summary.points), list(master.log.chain_points()))
+
+    @checks("LINK-21")
+    def test_node_with_an_empty_log_rejects_a_peer_below_level_16(self) -> None:
+        member = self.start_node()[1]
+
+        expect_rejected(member.handshake(level=m.LEVEL_MIN - 1))
+
+        link_with(member)
+
+    @checks("LINK-21")
+    def test_hello_without_a_log_summary_is_rejected(self) -> None:
+        member = self.start_node()[1]
+
+        expect_rejected(member.handshake(log=msgspec.UNSET))
+
+        link_with(member)
+
     @checks("LINK-1")
     def test_node_dials_again_after_a_loss_a_rejection_and_a_failed_attempt(self) -> None:
         cluster = self.start_node()
@@ -82,7 +117,7 @@ class DiallingTests(ConformanceCase):
     def test_peer_with_other_heartbeat_settings_and_a_higher_level_is_linked_and_answered(self) -> None:
         member = self.start_node()[1]
 
-        link_with(member, heartbeat_interval_ms=7000, heartbeat_timeout_ms=90_000, level=self.level + 1)
+        link_with(member, heartbeat_interval_ms=7000, heartbeat_timeout_ms=90_000, level=m.LEVEL + 1)
 
         member.send(m.StillThere(answer=False))
         member.expect(m.StillThere, answer=True)
@@ -128,7 +163,7 @@ class AcceptingTests(ConformanceCase):
 
         for member in (cluster[4], cluster.master):
             member.disconnect()
-            expect_rejected(member.handshake(level=member.log.table.level - 1, log=msgspec.UNSET))
+            expect_rejected(member.handshake(level=member.log.table.level - 1))
             link_with(member)
 
 
@@ -181,7 +216,7 @@ class DiskTests(ConformanceCase):
         expect_commit(honest, seq)
 
         honest.expect_none(m.Doubt, quiet_s=0)
-        link_with(honest, stored=1, log=msgspec.UNSET)
+        link_with(honest, stored=1)
         honest.expect(m.Doubt, disk_id=honest.disk_id)
 
     @checks("LINK-17")

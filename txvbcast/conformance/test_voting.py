@@ -10,7 +10,6 @@ from txvbcast.conformance.steps import begin_absence, relink, switch_off
 from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Failed, FailureKind, Value
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.levels import COHORT_LEVEL
 from txvbcast.wire.messages import (
     AskAttempts,
     AskFlight,
@@ -66,18 +65,16 @@ class ParticipantTests(ConformanceCase):
         master, coordinator = cluster.master, cluster[2]
         begin_absence(cluster)
 
-        decided, undecided = coordinator.propose(mode=Mode.TWO_PHASE), coordinator.propose(mode=Mode.TWO_PHASE)
+        decided, fenced = coordinator.propose(mode=Mode.TWO_PHASE), coordinator.propose(mode=Mode.TWO_PHASE)
         coordinator.sync()
         master.expect(HeartbeatReply, applied=master.replicate(decided).seq)
         coordinator.expect_none(Vote)
 
         cluster.adapter.end()
-        if master.log.table.level >= COHORT_LEVEL:  # its return fences the flight
-            cluster.wait_normal()
-            coordinator.expect_none(Vote)
-            undecided = coordinator.propose(mode=Mode.TWO_PHASE)
-        coordinator.expect(Vote, flight=undecided.id, refused=())
-        coordinator.expect_none(Vote, flight=decided.id)
+        cluster.wait_normal()
+        coordinator.expect_none(Vote, flight=fenced.id)  # the node's return has changed the cohort
+        coordinator.expect(Vote, flight=coordinator.propose(mode=Mode.TWO_PHASE).id, refused=())
+        coordinator.expect_none(Vote)
 
     @checks("VOTE-4", "VOTE-5")
     def test_transactions_without_a_resource_manager_or_a_label_are_rejected(self) -> None:

@@ -25,6 +25,7 @@ from txvbcast.conformance.transcript import printable
 def run_case(case: Case) -> Result:
     """Run one case in this process."""
     test, report, started_s = case.instantiate(), TestResult(), time.monotonic()
+    test.is_startup_checked = True
     test.run(report)
     outcome, evidence = Outcome.PASSED, Evidence()
     for _, reason in report.skips:

@@ -44,8 +44,8 @@ WRONG = (
     WrongNode(
         name="does_not_stand_in",
         case="test_inactive_master_coordinates_until_a_member_returns",
-        module="txvbcast.core.elections.election",
-        old="return self.journal.latest_level >= STAND_IN_LEVEL",
+        module="txvbcast.core.absences.absence",
+        old="return is_inactive_master and not election.successor()",
         new="return False",
     ),
     WrongNode(
@@ -68,5 +68,12 @@ WRONG = (
         module="txvbcast.core.elections.handback",
         old=" or term.mandate.chosen == me",
         new="",
+    ),
+    WrongNode(
+        name="ignores_stands_in",
+        case="test_inactive_master_keeps_the_node_while_its_heartbeats_say_that_it_stands_in",
+        module="txvbcast.core.heartbeats",
+        old="message.epoch if message.stands_in else 0",
+        new="0",
     ),
 )

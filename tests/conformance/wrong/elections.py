@@ -34,4 +34,11 @@ WRONG = (
         old="(item[1].log_epoch, item[1].stored, item[0] == me)",
         new="(item[1].stored, item[0] == me)",
     ),
+    WrongNode(
+        name="bootstraps_at_the_level_of_the_old_log",
+        case="test_bootstrap_from_an_old_log_writes_the_current_level",
+        module="txvbcast.core.disks.bootstrap",
+        old="entry = MembersEntry(rows, ",
+        new="entry = MembersEntry(tuple(msgspec.structs.replace(row, level=2) for row in rows), ",
+    ),
 )

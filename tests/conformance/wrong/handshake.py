@@ -12,10 +12,10 @@ WRONG = (
     ),
     WrongNode(
         name="accepts_a_lower_feature_level",
-        case="test_peer_below_the_feature_level_of_the_cluster_is_rejected",
-        module="txvbcast.core.disks.disk_identity",
-        old="if identity.level < table.level:",
-        new="if False:",
+        case="test_node_with_an_empty_log_rejects_a_peer_below_level_16",
+        module="txvbcast.net.link_admission",
+        old="theirs.level < LEVEL_MIN",
+        new="False",
     ),
     WrongNode(
         name="counts_a_disk_that_lost_data",

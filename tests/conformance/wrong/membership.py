@@ -18,17 +18,31 @@ WRONG = (
         new="if False:",
     ),
     WrongNode(
-        name="raises_the_level_too_far",
-        case="test_feature_level_rises_only_as_far_as_every_member_supports",
-        module="txvbcast.core.disks.member_entries",
-        old="min(identity.level, LEVEL)",
-        new="LEVEL",
-    ),
-    WrongNode(
         name="reports_its_own_level_as_that_of_the_cluster",
         case="test_hello_and_heartbeat_give_the_committed_level",
         module="txvbcast.core.base.journal",
         old="self.committed_table.level if self.committed else 0",
         new="LEVEL if self.committed else 0",
+    ),
+    WrongNode(
+        name="raises_the_level_without_a_member",
+        case="test_old_log_rises_and_takes_transactions_only_once_all_members_are_linked",
+        module="txvbcast.core.disks.member_entries",
+        old="disks.journal.table, disks.context.links",
+        new="disks.journal.table, disks.identities",
+    ),
+    WrongNode(
+        name="proposes_into_an_old_log",
+        case="test_follower_of_an_old_log_proposes_and_forwards_nothing_until_the_level_has_risen",
+        module="txvbcast.core.transactions.routing",
+        old="while self.may_propose and",
+        new="while self.host.master and",
+    ),
+    WrongNode(
+        name="forwards_into_an_old_log",
+        case="test_follower_of_an_old_log_proposes_and_forwards_nothing_until_the_level_has_risen",
+        module="txvbcast.core.transactions.routing",
+        old=" or not self.has_level:",
+        new=":",
     ),
 )

@@ -4,13 +4,6 @@ from tests.conformance.wrong import WrongNode
 
 WRONG = (
     WrongNode(
-        name="drops_entries_at_level_2",
-        case="test_no_entry_is_dropped_below_feature_level_3",
-        module="txvbcast.core.replication.compaction",
-        old="if self.journal.committed_table.level < SNAPSHOTS_LEVEL:",
-        new="if False:",
-    ),
-    WrongNode(
         name="accepts_a_chunk_out_of_order",
         case="test_snapshot_is_requested_chunk_by_chunk_and_installed",
         module="txvbcast.core.queue.catchup",
