@@ -5,8 +5,9 @@ from __future__ import annotations
 import ast
 import contextlib
 import json
-import shlex
+import runpy
 import shutil
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -18,12 +19,17 @@ import yaml
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cluster.forked import ForkedCluster
+from tests.cluster.forked import ForkedCluster, ForkedNode
 from tests.cluster.running import POLL_INTERVAL_S, ProgramNode, tolerate_stalls
-from tests.tiers import extended, thorough
+from tests.tiers import extended, sensitive, thorough
+from txvbcast.conformance.catalog import all_cases
+from txvbcast.conformance.report import to_text
+from txvbcast.conformance.results import Outcome
+from txvbcast.conformance.runner import run_cases
+from txvbcast.conformance.target import PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import dump
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.messages import OPCODES, Entry
 
 EXAMPLE = ROOT / "examples" / "minimal_follower.py"
 MODES = ("broadcast", "2pc", "3pc")
@@ -67,6 +73,9 @@ class ProgramTests(unittest.SynchronousTestCase):
         modules += [node.module or "." for node in nodes if isinstance(node, ast.ImportFrom)]
         packages = {module.partition(".")[0] for module in modules}
         self.assertEqual(packages - sys.stdlib_module_names, {"msgspec", "yaml"})
+
+    def test_example_knows_every_peer_message_type(self) -> None:
+        self.assertEqual(runpy.run_path(str(EXAMPLE))["PEER_TYPES"], set(OPCODES))
 
     @extended
     def test_bad_configuration_exits_with_status_2_and_names_the_key(self) -> None:
@@ -125,18 +134,24 @@ class AdapterCommandTests(unittest.SynchronousTestCase):
 class ProfileTests(unittest.SynchronousTestCase):
     """The conformance suite, with the example as the program under test."""
 
-    @thorough
-    def test_example_passes_the_whole_follower_profile(self) -> None:
-        program = shlex.join([sys.executable, str(EXAMPLE), "--config", "{config}"])
-        vbcast = [sys.executable, "-c", "from txvbcast.cli.main import main; main()"]
-        command = [*vbcast, "conformance", "--profile", "follower", "--command", program]
-        done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=300)
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
-        self.assertRegex(done.stdout, r"[1-9]\d* passed")
+    @extended
+    @sensitive
+    def test_example_passes_every_case_of_the_follower_profile(self) -> None:
+        command = (sys.executable, str(EXAMPLE), "--config", PLACEHOLDER)
+        run = run_cases(Target(command, "follower", TIMEOUT_S, TIMEOUT_S), all_cases(), jobs=2)
+        self.assertEqual(run.having(Outcome.FAILED), [], to_text(run))
+        for result in run.having(Outcome.SKIPPED):
+            self.assertRegex(result.evidence.reason, "applies only to the full profile|a follower", result.case)
+        self.assertLessEqual(
+            {"BEAT-12", "VOTE-18", "LINK-21", "ABS-32"},
+            {name for result in run.having(Outcome.PASSED) for name in result.requirements},
+        )
 
 
-class ThirdMemberTests(unittest.SynchronousTestCase):
+class ThirdMemberCase(unittest.SynchronousTestCase):
     """Nodes 1 and 2 are real nodes, and node 3 is the example. Each test starts with a bootstrap."""
+
+    settings = ""
 
     def setUp(self) -> None:
         self.cluster = ForkedCluster(Path(self.mktemp()).absolute())
@@ -144,6 +159,8 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         tolerate_stalls(self.cluster)
         self.follower = use_example(self.cluster, [sys.executable, "-c", REPORTER])
         self.count = 0
+        for each in self.cluster.nodes.values():
+            each.config.write_text(each.config.read_text() + self.settings)
         for each in self.cluster.nodes.values():
             each.start()
         self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
@@ -182,6 +199,27 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         self.assertEqual(entries, list(dump(self.cluster[node_id].data_dir))[:seq])
         for text in ("Traceback", "differs", "lacks"):
             self.assertNotIn(text, self.follower.log.read_text())
+
+    def assert_follower_exits(self, reason: str) -> None:
+        """Wait until the follower exits with status 1, and check its last line."""
+        self.assertEqual(self.follower.process.wait(TIMEOUT_S), 1)
+        self.assertRegex(self.follower.log.read_text().splitlines()[-1], f"{reason}; start a txvbcast node with")
+
+
+class ThirdMemberTests(ThirdMemberCase):
+    @extended
+    def test_follower_exits_when_a_member_is_added_and_a_real_node_can_replace_it(self) -> None:
+        reserved = self.enterContext(socket.socket())  # bound, so that no other program gets the new member's port
+        reserved.bind(("127.0.0.1", 0))
+        member = {"node_id": 4, "peer": f"127.0.0.1:{reserved.getsockname()[1]}", "role": "learner"}
+        self.cluster[1].api.send("POST", "/v1/members", body=member, wait_s=TIMEOUT_S)
+        self.assert_follower_exits("changes the members, which this example cannot follow")
+
+        old = self.follower
+        shutil.rmtree(old.data_dir)
+        self.cluster.nodes[3] = ForkedNode(3, old.config, old.data_dir, old.log, old.api)
+        self.cluster[3].start()
+        self.wait_for(3, master=1, standings={3: "normal"})
 
     @extended
     def test_follower_stores_transactions_of_every_mode_and_coordinator(self) -> None:
@@ -263,3 +301,36 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         self.wait_for(1, master=1, standings={3: "normal"})
         self.cluster[2].kill()
         self.assert_follower_has_log_of(1)
+
+
+class CompactionTests(ThirdMemberCase):
+    settings = "snapshot_every: 1KiB\nqueue: {max_bytes: 1KiB}\n"
+
+    def compact(self) -> None:
+        """Commit transactions until both real nodes have dropped the entries that they have now."""
+        seq = self.put(1)["seq"]
+
+        def is_compacted() -> bool:
+            self.put(1)
+            return all(entry.seq > seq for k in (1, 2) for entry in dump(self.cluster[k].data_dir))
+
+        self.cluster.wait("the logs are compacted", is_compacted)
+
+    @extended
+    def test_follower_that_keeps_up_survives_a_compaction_a_restart_and_an_election(self) -> None:
+        self.compact()
+        self.put(1, "3pc")
+        self.follower.kill()
+        self.cluster[1].kill()
+        self.follower.start()
+        self.wait_for(2, master=2, standings={1: "failed", 3: "normal"})
+        self.put(2, "3pc")
+        self.assertEqual(len(self.keys(2)), self.count)
+
+    @extended
+    def test_follower_that_falls_behind_a_compaction_exits_with_the_reason(self) -> None:
+        self.follower.kill()
+        self.wait_for(1, master=1, standings={3: "failed"})
+        self.compact()
+        self.follower.start()
+        self.assert_follower_exits(r"node 1 has compacted entry \d+, and this example installs no snapshot")
