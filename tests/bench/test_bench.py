@@ -22,7 +22,6 @@ from typing import Any
 from unittest import mock
 
 import attrs
-import click
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.tcp import Server
@@ -40,7 +39,6 @@ from txvbcast.api.http2.frames import frame
 from txvbcast.bench import absence, baselines, clusters, connections, failover, host_info, load_http, runner
 from txvbcast.bench.absence import AbsenceCost, AbsencePlan, Gaps, Timeline, cost_of, measure_absence, show_costs
 from txvbcast.bench.clusters import Baseline, LocalNodes
-from txvbcast.bench.command import bench
 from txvbcast.bench.connections import LoadConnection, LoadConnections
 from txvbcast.bench.copy_baseline import compare, copy_bytes_per_s
 from txvbcast.bench.disk_stalls import Sync

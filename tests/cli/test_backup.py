@@ -42,7 +42,8 @@ def make(last: int = 300) -> bytes:
 
 
 def chunked(data: bytes, end: bytes = b"0\r\n\r\n") -> bytes:
-    """Return a chunked HTTP response with ``data``. Pass another ``end`` to truncate it."""
+    """Return a chunked HTTP response with the last progress report and ``data``. Another ``end`` truncates it."""
+    data = b'{"dumped_bytes":0,"ready":true}\n' + data
     return b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (len(data), data) + end
 
 

@@ -34,7 +34,6 @@ BASICS = {
     "txvbcast.config.units",
     "txvbcast.runtime",
     "txvbcast.runtime.http_connections",
-    "txvbcast.runtime.moved_modules",
     "txvbcast.runtime.randomness",
     "txvbcast.runtime.segments",
     "txvbcast.runtime.text",

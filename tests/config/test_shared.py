@@ -40,9 +40,9 @@ class SharedSettingsTests(unittest.TestCase):
         shared = shared_settings(parse(LEAST + "master: {handback_delay: 1s}", "node1.yaml"))
         self.assertTrue(parse(LEAST + yaml.safe_dump(shared), "node1.yaml").protocol.master.has_handback_delay)
 
-    def test_key_that_earlier_releases_reject_is_left_out_at_its_default(self) -> None:
+    def test_changed_section_is_copied_with_the_defaults_that_have_no_effect(self) -> None:
         shared = shared_settings(parse(LEAST + "master: {handback: false}", "node1.yaml"))
-        self.assertEqual(shared, {"master": {"handback": False}})
+        self.assertEqual(shared, {"master": {"handback": False, "leave_when_starved": True}})
 
     def test_unset_floor_differs_from_one_after_a_join(self) -> None:
         for section, is_set in (("{planned_floor: 1}", True), ("{last_man_standing: true}", False)):

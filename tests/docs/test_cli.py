@@ -18,6 +18,8 @@ from txvbcast.cli.main import COMMANDS, root
 CLI_PAGE = DOCS / "reference/cli.md"
 GENERATED = "<!-- Generated from the commands: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_cli -->"
 HELP_COLUMNS = 100
+#: The commands that only the changelog may name, in its upgrade steps.
+REMOVED = {"kv lease keep", "bench closed", "bench states", "bench programs", "bench --peers", "bench rate --peers"}
 #: The options that the reference shows once, as a command's help has them. An option with another text stays in place.
 COMMON_OPTIONS = {
     "--node HOST:PORT": "HTTP address of a node, or several (A,B) to try in order. "
@@ -217,10 +219,11 @@ class CommandTests(unittest.TestCase):
             self.assertIn(f"{option} {meaning}", " ".join(ran.output.split()))
 
     def test_commands_and_options_in_the_manual_exist(self) -> None:
-        found = [words for page in PAGES if page != CLI_PAGE for words in commands(page.read_text())]
+        found = [(page, words) for page in PAGES if page != CLI_PAGE for words in commands(page.read_text())]
         self.assertGreater(len(found), 20)
-        for words in found:
-            resolve(words)
+        for page, words in found:
+            if page.name != "CHANGELOG.md" or " ".join(words) not in REMOVED:
+                resolve(words)
 
     def test_resolve_rejects_unknown_commands_and_options(self) -> None:
         for words in (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import reduce
-from operator import attrgetter
+from operator import attrgetter, getitem
 from typing import Any, Final
 
 import attrs
@@ -24,21 +24,14 @@ NAMED_SECTIONS: Final = (MANAGERS, "actions")
 #: The section under which members compare the digests of their databases' initial rows, which are no settings.
 INITIAL_ROWS: Final = "initial_rows"
 
-#: The keys that earlier releases reject in a section that they know. They are copied only if they are not the default.
-LATER_KEYS: Final = ("master.leave_when_starved",)
 
-
-def cluster_wide_values(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the value of each cluster-wide setting, by its dotted YAML key.
-
-    :param fields: a configuration as :func:`attrs.asdict` returns it. That of an older version may lack settings.
-    """
-    values = {}
+def cluster_wide_values(config: Config) -> dict[str, Any]:
+    """Return the value of each cluster-wide setting that has one, by its dotted YAML key."""
+    fields, values = attrs.asdict(config), {}
     for entry in CLUSTER_WIDE:
-        *sections, name = entry.attribute.split(".")
-        section = reduce(lambda outer, inner: outer.get(inner) or {}, sections, fields)
-        if section.get(name) is not None:
-            values[entry.key] = entry.setting.type.to_yaml(section[name])
+        value = reduce(getitem, entry.attribute.split("."), fields)
+        if value is not None:
+            values[entry.key] = entry.setting.type.to_yaml(value)
     return values
 
 
@@ -59,16 +52,12 @@ def stated_defaults(config: Config) -> dict[str, bool]:
     }
 
 
-def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
+def shared_settings(config: Config) -> dict[str, Any]:
     """Return the cluster-wide sections that differ from their defaults, by top-level YAML key.
 
     The result includes the options of plugins, which may be secret.
-
-    :param config: a configuration, or its fields as for :func:`cluster_wide_values`.
     """
-    values = cluster_wide_values(attrs.asdict(config) if isinstance(config, Config) else config)
-    stated = stated_defaults(config) if isinstance(config, Config) else {}
-    stated |= {key: False for key in LATER_KEYS if values.get(key) == DEFAULTS[key]}
+    values, stated = cluster_wide_values(config), stated_defaults(config)
     changed = {key.partition(".")[0] for key, value in values.items() if value != DEFAULTS.get(key) or stated.get(key)}
     return nested({key: values[key] for key in values if key.partition(".")[0] in changed and stated.get(key, True)})
 
@@ -114,10 +103,10 @@ def compared_settings(config: Config, managers: Iterable[str]) -> dict[str, str]
         return {}
     settings = {
         key: str(value).lower() if isinstance(value, bool) else str(value)
-        for key, value in cluster_wide_values(attrs.asdict(config)).items()
+        for key, value in cluster_wide_values(config).items()
         if not key.startswith(("heartbeat", *NAMED_SECTIONS))
     }
-    if config.protocol.quorum.planned_floor == 1:  # a separate key, which older versions do not report
+    if config.protocol.quorum.planned_floor == 1:  # stating this default has an effect, which the value does not show
         settings["quorum"] = f"{'with' if config.protocol.quorum.has_planned_floor else 'without'} planned_floor"
     for name, description in described_managers(config, managers).items():
         settings[f"{MANAGERS}.{name}"] = description

@@ -20,7 +20,7 @@ from txvbcast.admin_client.http_client import Api
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import CERTS, PORTS_PER_NODE, NodeSpec, bare, certify, write_nodes
-from txvbcast.deploy.join_settings import fetch_settings, is_recovered, joined_cluster
+from txvbcast.deploy.join_settings import fetch_settings, joined_cluster
 from txvbcast.deploy.unit import unit_name
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.links import pinned
@@ -95,7 +95,7 @@ def join(request: JoinRequest, on_recovered: Callable[[Path], None] = lambda pat
     except CommandError:
         _clear(request.directory, node)
         raise
-    if is_recovered(added):
+    if added.to_json().get("recovered"):
         on_recovered(path)
     if has_ca:
         certify(request.directory, [node], cluster)
@@ -114,7 +114,7 @@ def _data_of_others(directory: Path) -> Path | None:
 
 def _mode(api: Api, insecure: bool) -> str:
     """Return the new node's security mode: ``plain`` with ``--insecure``, otherwise the contacted node's mode."""
-    security = read_status(api)["security"]  # older versions do not report it
+    security = read_status(api)["security"]
     mode = security["mode"] if security else "plain"
     if insecure and mode == "tls":
         raise ConfigError(f"{api.url} is TLS-only: omit --insecure")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from typing import Any
 
 import click
@@ -41,7 +41,7 @@ def run_command(
     The change is ended even after a terminating signal: it goes to the command, and this process waits for that.
 
     :param request: the body of the announcement.
-    :param change: the node's response to it. Nodes up to version 0.4.0 return no key, and extend nothing.
+    :param change: the node's response to it. It has no key if the node has halted before it could announce.
     """
     job = JobAbsence(session, request, change) if "key" in change else None
     outcome: ChangeOutcome = "cancelled"
@@ -51,7 +51,7 @@ def run_command(
             outcome = "done" if code == 0 else "failed"
     finally:
         _report_end(session, change["change_id"], outcome, job)
-    if job.has_expired if job else _has_expired(session, change["change_id"]):
+    if job and job.has_expired:
         remedy = "give a longer --expect, up to inactivity.max"
         _warn(f"warning: absence {change['change_id']} expired before the command finished; {remedy}")
     return code
@@ -67,14 +67,6 @@ def _report_end(session: CommandSession, change_id: int, outcome: ChangeOutcome,
         why = error.message if isinstance(error, CommandError) else "interrupted"
         hint = f"end it with: vbcast inactive end {job.selector if job else change_id} --outcome {outcome}"
         _warn(f"cannot report the end of the change to the node: {why}; {hint}")
-
-
-def _has_expired(session: CommandSession, change_id: int) -> bool:
-    """Return whether a node that returns no keys lists an absence as overdue."""
-    with suppress(CommandError):
-        changes = session.api.get("/v1/inactive").objects("changes")
-        return any((each.get("change_id"), each.get("outcome")) == (change_id, "overdue") for each in changes)
-    return False
 
 
 def _warn(text: str) -> None:

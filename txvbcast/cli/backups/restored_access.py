@@ -75,7 +75,7 @@ def _overridden(takeover: Takeover, offer: EtcdOffer, host: Host, node: NodeSpec
 def backup_warnings(origin: BackupOrigin) -> Iterator[str]:
     """Yield a warning if a new backup lacks its cluster's policy."""
     if origin.kept_access and not origin.offer.settings:
-        yield f"{_LACKS_POLICY} in a restore; back up a node that has etcd.authentication and is newer than 0.4.0"
+        yield f"{_LACKS_POLICY} in a restore; back up a node that has etcd.authentication"
 
 
 def restore_warnings(origin: BackupOrigin, config: Config, keep_access: bool, remedy: str) -> Iterator[str]:

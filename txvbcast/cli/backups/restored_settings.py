@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import attrs
-
 from txvbcast.cli.backups.backup_origin import BackupOrigin
 from txvbcast.config import Config
 from txvbcast.config.shared import DEFAULTS, MANAGERS, cluster_wide_values, described_managers, flattened
@@ -19,7 +17,7 @@ def settings_warnings(header: BackupHeader, origin: BackupOrigin, config: Config
     """
     file = config.file or "the configuration"
     if isinstance(header.settings, dict):
-        own = cluster_wide_values(attrs.asdict(config))
+        own = cluster_wide_values(config)
         differences = [
             f"{key} is {_shown(own[key])} instead of {_shown(saved)}" if key in own else f"{_shown(key)} is unknown"
             for key, saved in (DEFAULTS | flattened(header.settings)).items()

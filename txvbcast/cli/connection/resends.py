@@ -37,7 +37,7 @@ def write_once(api: Api, send: Callable[[int | None], ApiResponse], timeout_s: f
         if not isinstance(later, int) or later <= since:
             break
         since = later
-    return send(None)  # a node of an earlier version that is far behind knows no seq that the cluster accepts
+    return send(None)  # the node is so far behind that it knows no seq that the cluster accepts
 
 
 def _applied_seq(api: Api, timeout_s: float) -> int:

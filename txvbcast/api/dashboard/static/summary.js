@@ -8,7 +8,6 @@ const TIMED = new Map(); // countdown elements, with their deadlines on the node
 const FAULTS = new Map([
   ['disk', 'its disk is stalled. Check the disk; the node then returns by itself.'],
   ['database', 'its database is unavailable or has not caught up. Start the database if it is down; the node then returns by itself.'],
-  ['disk_or_database', 'its disk or database is stalled, unavailable or behind. Run "vbcast doctor" against it for the cause.'],
 ]);
 
 export function renderSummary(model, feed, actions) {
@@ -32,7 +31,7 @@ export function renderSummary(model, feed, actions) {
 }
 
 /** Describe the connected node's disk, database and adapter problems, and the actions that hosts have failed to apply. */
-function problemsOf({ name, disk, adapters, actions = [], databases = [] }) {
+function problemsOf({ name, disk, adapters, actions, databases }) {
   const disconnected = adapters.filter((adapter) => adapter.state === 'lost');
   return [
     ...(disk?.standing_ms ? [`Disk on ${name} is stalled.`] : []),

@@ -7,7 +7,7 @@ export function renderTables(model) {
   const { view } = model;
   for (const element of document.querySelectorAll('.here')) setText(element, view.name);
   members(view);
-  events(view.events ?? []);
+  events(view.events);
   absences(model);
   pauses(view);
   backlog(model);
@@ -74,8 +74,8 @@ function absences(model) {
   );
 }
 
-/** Show how many of the connected node's recent pauses were announced. Older versions do not report that. */
-function pauses({ name, pauses: { days, announced = 0, unannounced = 0 } = {} }) {
+/** Show how many of the connected node's recent pauses were announced. */
+function pauses({ name, pauses: { days, announced, unannounced } }) {
   const remedy = unannounced ? ' Run "vbcast platform" on that host to see how to announce the others.' : '';
   find('pauses').hidden = announced + unannounced === 0;
   setText(find('pauses'), `Announced: ${announced} of ${announced + unannounced} pauses of ${name} in the last ${days} days.${remedy}`);
