@@ -11,11 +11,14 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 from twisted.trial import unittest
 
 from tests.cli.cli_case import CliCase
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
+from tests.net.samples import hello
+from tests.net.samples import members as peers
 from tests.store.samples import absence
 from tests.tiers import extended
 from txvbcast.adapters.pause import Clocks
@@ -24,6 +27,9 @@ from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.cli.diagnostics.security_checks import RECENT_MS
 from txvbcast.core.node_states.estimator import PAST_MIN
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.net.link_admission import _why_unsupported
+from txvbcast.wire.hello import check_hello
+from txvbcast.wire.levels import MEMBERS_LEVEL
 
 #: The first line of /proc/stat: user nice system idle iowait irq softirq steal guest guest_nice.
 STAT = "cpu  100 0 100 700 0 0 0 {stolen} 50 0\ncpu0 1 2 3\n"
@@ -245,7 +251,6 @@ class FaultTests(DoctorCase):
         for fault, name, remedy in (
             ("disk", "disk", "check the disk"),
             ("database", "database", "start its database"),
-            ("disk_or_database", "disk or database", "vbcast doctor against"),
             ("later\x1b", "later", "vbcast doctor against"),
         ):
             self.fail_with(2, fault)
@@ -290,7 +295,7 @@ class FaultTests(DoctorCase):
             self.assertIn("its disk is stalled", report)
             self.assertIn(warning, report)
 
-    async def test_node_of_version_0_7_0_gets_the_advice_for_its_disk_or_database(self) -> None:
+    async def test_own_fault_that_the_log_does_not_record_yet_gets_its_advice(self) -> None:
         self.change_status(standing="inactive", state="inactive")
         self.assertIn("inactive end", (await self.findings())["standing"].advice)
         self.change_status(databases=[{"name": "bank", "outage": "refused"}])
@@ -493,12 +498,6 @@ class SlownessTests(DoctorCase):
             self.change_status(master=None, members=members, quorum=quorum, slowness={"sync_ms": 300})
             self.assertIn(advice, (await self.findings(1))["master"].advice)
 
-    async def test_older_node_has_no_findings_about_slowness(self) -> None:
-        status = {**self.node.status(), "disk": DiskTests.disk}
-        status.pop("slowness", None)
-        self.node.status = lambda: status  # type: ignore[method-assign]
-        await self.expect(OK, "disk")
-
 
 class AdapterTests(DoctorCase):
     async def test_no_adapter_is_a_warning(self) -> None:
@@ -635,11 +634,6 @@ class PauseTests(DoctorCase):
         self.pause_at(*((day, hour, 0) for day in (1, 2, 3) for hour in range(24)))
         found = (await self.findings())["pauses"]
         self.assertEqual((found.state, found.detail), (WARNING, "4 of 76 were announced in the last 30 days"))
-
-    async def test_older_node_has_no_finding(self) -> None:
-        history = {key: value for key, value in self.node.history().items() if key != "pauses"}
-        self.patch(self.node, "history", lambda: history)
-        self.assertNotIn("pauses", await self.findings())
 
     async def test_working_hook_replaces_the_warning_about_adapters(self) -> None:
         self.node.adapters = []
@@ -786,6 +780,55 @@ class VersionTests(DoctorCase):
         members = [{**each, "version": "0.5.0"} for each in self.node.status()["members"]]
         self.change_status(version="0.5.0", level=12, members=members)
         self.assertNotIn("versions", await self.findings())
-        for version, shown in (("0.4.0", "0.4.0"), (None, "0.1.0 or earlier")):
+        for version, shown in (("0.4.0", "0.4.0"), (None, "an unknown version")):
             members[-1]["version"] = version
             await self.expect(WARNING, "versions", f"{shown} on node {members[-1]['node_id']}", "level 12", "backup")
+
+    async def test_member_that_has_not_reported_its_settings_is_left_out_of_the_comparison(self) -> None:
+        self.change_status(settings={"compared": [1, 3], "differences": []})
+        await self.expect(OK, "settings", "no difference in the cluster-wide settings of nodes 1, 3")
+
+
+class FeatureLevelTests(DoctorCase):
+    """Tests of a cluster whose log is below the lowest feature level for writes."""
+
+    WAIT = "the cluster takes no writes until node 3 is started"
+
+    def wait_at(self, level: int) -> None:
+        self.change_status(level=level, level_wait=self.WAIT)
+
+    async def test_wait_is_a_problem_that_a_start_or_a_removal_ends(self) -> None:
+        self.wait_at(MEMBERS_LEVEL)
+        await self.expect(PROBLEM, "feature level", self.WAIT, "with this version", "vbcast members remove ID")
+        self.assertNotIn("force-quorum", (await self.findings(1))["feature level"].advice)
+
+    async def test_log_that_cannot_change_its_members_needs_a_forced_quorum(self) -> None:
+        self.wait_at(MEMBERS_LEVEL - 1)
+        await self.expect(PROBLEM, "feature level", self.WAIT, "with this version", "vbcast members force-quorum")
+        self.assertNotIn("members remove", (await self.findings(1))["feature level"].advice)
+
+    async def test_wait_is_also_reported_without_a_master(self) -> None:
+        self.wait_at(7)
+        self.change_status(master=None)
+        self.assertEqual((await self.findings(1))["feature level"].detail, self.WAIT)
+
+    async def test_status_shows_the_wait(self) -> None:
+        self.assertNotIn("NO WRITES", await self.text("status"))
+        self.wait_at(7)
+        self.assertIn(f"NO WRITES: {self.WAIT}", await self.text("status"))
+
+    async def test_node_that_writes_at_a_low_level_has_no_such_problem(self) -> None:
+        self.change_status(level=7)
+        self.assertNotIn("feature level", await self.findings())
+
+    async def test_advice_for_a_rejected_peer_fits_the_reason(self) -> None:
+        ours, theirs = (hello(node_id, peers(3)) for node_id in (1, 3))
+        recovered = replace(theirs, cluster_id=f"{theirs.cluster_id}/9", generation=9)
+        for reason, advice in (
+            (_why_unsupported(replace(theirs, level=7), 1), "start node 3 with this version"),
+            (check_hello(ours, recovered), "keep one generation"),
+            (check_hello(ours, replace(theirs, cluster_id="other")), "compare the two configurations"),
+        ):
+            members = [{**each, "linked": each["node_id"] != 3} for each in self.node.status()["members"]]
+            self.change_status(members=members, objections=[{"node_id": 3, "reason": reason}])
+            await self.expect(PROBLEM, "node 3", reason, f"-> {advice}")

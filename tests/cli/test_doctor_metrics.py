@@ -27,6 +27,7 @@ CONDITIONS: dict[str, list[str]] = {
     "cluster_checks.of_cluster": [Exempt("An outdated member list is harmless until the node loses its disk.")],
     "cluster_checks._overdue_readmissions": ["member_disk_registered"],
     "cluster_checks._versions": [UPGRADE],
+    "cluster_checks._level_wait": ["member_linked"],
     "cluster_checks._other_generation": ["other_generations"],
     "cluster_checks._refusal": ["member_linked"],
     "cluster_checks._difference": ["settings_differences"],
@@ -38,7 +39,7 @@ CONDITIONS: dict[str, list[str]] = {
     "cluster_checks._member": [
         "member_linked", "member_disk_registered", "member_linked", "member_standing", "member_linked", "member_voter",
     ],
-    "cluster_checks.of_settings": [UPGRADE, "missing_managers"],
+    "cluster_checks.of_settings": ["missing_managers"],
     "cluster_checks._differing_setting": ["settings_differences"] * 4,
     "data_checks._overdue": ["database_comparison_overdue"],
     "data_checks.of_incidents": ["database_incidents_total"],

@@ -27,6 +27,18 @@ class WaitTests(CliCase):
         self.node.wait_for("node 2 is missing")
         await self.fails(3, "wait", "--timeout", "0s", says=f"waiting for {self.url}: node 2 is missing")
 
+    async def test_member_is_not_ready_while_the_log_waits_for_its_feature_level(self) -> None:
+        self.node.view.level_wait = "no writes until node 3 is started"
+        await self.fails(3, "wait", "--timeout", "0s", says="no writes until node 3 is started")
+
+    async def test_witness_is_not_ready_while_the_log_waits_for_its_feature_level(self) -> None:
+        self.patch(Api, "why_not_ready", lambda api, limit_s: "this node is a witness")
+        status = {**self.node.status(), "witness": True}
+        self.patch(self.node, "status", lambda: status)
+        await self.text("wait", "--timeout", "0s")
+        status["level_wait"] = "no writes until node 3 is started"
+        await self.fails(3, "wait", "--timeout", "0s", says="no writes until node 3 is started")
+
     async def test_ready_second_node_is_not_used(self) -> None:
         nodes = f"http://127.0.0.1:{free_port()},{self.url}"
         await self.fails(3, "wait", "--timeout", "0s", node=nodes, says="cannot reach")

@@ -71,7 +71,7 @@ def of_corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:
 
 
 def of_incidents(databases: list[DatabaseStatus]) -> Iterator[Finding]:
-    """Warn of the incidents that SQL managers have counted. Older versions report none."""
+    """Warn of the incidents that SQL managers have counted."""
     for database in databases:
         for kind, (text, advice) in _INCIDENTS.items():
             if count := database["incidents"].get(kind):

@@ -147,7 +147,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
 
 
 def _etcd_connections(status: NodeStatus) -> list[Finding]:
-    """Check the etcd port's connections against its limit. Older versions do not report the limit."""
+    """Check the etcd port's connections against its limit, if the node has that port."""
     connected, limit = status["clients"].get("etcd", 0), status["etcd_connections_max"]
     if limit is None:
         return []
@@ -162,16 +162,16 @@ def _etcd_connections(status: NodeStatus) -> list[Finding]:
 
 
 def _snapshots(status: NodeStatus) -> list[Finding]:
-    """Warn while a resource manager prevents snapshots. Older versions do not report that."""
-    snapshot = status.get("state_on_disk")
-    if not snapshot or not snapshot.get("problem"):
+    """Warn while a resource manager prevents snapshots."""
+    problem = status["state_on_disk"]["problem"]
+    if not problem:
         return []
     advice = "fix the resource manager or its database; the node keeps trying, and its log grows until then"
-    return [Finding(WARNING, "snapshots", f"the log cannot be compacted: {snapshot['problem']}", advice)]
+    return [Finding(WARNING, "snapshots", f"the log cannot be compacted: {problem}", advice)]
 
 
 def _disk(disk: DiskStatus | None) -> list[Finding]:
-    """Check that the disk responds and has free space. Older versions do not report on their disk."""
+    """Check that the disk responds and has free space."""
     if disk is None:
         return []
     if disk["standing_ms"]:

@@ -9,7 +9,7 @@ from txvbcast.wire.status import INITIAL_ROWS_REMEDY, DatabaseStatus
 
 
 def of_initial_rows(databases: list[DatabaseStatus]) -> Iterator[Finding]:
-    """Warn of the databases whose initial rows a node cannot snapshot. Older versions report none."""
+    """Warn of the databases whose initial rows a node cannot snapshot."""
     for database in databases:
         if database["initial_rows_unsaved"]:
             detail = "this node's snapshot and backups lack its initial rows, so a new member without them must wait"

@@ -11,7 +11,7 @@ from txvbcast.wire.status import NodeStatus
 
 
 def of_duplicates(status: NodeStatus) -> Iterator[Finding]:
-    """Warn of each duplicate that a member has recently rejected. Older versions report none.
+    """Warn of each duplicate that a member has recently rejected.
 
     The rejected machine may have become the member since, and its IP address does not always show that.
     """

@@ -25,10 +25,7 @@ RECENT_MS = 3_600_000
 
 
 def of_security(document: SecurityStatus | None) -> list[Finding]:
-    """Check whether the node requires TLS, and whether its certificate expires soon or lacks its address.
-
-    The check is skipped for older versions, which do not report this information.
-    """
+    """Check whether the node requires TLS, and whether its certificate expires soon or lacks its address."""
     if document is None:
         return []
     found = [_tls_mode(document)]

@@ -22,7 +22,7 @@ def _symptoms(status: NodeStatus) -> list[Symptom]:
 
 
 def with_slowness(findings: list[Finding], status: NodeStatus) -> list[Finding]:
-    """Add a warning for each sign of slowness, merged with any finding on its subject. Older versions report none."""
+    """Add a warning for each sign of slowness, merged with any finding on its subject."""
     found = {each.about: each for each in findings}
     for symptom in _symptoms(status):
         subject, advice = _FINDINGS[symptom.kind]

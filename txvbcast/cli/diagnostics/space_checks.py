@@ -12,13 +12,13 @@ _ADVICE = "free up space, enlarge the disk of data_dir, or delete data; see docs
 
 
 def of_disk_size(status: NodeStatus) -> Iterator[Finding]:
-    """Check that the disk is large enough and that no merge waits for space. Older versions report neither."""
-    disk, snapshot = status["disk"], status.get("state_on_disk")
-    if disk and (required := disk.get("required_bytes")) and (usable := disk.get("usable_bytes")):
+    """Check that the disk is large enough and that no merge waits for space."""
+    disk = status["disk"]
+    if disk and (required := disk["required_bytes"]) and (usable := disk["usable_bytes"]):
         detail = (
             f"the current data needs up to {format_approximate_size(required)} for snapshots and the log, "
             f"and data_dir can use {format_approximate_size(usable)}"
         )
         yield Finding(OK, "disk size", detail) if required <= usable else Finding(WARNING, "disk size", detail, _ADVICE)
-    if snapshot and (reason := snapshot.get("merge_postponed")):
+    if reason := status["state_on_disk"]["merge_postponed"]:
         yield Finding(WARNING, "snapshot merge", f"postponed, so obsolete data stays on disk: {reason}", _ADVICE)

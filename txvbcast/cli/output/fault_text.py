@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from txvbcast.events import DATABASE_FAULT, DISK_FAULT, UNNAMED_FAULT
+from txvbcast.events import DATABASE_FAULT, DISK_FAULT
 from txvbcast.wire.status import MemberStatus, NodeStatus
 
 _RETURNS: Final = "the node returns by itself once the database has caught up"
@@ -22,7 +22,6 @@ _FAULTS: Final = {
         "its database is unavailable or has not caught up",
         f"start its database if that is down; {_RETURNS}",
     ),
-    UNNAMED_FAULT: ("its disk or database is stalled, unavailable or behind", _ASK_MEMBER),
 }
 
 
@@ -53,7 +52,7 @@ def new_disk_advice(status: NodeStatus) -> str:
 def own_advice(status: NodeStatus) -> str:
     """Return the advice for a node that its disk or database keeps absent, if it names no fault; otherwise "".
 
-    Versions up to 0.7.0 name none, but report the state of their disk and databases.
+    The status names a fault only once the cluster has recorded the absence.
     """
     if status["disk"] and status["disk"]["standing_ms"]:
         return _FAULTS[DISK_FAULT][1]
