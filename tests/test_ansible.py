@@ -18,10 +18,11 @@ import yaml
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts, container, test_debian
-from tests.released.trees import VERSION_0_10, extract
+from tests.released.trees import LAST_RELEASE, extract
 from tests.tiers import extended, thorough
 from tests.tools import tool
 from txvbcast.security.join_token import PREFIX
+from txvbcast.wire.messages import LEVEL_MIN
 
 EXAMPLE: Final = ROOT / "examples/ansible"
 #: The limit for one run of the playbook, or one build of a package.
@@ -66,6 +67,33 @@ class SyntaxTests(AnsibleCase):
         self.assertNotIn("WARNING", output)
         collections = {name for each in files for name in re.findall(r"(?m)^ +(\w+\.\w+)\.\w+:", each.read_text())}
         self.assertEqual(collections, {"ansible.builtin"})
+
+
+@extended
+class GuardTests(AnsibleCase):
+    """Runs the task files that protect a restart, with a script in place of ``vbcast``."""
+
+    def run_tasks(self, name: str, script: str, code: int) -> str:
+        (command := self.folder / "vbcast").write_text(f"#!/bin/sh\n{script}\n")
+        command.chmod(0o755)
+        play = {
+            "hosts": "all",
+            "gather_facts": False,
+            "environment": {"PATH": f"{self.folder}:{os.defpath}"},
+            "vars": {"ansible_python_interpreter": "/usr/bin/python3", "ansible_remote_tmp": str(self.folder)},
+            "tasks": [{"import_role": {"name": str(EXAMPLE / "roles/txvbcast"), "tasks_from": name}}],
+        }
+        (path := self.folder / "play.yml").write_text(yaml.safe_dump([play]))
+        return self.playbook("-i", "host1,", "-c", "local", path, code=code)
+
+    def test_upgrade_needs_the_lowest_feature_level_for_writes(self) -> None:
+        self.run_tasks("level", f"echo '{json.dumps({'level': LEVEL_MIN})}'", 0)
+        output = self.run_tasks("level", f"echo '{json.dumps({'level': LEVEL_MIN - 1})}'", 2)
+        self.assertIn(f"The cluster is at feature level {LEVEL_MIN - 1}", output)
+
+    def test_version_that_cannot_wait_stops_the_play(self) -> None:
+        output = self.run_tasks("wait", """echo "No such command 'wait'." >&2; exit 2""", 2)
+        self.assertIn("No such command", output)
 
 
 class CheckModeCase(AnsibleCase):
@@ -145,7 +173,7 @@ class LifeCycleTests(AnsibleCase):
         super().setUp()
         if missing := test_debian.lack():
             raise unittest.SkipTest(missing)
-        extract(self.folder / "released", VERSION_0_10)
+        extract(self.folder / "released", LAST_RELEASE)
         self.old, self.new = self.build(self.folder / "released", "old"), self.build(ROOT, "new")
         self.variables: dict[str, Any] = {"txvbcast_package": str(self.old), "txvbcast_settings": CALM}
         self.addresses = {f"host{k}": f"192.0.2.{k}" for k in (1, 2, 3)}
