@@ -47,7 +47,9 @@ class CommentTests(unittest.SynchronousTestCase):
             name, _, inner = entry.key.partition(".")
             if name in REQUIRED_KEYS:
                 continue
-            if entry.setting.default is None or isinstance(entry.setting.default, Unconfigured):
+            if entry.setting.is_obsolete:
+                self.assertNotIn(inner or name, self.text)
+            elif entry.setting.default is None or isinstance(entry.setting.default, Unconfigured):
                 self.assertIn(f"# {entry.key} (", self.text)
             else:
                 self.assertIn(inner or name, self.shown[name] if inner else self.shown)

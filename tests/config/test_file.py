@@ -181,6 +181,10 @@ class AcceptedTests(unittest.TestCase):
         for key in ("snapshot_every", "state_every"):
             self.assertEqual(parse(added(f"{key}: 1MiB"), "node.yaml").protocol.state_bytes, 1 << 20)
 
+    def test_log_section_that_earlier_releases_generated_may_be_uncommented(self) -> None:
+        text = added("log: {level: warn, levels: {}, format: text, former_names: false}")
+        self.assertEqual(parse(text, "n.yaml").log.level, "warn")
+
     def test_heartbeat_presets_are_applied(self) -> None:
         for preset, expected in HEARTBEAT_PRESETS.items():
             config = parse(f"{LEAST}heartbeat: {{preset: {preset}}}\n", "node.yaml")
@@ -227,7 +231,7 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "unknown key, unlike any": (added("zzz: {}"), 13, "zzz: unknown key: expected one of cluster, node, listen"),
     "unknown inner key": (changed("{id: 1}", "{id: 1, vm: []}"), 2, "node.vm: unknown key, did you mean 'vms'?"),
     "unknown member key": (changed("id: 2", "id: 2, names: a"), 9, "members[1].names: unknown key, did you mean"),
-    "removed key": (added("log: {former_names: true}"), 13, "log.former_names: unknown key: expected one of level"),
+    "former logger names": (added("log: {former_names: true}"), 13, "log.former_names: the logger names of version"),
     "key of a section": (added("timeout: 5s"), 13, "timeout: unknown key here: move it to 'heartbeat'"),
     "key of some sections": (added("peer: a:1"), 13, "peer: unknown key here: move it to 'listen' or 'members'"),
     "key of the top level": (changed("{id: 1}", "{id: 1, data_dir: x}"), 2, "move it to the top level, without"),

@@ -46,7 +46,8 @@ def commented_settings(omitted: Collection[str], sections: Mapping[str, object])
 
 
 def _section(key: str, section: Section[Any], default: object, values: object) -> Iterator[str]:
-    given = [(each, getattr(values, name, each.default)) for name, each in section.settings.items()]
+    settings = {name: each for name, each in section.settings.items() if not each.is_obsolete}
+    given = [(each, getattr(values, name, each.default)) for name, each in settings.items()]
     # Stating such a default has an effect, so it is only described.
     given = [(each, None if isinstance(value, Unconfigured) else value) for each, value in given]
     if any(value is not None for _, value in given):

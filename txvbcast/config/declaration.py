@@ -41,6 +41,7 @@ class Setting:
     :ivar reloadable: whether a reload applies a change. The node must then read the value each time it is used.
     :ivar cluster_wide: whether a joining node copies the value, and ``vbcast doctor`` compares it between members.
     :ivar aliases: former names of the key, which are accepted but never suggested.
+    :ivar is_obsolete: whether the key is only accepted, so that generated files omit it.
     :ivar default_doc: the reference's description of a default that is not a literal value.
     :ivar range_error: the error for a value outside the limits, if "expected at least ..." does not say enough. It may
         contain ``{minimum}``, ``{maximum}`` and ``{got}``.
@@ -55,6 +56,7 @@ class Setting:
     reloadable: bool = attrs.field(default=False, kw_only=True)
     cluster_wide: bool = attrs.field(default=False, kw_only=True)
     aliases: tuple[str, ...] = attrs.field(default=(), kw_only=True)
+    is_obsolete: bool = attrs.field(default=False, kw_only=True)
     default_doc: str = attrs.field(default="", kw_only=True)
     range_error: str = attrs.field(default="", kw_only=True)
 

@@ -324,6 +324,9 @@ def _etcd_security(config: Config) -> Iterator[ConfigProblem]:
 def _log(config: Config) -> Iterator[ConfigProblem]:
     if config.log.file is not None and config.log.to is not None:
         yield ConfigProblem("log.to", f"is {config.log.to}, but log.file is also set: remove one of them")
+    if config.log.former_names:
+        remedy = "remove this key, and update the log filters that match them"
+        yield ConfigProblem("log.former_names", f"the logger names of version 0.1.0 are no longer available: {remedy}")
 
 
 def _clash(one: Address, other: Address) -> bool:
