@@ -233,14 +233,15 @@ class HandOverTests(HookCase):
     async def begin(self) -> None:
         await self.hook("migrate", "begin")
 
-    def announce(self, kind: str, source: str) -> None:
+    def announce(self, kind: str, source: str, adapter: str | None = "libvirt") -> None:
         self.node.absences.hold(Notice(kind, {}, source, False, policy=OPERATOR))
+        self.node.absences.records[-1]["adapter"] = adapter
 
     async def test_only_a_later_libvirt_migration_takes_over(self) -> None:
         self.announce("migrate_in", "libvirt")
         await self.begin()
         self.announce("snapshot", "libvirt")
-        self.announce("migrate_in", "operator")
+        self.announce("migrate_in", "libvirt-script", adapter=None)
         waiting = self.hand_over()
         await deferLater(reactor, 0.1)
         self.assertFalse(waiting.called)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 from txvbcast.runtime.text import printable
-from txvbcast.wire import released_text
+from txvbcast.wire.released_text import NODE_STOPPED
 from txvbcast.wire.status import ActionStatus, CommandStatus, RunHostStatus, RunStatus
 
+#: The problem of a command or an alarm during which the node stopped. The stored records have only the text.
+_INTERRUPTED: Final = re.compile(rf"((check|apply): )?(terminated|given up) {NODE_STOPPED}")
 #: The description of a host's final states, other than those in which a command has failed.
 _STATES: Final = {
     "checked": "checked",
@@ -94,7 +97,7 @@ def verdict(run: RunStatus) -> str:
         advice = f"fix the cause, then run: vbcast action retry {run['id']}"
         if all(host["standing"] is None for host in failed):
             advice = _former_advice(run["action"], run["id"])
-        elif any(map(released_text.is_interrupted, problems)):
+        elif any(map(_INTERRUPTED.match, problems)):
             advice = _AFTER_STOP
         return printable(f"{subject} failed on {', '.join(host['name'] for host in failed)}; {advice}")
     words = {"applied": "is applied on all present hosts", "passed": "passed its checks (dry run)"}
@@ -111,7 +114,7 @@ def alarms(actions: Iterable[ActionStatus]) -> Iterator[tuple[str, str, str]]:
                 advice = f"see vbcast action show {run}; fix the cause, then run vbcast action retry {run}"
                 if "former" in host and host["former"]:
                     advice = _former_advice(name, run)
-                elif released_text.is_interrupted(host["problem"]):
+                elif _INTERRUPTED.match(host["problem"]):
                     advice = f"see vbcast action show {run}; {_AFTER_STOP}"
                 yield name, f"run {run} failed on {host['name']}: {host['problem']}", advice + if_removed
             if host["dropped"]:
