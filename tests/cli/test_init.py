@@ -152,7 +152,8 @@ class WriteTests(unittest.TestCase):
             kv = KeyValueManager()
             kv.on_level(LEVEL, 1)
             kv.store.set_limits(StoreLimits(*attrs.astuple(limits)))
-            listed = ApiResponse("", {}, b'{"cluster": "rack", "cluster_id": "6f1e", "members": []}', changes=False)
+            document = b'{"cluster": "rack", "cluster_id": "6f1e", "generation": 0, "members": []}'
+            listed = ApiResponse("", {}, document, changes=False)
             node = NodeSpec(number, "127.0.0.1", DEFAULT_PORT, False)
             cluster = joined_cluster(listed, node, "plain", limits_in_effect({"kv_stores": [kv.to_json()]}))
             (path,) = write_nodes(self.directory, [node], cluster, False, None)

@@ -405,11 +405,11 @@ class LockTests(KeyCase):
         await self.end(child)
 
 
-class OldFeatureLevelTests(CliCase):
-    """Tests on a cluster whose log has not risen to a feature level with revisions."""
+class UnappliedLogTests(CliCase):
+    """Tests on a node that has not applied the entry that gives the store its revisions."""
 
     async def test_lease_lock_txn_and_watch_are_rejected(self) -> None:
-        await self.fails(1, "kv", "lease", "grant", "5s", says="upgrade every node to this node's version")
-        await self.fails(1, "kv", "lock", "x", "true", says="upgrade every node to this node's version")
-        await self.fails(1, "kv", "txn", "-", says="upgrade every node to this node's version", stdin=b"{}")
-        await self.fails(1, "kv", "watch", says="upgrade every node to this node's version")
+        await self.fails(1, "kv", "lease", "grant", "5s", says="not available yet: this node has not caught up")
+        await self.fails(1, "kv", "lock", "x", "true", says="not available yet: this node has not caught up")
+        await self.fails(1, "kv", "txn", "-", says="not available yet: this node has not caught up", stdin=b"{}")
+        await self.fails(1, "kv", "watch", says="not available yet: this node has not caught up")

@@ -134,8 +134,8 @@ def promote(session: CommandSession, node_id: int) -> None:
 def set_address(session: CommandSession, node_id: int, address: str) -> None:
     """Change a member's peer address (listen.peer) to HOST:PORT.
 
-    A node that starts with a new address for itself in members is moved automatically. This command is for clusters
-    in which a member runs txvbcast 0.1, and for addresses that changed before the last one was upgraded.
+    A node that starts with a new address for itself in members is moved automatically. This command is for an
+    address that the cluster has not learned in that way.
 
     Established links stay up. Afterwards stop the node, change listen.peer and members in its configuration, and start
     it at the new address. If the host changes, also renew the node's certificate with vbcast cert renew.

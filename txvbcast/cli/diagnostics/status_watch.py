@@ -57,10 +57,8 @@ class Rate:
         """Record a status sample, and return the current rate as text."""
         incarnation, applied = (
             (seen.document["node_id"], seen.document["incarnation"]),
-            seen.document["performed"],
+            seen.document["performed"] or 0,
         )
-        if applied is None:
-            return "this node's version reports no transaction rate"
         if incarnation != self._incarnation:
             self._incarnation = incarnation
             self._counts.clear()

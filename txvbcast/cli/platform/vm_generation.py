@@ -76,7 +76,7 @@ def of_status(machine: Machine, status: NodeStatus) -> Visibility:
     """Return the visibility for a running node, which reports what it can read with its own permissions."""
     adapters = [each for each in status["adapters"] if each["generation_sources"] is not None]
     if not adapters:
-        return Visibility(None, remedy="the node does not report it; upgrade and restart the node")
+        return Visibility(None, remedy="the node runs no pause adapter")
     if sources := [path for each in adapters for path in each["generation_sources"] or () if path != _INSTANCE_ID]:
         return Visibility(True, sources)
     return Visibility(False, remedy="; ".join(filter(None, [adapters[0]["problem"], _remedy(machine)])))
