@@ -9,7 +9,7 @@ import tomllib
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.docs.pages import DOCS, PAGES, rows
+from tests.docs.pages import DOCS, EXAMPLES, PAGES, rows
 from txvbcast import __version__
 from txvbcast.store.database import FORMAT
 from txvbcast.wire.messages import LEVEL, LEVEL_MIN
@@ -33,8 +33,10 @@ def sentences(page: str) -> set[str]:
 
 
 class FeatureLevelTests(unittest.SynchronousTestCase):
-    def test_only_upgrading_the_specification_and_the_file_formats_mention_levels(self) -> None:
-        allowed = {UPGRADING, CHANGELOG, FORMATS, *(DOCS / "protocol").glob("*.md")}
+    def test_only_the_specification_and_pages_on_upgrades_or_stored_data_mention_levels(self) -> None:
+        on_upgrades = UPGRADING, CHANGELOG, EXAMPLES / "ansible/README.md"
+        on_stored_data = FORMATS, DOCS / "contributing/testing.md", DOCS / "contributing/simulation.md"
+        allowed = {*on_upgrades, *on_stored_data, *(DOCS / "protocol").glob("*.md")}
         found = {str(page): level_mentions(page.read_text()) for page in PAGES if page not in allowed}
         self.assertEqual({page: mentions for page, mentions in found.items() if mentions}, {})
 
