@@ -16,7 +16,7 @@ from tests.adapters.libvirt_daemons import GUEST, GUEST_UUID, VBCAST, Daemon, gu
 from tests.cli.invocation import vbcast
 from tests.cluster.running import ClusterCase, set_heartbeat
 from tests.patience import WAIT_S
-from tests.released.trees import VERSION_0_11, tree_of
+from tests.released.trees import LAST_RELEASE, tree_of
 from tests.tiers import extended, thorough
 
 OTHER_UUID = "44444444-4444-4444-8444-444444444444"
@@ -281,8 +281,8 @@ class OverdueTests(WatcherCase):
 class ReleasedNodeTests(WatcherCase):
     closed = False
 
-    def test_watcher_works_with_nodes_of_0_11(self):
-        self.make(program=tree_of(VERSION_0_11))
+    def test_watcher_works_with_nodes_of_the_last_release(self):
+        self.make(program=tree_of(LAST_RELEASE))
         self.run_cluster_with(LONG)
         host = self.host()
         self.create(host)

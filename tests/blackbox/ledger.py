@@ -10,8 +10,7 @@ from typing import Final
 from twisted.plugin import IPlugin
 from zope.interface import alsoProvides, implementer
 
-from txvbcast import interfaces
-from txvbcast.interfaces import IResourceManager, IResourceManagerFactory, Refused, Tx
+from txvbcast.interfaces import IResourceManager, IResourceManagerFactory, IStreamingResourceManager, Refused, Tx
 
 #: The payload that changes nothing, and whose result is the ledger's snapshot.
 DUMP: Final = "dump"
@@ -75,11 +74,11 @@ class LedgerFactory:
     plugin = "blackbox-ledger"
 
     def make(self, name: str, options: Mapping[str, object]) -> IResourceManager:
-        if options.get("database") and hasattr(interfaces, "IDatabaseResourceManager"):  # not before an upgrade
-            from tests.blackbox.database_ledger import DatabaseLedger
+        if options.get("database"):
+            from tests.blackbox.database_ledger import DatabaseLedger  # which imports this module
 
             ledger = DatabaseLedger(name)
-            if options["database"] == "streaming" and hasattr(interfaces, "IStreamingResourceManager"):
-                alsoProvides(ledger, interfaces.IStreamingResourceManager)
+            if options["database"] == "streaming":
+                alsoProvides(ledger, IStreamingResourceManager)
             return ledger
         return Ledger(name)

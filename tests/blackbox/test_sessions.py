@@ -17,6 +17,7 @@ from tests.blackbox.__main__ import REPORT
 from tests.blackbox.calibration import ANOMALIES
 from tests.blackbox.lab import ROOT
 from tests.blackbox.whole import WORKLOADS, WholeSession
+from tests.released.trees import LAST_RELEASE
 from tests.tiers import THOROUGH, extended, sensitive, thorough
 
 #: The timeout for a session: several times its duration on a busy machine.
@@ -157,7 +158,7 @@ class WholeProductTests(SessionCase):
         kinds = [kind.__name__ for kind in nemesis.available(WholeSession.kinds) if THOROUGH or kind.__name__ in short]
         options = ["--story=whole", "--heartbeat-timeout=3"]
         if THOROUGH:
-            options.append("--upgrade-from=c62ac7f")
+            options.append(f"--upgrade-from={LAST_RELEASE}")
         report = self.run_session(*options, f"--episodes={len(kinds)}", *(f"--only={kind}" for kind in kinds))
         self.assertEqual(set(report["kinds"]), set(kinds))
         for workload in WORKLOADS:

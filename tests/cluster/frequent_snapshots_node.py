@@ -18,12 +18,8 @@ from twisted.logger import globalLogBeginner, textFileLogObserver
 
 from txvbcast import Service
 from txvbcast.config.file import load
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.monotonic import use_monotonic_time
-
-try:
-    from txvbcast.kv.manager import KeyValueManager
-except ModuleNotFoundError:  # tests also run this program with earlier versions
-    from txvbcast.managers.kv import KeyValueManager
 
 reactor: Any = default_reactor
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from contextlib import contextmanager
 from urllib.request import urlopen
 
@@ -14,12 +11,9 @@ from tests import ROOT
 from tests.cluster.load import put
 from tests.cluster.running import ClusterCase, common_master
 from tests.patience import WAIT_S
-from tests.released.trees import tree_of
-from tests.tiers import extended, thorough
+from tests.released.trees import run_vbcast
+from tests.tiers import extended
 from txvbcast.config.file import load as load_config
-
-#: Version 0.9.0, which is the last that forgets the choice.
-WITHOUT_CHOICE = "dad5d24e"
 
 
 class ChosenMasterCase(ClusterCase):
@@ -32,13 +26,9 @@ class ChosenMasterCase(ClusterCase):
                 config.write("master: {handback_delay: 300ms, leave_when_starved: false}\n")
         super().run_cluster()
 
-    def master_command(self, *words, code=ROOT):
-        """Run ``vbcast master`` of the version in ``code`` against node 2."""
-        command = (sys.executable, "-m", "txvbcast.cli.main", "master", *words, "--node", self.cluster[2].api.url)
-        environment = {**os.environ, "PYTHONPATH": str(code)}
-        done = subprocess.run(
-            command, cwd=code, env=environment, capture_output=True, text=True, timeout=WAIT_S, check=False
-        )
+    def master_command(self, *words):
+        """Run ``vbcast master`` against node 2."""
+        done = run_vbcast(ROOT, "master", *words, "--node", self.cluster[2].api.url)
         self.assertEqual(done.returncode, 0, done.stderr)
         return done
 
@@ -66,13 +56,13 @@ class ChosenMasterCase(ClusterCase):
             load.wait_committed(5)
         self.assert_all_committed(load)
 
-    def freeze_node_3(self, then_master, code=ROOT):
+    def freeze_node_3(self, then_master):
         """Freeze node 3 during an absence, and return the output of ``vbcast master show`` from that time."""
         node = self.cluster[3]
         with self.absence(3, then_master) as change_id:
             node.freeze()
             try:
-                shown = self.master_command("show", code=code)
+                shown = self.master_command("show")
             finally:
                 node.thaw()
             node.api.send("DELETE", f"/v1/inactive/{change_id}", wait_s=WAIT_S)
@@ -100,21 +90,3 @@ class ReinstatementTests(ChosenMasterCase):
         urlopen(url, b'{"targetID": "3"}', WAIT_S).close()
         self.wait_settled_on(3)
         self.freeze_node_3(then_master=1)
-
-
-@thorough
-class RollingUpgradeTests(ChosenMasterCase):
-    def test_mastership_settles_at_each_step_of_an_upgrade_and_a_rollback(self):
-        code = tree_of(WITHOUT_CHOICE)
-        old = dict(self.make(program=code).nodes)
-        new = {node_id: attrs.evolve(node, program=None) for node_id, node in old.items()}
-        self.run_cluster()
-        self.master_command("move", "--to", "3")
-        self.restart_as(new[3], then_master=1)
-        self.master_command("move", "--to", "3")
-        self.assertNotIn("due to return", self.freeze_node_3(then_master=1).stderr)
-        self.restart_as(new[1], then_master=1)
-        self.master_command("move", "--to", "3", code=code)
-        self.restart_as(new[2], then_master=3)
-        self.assertIn("due to return to node 3", self.freeze_node_3(then_master=3, code=code).stderr)
-        self.restart_as(old[3], then_master=1)

@@ -15,21 +15,15 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
-
-import attrs
 
 from tests import ROOT
 from tests.cluster.client_programs import ClientProgram, haproxy
-from tests.cluster.test_mixed_checksums import VERSION_0_2
 from tests.cluster.test_stock_clients import StockClientCase
 from tests.net.samples import free_port
-from tests.released.trees import unpack_earlier
 from tests.tiers import exclusive, extended, thorough
 from tests.tools import tool
 from txvbcast.bench import baselines
-from txvbcast.deploy.local_cluster import LocalCluster
 
 #: The clients that draining moves to other nodes, and those that it must leave alone.
 MOVING = ("etcdctl", "grpcio-round_robin", "npm-round_robin")
@@ -179,47 +173,6 @@ class FreezeTests(LibraryCase):
         api.send("DELETE", f"/v1/inactive/{receipts[0].field('change_id', int)}", {"outcome": "done"})
         self.wait_home()
         self.wait_for_progress(clients, "put", "event")
-        self.assert_none(clients, "error")
-        self.assert_no_event_is_missed(clients)
-
-
-@thorough
-class MixedVersionTests(LibraryCase):
-    """Node 1 runs version 0.2.0."""
-
-    def make(self, *arguments: Any) -> LocalCluster:
-        code = Path(self.mktemp()).absolute()
-        unpack_earlier(code, VERSION_0_2)
-        cluster = super().make(*arguments)
-        cluster.nodes[1] = attrs.evolve(cluster[1], program=code)
-        return cluster
-
-    def test_balancing_clients_move_from_each_version_to_the_other(self) -> None:
-        self.check_moves(("etcdctl", "grpcio-round_robin"), lambda clients: None)
-
-    def test_npm_client_moves_once_it_has_reconnected(self) -> None:
-        """Version 0.2.0 does not report a client while it reconnects, so the absent node may briefly serve it again."""
-
-        def wait_for_reconnection(clients: Sequence[ClientProgram]) -> None:
-            self.wait_for_progress(clients, "event")
-            now_s = time.monotonic()
-            self.wait_for_each(clients, "avoids node 2", lambda client: client.values("put", now_s)[-4:] == [1] * 4)
-
-        self.check_moves(("npm-round_robin",), wait_for_reconnection)
-
-    def check_moves(self, kinds: Sequence[str], before_freezing_2: Callable[[Sequence[ClientProgram]], None]) -> None:
-        self.start_for(kinds)
-        with self.clients(kinds, self.addresses[:2], self.addresses[2]) as clients:
-            for node_id in (1, 2):
-                now_s = time.monotonic()
-                self.wait_for_each(
-                    clients, "uses both nodes", lambda client, now_s=now_s: set(client.values("put", now_s)) == {1, 2}
-                )
-                with self.absent(node_id):
-                    if node_id == 2:
-                        before_freezing_2(clients)
-                    with self.frozen(node_id):
-                        self.wait_for_progress(clients, "put", "event")
         self.assert_none(clients, "error")
         self.assert_no_event_is_missed(clients)
 

@@ -7,7 +7,6 @@ from typing import Any
 from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
-from tests.cluster.upgrade_case import UpgradeCase
 from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.access.cert import cert
@@ -124,28 +123,26 @@ class StoppedMemberTests(SecurityModeCase):
 
 
 @thorough
-class EarlierVersionTests(UpgradeCase, SecurityModeCase):
-    """The other nodes run a version without TLS support."""
+class PlaintextPeerTests(SecurityModeCase):
+    """The other nodes have no certificates."""
 
     def rejected_peers(self, node_id: int) -> list[int]:
         """Return the members for which a node reports a rejected link."""
         return [each["node_id"] for each in (self.cluster[node_id].status() or {}).get("objections", ())]
 
-    def test_old_nodes_link_in_plaintext_and_log_why_a_tls_only_node_rejects_them(self) -> None:
+    def test_nodes_link_in_plaintext_and_log_why_a_tls_only_node_rejects_them(self) -> None:
         """Node 2 dials node 1 and is dialled by node 3, so both directions are covered."""
-        self.start_earlier()
+        self.start()
         self.certify()
-        for mode in ("plain", "both"):
-            self.restart_as(self.new[2], mode)
-            self.assertEqual(self.security(2), (mode, [1, 3]))
-        self.set_mode(self.new[2], "tls")
+        self.restart_as(self.cluster[2], "both")
+        self.assertEqual(self.security(2), ("both", [1, 3]))
+        self.set_mode(self.cluster[2], "tls")
         with self.load(1, 3) as load:
-            self.new[2].stop()
+            self.cluster[2].stop()
             self.restart(2)
-            # The prefix is the earlier version's wording. The reason comes from this version.
-            why = "it refused the link: node 2 is TLS-only: the other node needs a version that supports TLS"
-            self.wait_until("both log why", lambda: all(why in self.earlier[k].log.read_text() for k in (1, 3)))
+            why = "node 2 is TLS-only: "
+            self.wait_until("both log why", lambda: all(why in self.cluster[k].log.read_text() for k in (1, 3)))
             self.wait_until("node 2 reports both", lambda: self.rejected_peers(2) == [1, 3])
             load.wait_committed(50)
         self.assert_all_committed(load)
-        self.restart_as(self.new[2], "both")
+        self.restart_as(self.cluster[2], "both")

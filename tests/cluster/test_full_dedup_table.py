@@ -1,4 +1,4 @@
-"""Real clusters whose deduplication table is full: a rolling upgrade, resends, and backups by earlier releases."""
+"""Real clusters whose deduplication table is full: a rolling upgrade, resends, and a backup by the last release."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from urllib.parse import quote
 import attrs
 
 from tests.cluster.running import ROOT, ClusterCase, tolerate_stalls
-from tests.cluster.test_backup_versions import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15, run_earlier
-from tests.released.trees import unpack_earlier
+from tests.released.trees import LAST_RELEASE, run_vbcast, tree_of
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.client import blocking
@@ -38,11 +37,6 @@ class FullTableCase(ClusterCase):
         self._wait_everywhere()
         self._check_stores_equal()
         self._check_for_defects()
-
-    def unpack(self, commit: str) -> Path:
-        code = Path(self.mktemp()).absolute()
-        unpack_earlier(code, commit)
-        return code
 
     def start_with_snapshots(self, size: int, program: Path | None = None) -> None:
         for node in self.make(size, program=program).nodes.values():
@@ -73,7 +67,7 @@ class FullTableCase(ClusterCase):
 @extended
 class UpgradeTests(FullTableCase):
     def test_nodes_are_equal_after_a_rolling_upgrade_under_conflicting_votes(self) -> None:
-        self.start_with_snapshots(3, self.unpack(LEVEL_14))
+        self.start_with_snapshots(3, tree_of(LAST_RELEASE))
         self.orders = (f"order#{number}" for number in itertools.count(1))
         self.use(itertools.islice(self.orders, DEDUP_LIMITS.results))
         self.use(f"plain-{number}" for number in range(DEDUP_LIMITS.sessions - 10))
@@ -95,14 +89,14 @@ class UpgradeTests(FullTableCase):
         won, lost, unknown = (sum(self.counts[k, kind] for k in (1, 2, 3)) for kind in ("won", "lost", "unknown"))
         self.assertIn(int(self.cluster[1].api.get("/v1/kv/counter").content), range(won, won + unknown + 1))
         self.assertGreater(lost, 0)
-        check = run_earlier(ROOT, "--node", self.cluster[1].api.url, "check-corruption")
+        check = run_vbcast(ROOT, "--node", self.cluster[1].api.url, "check-corruption")
         self.assertEqual(check.returncode, 0, check.stdout + check.stderr)
 
     def roll(self) -> None:
-        """Upgrade each node. Then restart one from a snapshot of the earlier level, and one from a later snapshot."""
+        """Upgrade each node. Then restart one from a snapshot of the release, and one from a later snapshot."""
         for node_id in (3, 2, 1):
             self.replace(node_id)
-        self.wait_until("the feature level has risen", lambda: (self.cluster[1].status() or {}).get("level") == LEVEL)
+        self.wait_until("the feature level is current", lambda: (self.cluster[1].status() or {}).get("level") == LEVEL)
         self.replace(2)
         seq = self.put(self.cluster[1], "payment")
         while self.snapshot_seq(3) < seq:
@@ -155,24 +149,22 @@ class ForgottenSessionTests(FullTableCase):
             self.use(f"plain-{number}" for number in range(3 * DEDUP_LIMITS.sessions))
             idle.put("idle", "value", timeout=TIMEOUT_S)
         keys.write_text('{"key": "imported", "value": "value"}\n')
-        self.assertEqual(run_earlier(ROOT, "--node", node.api.url, "kv", "import", keys).returncode, 0)
+        self.assertEqual(run_vbcast(ROOT, "--node", node.api.url, "kv", "import", keys).returncode, 0)
         self.wait_until("a snapshot has forgotten sessions", lambda: self.snapshot_seq(1) > seq + 15)
         self.assert_refused(node, seq - 1)
         self.assertEqual(self.assertRaises(CommandError, self.put, node, "payment", -1).kind, "bad-request")
 
-        for commit in (LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15):
-            code, backup = self.unpack(commit), Path(self.mktemp()).absolute()
-            restored = LocalCluster(Path(self.mktemp()).absolute(), 1)
-            self.addCleanup(restored.stop)
-            tolerate_stalls(restored)
-            for version, *words in (
-                (code, "backup", backup),
-                (code, "verify", backup),
-                (ROOT, "restore", backup, restored.directory),
-            ):
-                result = run_earlier(version, "--node", node.api.url, *words)
-                self.assertEqual(result.returncode, 0, (commit, result.stderr))
-            restored.start()
-            self.assert_refused(restored[1], seq - 1)
-            self.assertEqual(restored[1].api.get("/v1/kv").to_json()["items"], self._keys(1))
-            restored.stop()
+        code, backup = tree_of(LAST_RELEASE), Path(self.mktemp()).absolute()
+        restored = LocalCluster(Path(self.mktemp()).absolute(), 1)
+        self.addCleanup(restored.stop)
+        tolerate_stalls(restored)
+        for version, *words in (
+            (code, "backup", backup),
+            (code, "verify", backup),
+            (ROOT, "restore", backup, restored.directory),
+        ):
+            result = run_vbcast(version, "--node", node.api.url, *words)
+            self.assertEqual(result.returncode, 0, result.stderr)
+        restored.start()
+        self.assert_refused(restored[1], seq - 1)
+        self.assertEqual(restored[1].api.get("/v1/kv").to_json()["items"], self._keys(1))

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests import ROOT
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_freeze_hook import LONG_ABSENCE, address
-from tests.released.trees import VERSION_0_3, tree_of
+from tests.released.trees import LAST_RELEASE, tree_of
 from tests.tiers import extended
 
 MAIN = "from txvbcast.cli.main import main; raise SystemExit(main())"
@@ -88,7 +88,7 @@ class JobTests(ClusterCase):
 
     def test_forced_command_does_not_run_if_its_queued_absence_is_ended(self) -> None:
         self.cluster[2].api.send("POST", "/v1/inactive", body=LONG_ABSENCE, wait_s=60)
-        for code in (ROOT, tree_of(VERSION_0_3)):
+        for code in (ROOT, tree_of(LAST_RELEASE)):
             job = self.job((3,), "--force", code=code)
             self.wait_until("the queue", lambda: bool(self.cluster[3].api.get("/v1/inactive").objects("queued")))
             self.cluster[1].api.send("DELETE", "/v1/inactive", {"member": 3})

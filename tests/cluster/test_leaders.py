@@ -11,8 +11,7 @@ from tests.cluster.leader_gap import STANDBY, jobs, leaders
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
 from tests.docs.pages import DOCS, EXAMPLES, blocks
 from tests.patience import WAIT_S
-from tests.released.trees import tree_of
-from tests.tiers import extended, thorough
+from tests.tiers import extended
 from tests.tools import tool
 from txvbcast.cli.main import root
 from txvbcast.client import Credentials, aio, blocking
@@ -52,14 +51,6 @@ class LeaderTests(ClusterCase):
         self.start()
         self.freeze_leader(1, "twisted")
         self.freeze_leader(3, "asyncio")
-
-    @thorough
-    def test_standby_works_with_nodes_of_version_0_9(self):
-        self.make()
-        self.run_with(lambda node: ("-m", "twisted", "vbcast", "--config", str(node.config)), tree_of("dad5d24e"))
-        self.run_cluster()
-        self.freeze_leader(1, "asyncio")
-        self.freeze_leader(3, "twisted")
 
     def test_limited_user_hands_over_to_other_tools_and_takes_the_lock_back(self):
         etcdctl, cluster = tool("etcdctl"), self.start()

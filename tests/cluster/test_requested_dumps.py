@@ -11,15 +11,12 @@ import apsw
 
 from tests.cluster import gated_dumps_node
 from tests.cluster.running import ROOT, ProgramNode, tolerate_stalls
-from tests.cluster.test_backup_versions import LEVEL_15, run_earlier
 from tests.cluster.test_backups import BackupsCase
-from tests.released.trees import unpack_earlier
+from tests.released.trees import run_vbcast
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
 from txvbcast.node.databases.new_disks import JOIN_STALL_S
 
-#: The last release whose backups use the last snapshot.
-WITHOUT_REQUESTED_DUMPS = "92cae276"
 EARLIER_DUMP = "the last snapshot has an earlier dump of resource manager notes"
 
 
@@ -35,14 +32,14 @@ def notes(node):
 
 @extended
 class RequestedDumpTests(BackupsCase):
-    def configure(self, size, code=ROOT):
+    def configure(self, size):
         cluster = LocalCluster(Path(self.mktemp()).absolute(), size)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         (cluster.directory / "gate").touch()
         for k, node in cluster.nodes.items():
             details = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}
-            cluster.nodes[k] = ProgramNode(**details, words=(gated_dumps_node.__file__, node.config.name), code=code)
+            cluster.nodes[k] = ProgramNode(**details, words=(gated_dumps_node.__file__, node.config.name))
             query(node, "CREATE TABLE notes (text TEXT PRIMARY KEY)")
         return cluster
 
@@ -60,16 +57,20 @@ class RequestedDumpTests(BackupsCase):
     def snapshots(self, node):
         return (status := node.status()) and status["state_on_disk"]["made"]
 
-    def back_up(self, code=ROOT):
-        """Run a version's command. Return whether its backup has a new dump, and its stderr."""
+    def back_up(self):
+        """Run ``vbcast backup``. Return whether its backup has a new dump, and its stderr."""
         path = self.path = Path(self.mktemp()).absolute()
-        result = run_earlier(code, "--node", self.old[1].api.url, "backup", path)
+        result = run_vbcast(ROOT, "--node", self.old[1].api.url, "backup", path)
         self.assertEqual(result.returncode, 0, result.stderr)
         return b"by hand" in path.read_bytes(), result.stderr
 
-    def assert_restores(self, size, code=ROOT):
+    def download(self):
+        """Return a backup that was requested without progress reports."""
+        return b"".join(self.old[1].api.chunks("/v1/backup", TIMEOUT_S))
+
+    def assert_restores(self, size):
         self.old.stop_nodes()
-        new = self.configure(size, code)
+        new = self.configure(size)
         self.vbcast("restore", self.path, new.directory)
         new.start()
         new.wait("the rows are restored", lambda: "by hand" in notes(new[size]))
@@ -116,21 +117,18 @@ class RequestedDumpTests(BackupsCase):
         self.assertEqual(self.snapshots(self.old[1]), made + 1)
 
     @thorough
-    def test_released_commands_fall_back_from_a_slow_dump_for_which_this_one_waits(self):
-        released = [Path(self.mktemp()).absolute() for _ in range(2)]
-        for code, commit in zip(released, (LEVEL_15, WITHOUT_REQUESTED_DUMPS), strict=True):
-            unpack_earlier(code, commit)
+    def test_plain_download_falls_back_from_a_slow_dump_for_which_the_command_waits(self):
         self.start(1)
         self.gate.write_text("crawl")
-        with ThreadPoolExecutor(3) as pool:
+        with ThreadPoolExecutor(1) as pool:
             patient = pool.submit(self.back_up)
-            self.assertEqual([is_new for is_new, _ in pool.map(self.back_up, released)], [False, False])
-            self.assertEqual((self.old[1].log.read_text().count(EARLIER_DUMP), patient.done()), (2, False))
+            self.assertNotIn(b"by hand", self.download())
+            self.assertEqual((self.old[1].log.read_text().count(EARLIER_DUMP), patient.done()), (1, False))
             self.gate.write_text("")
             is_new, stderr = patient.result()
         self.assertEqual((is_new, "The node is dumping its databases" in stderr), (True, True))
-        self.assertEqual([self.back_up(code)[0] for code in released], [True, True])
-        self.assert_restores(1, released[-1])
+        self.assertIn(b"by hand", self.download())
+        self.assert_restores(1)
 
     @thorough
     def test_command_falls_back_from_a_dump_that_hangs(self):
@@ -173,6 +171,6 @@ class RequestedDumpTests(BackupsCase):
         cluster = self.configure(1)
         (cluster.directory / "gate").write_text("fail")
         cluster.start()
-        result = run_earlier(ROOT, "--node", cluster[1].api.url, "backup", cluster.directory / "backup")
+        result = run_vbcast(ROOT, "--node", cluster[1].api.url, "backup", cluster.directory / "backup")
         self.assertNotEqual(result.returncode, 0)
         self.assertIn("a backup would lack a database", result.stderr)

@@ -6,19 +6,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
-import attrs
-
 from tests import ROOT
 from tests.cluster.running import ClusterCase
-from tests.cluster.test_backup_versions import LEVEL_15, run_earlier
 from tests.docs.pages import DOCS, blocks
 from tests.patience import WAIT_S
-from tests.released.trees import unpack_earlier
+from tests.released.trees import run_vbcast
 from tests.tiers import extended
-from txvbcast.client import BadRequest, blocking
+from txvbcast.client import blocking
 from txvbcast.config.file import load
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.messages import LEVEL
 
 
 def manual_recipe():
@@ -42,7 +38,7 @@ class SettleTests(ClusterCase):
         return self.enterContext(blocking.connect(str(load(self.cluster[node_id].config).listen.client), **options))
 
     def vbcast(self, node_ids, *words):
-        ran = run_earlier(ROOT, "--node", ",".join(self.cluster[k].api.url for k in node_ids), *words)
+        ran = run_vbcast(ROOT, "--node", ",".join(self.cluster[k].api.url for k in node_ids), *words)
         return ran.returncode, ran.stdout + ran.stderr
 
     def configure(self, node_id, old, new):
@@ -109,24 +105,3 @@ class SettleTests(ClusterCase):
         code, output = self.vbcast([3], "settle", "order")
         self.assertEqual((code, "witness" in output), (2, True))
         self.assertEqual(self.vbcast([3, 2], "settle", "order", "--timeout", "60s")[0], 1)
-
-    def test_settling_is_refused_until_every_member_is_upgraded(self):
-        code = Path(self.mktemp()).absolute()
-        unpack_earlier(code, LEVEL_15)
-        self.make(program=code)
-        self.run_cluster()
-        self.assertEqual(self.vbcast([1], "kv", "put", "key", "value", "--request-id", "earlier")[0], 0)
-        for node_id in 3, 2, 1:
-            for each in node_id, 3:
-                self.assertRaises(BadRequest, self.connect(each).settle, "order", timeout=WAIT_S)
-                status, output = self.vbcast([each], "settle", "order", "--timeout", "60s")
-                self.assertEqual((status, "cannot settle" in output), (2, True), output)
-            self.cluster[node_id].stop()
-            self.cluster.nodes[node_id] = attrs.evolve(self.cluster[node_id], program=None)
-            self.restart(node_id)
-            self.wait_home()
-        self.wait_until("the feature level has risen", lambda: (self.cluster[1].status() or {}).get("level") == LEVEL)
-        for name, expected in ("earlier", 0), ("order", 1):
-            self.assertEqual(self.vbcast([2], "settle", name, "--timeout", "60s")[0], expected)
-        refused = run_earlier(code, "--node", self.cluster[2].api.url, "kv", "put", "k", "v", "--request-id", "order")
-        self.assertEqual((refused.returncode, "settled" in refused.stderr), (1, True))

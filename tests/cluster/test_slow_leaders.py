@@ -13,7 +13,6 @@ from tests.cluster.leader_gap import STANDBY
 from tests.cluster.running import ClusterCase, environment_of_clients
 from tests.docs.pages import DOCS, blocks
 from tests.patience import WAIT_S
-from tests.released.trees import VERSION_0_10, tree_of
 from tests.tiers import exclusive, extended, thorough
 from txvbcast.cli.main import root
 
@@ -26,14 +25,12 @@ class SlowLeaderCase(ClusterCase):
     has_other_clients = True
     timeout = 600
 
-    def begin(self, nodes=3, release=None):
+    def begin(self, nodes=3):
         cluster = self.make(nodes)
         for node in cluster.nodes.values():
             text = node.config.read_text()
             self.assertNotIn("\netcd:", text)
             node.config.write_text(text + "etcd: {drain_delay: 2s}\n" * (nodes > 1))
-        if release:
-            self.run_with(lambda node: ("-m", "twisted", "vbcast", "--config", str(node.config)), tree_of(release))
         self.run_cluster()
         self.api = cluster[min(STANDBY, nodes)].api
         self.steps_file, self.log = cluster.directory / "steps", cluster.directory / "leaders.log"
@@ -116,25 +113,16 @@ class HandoverTests(SlowLeaderCase):
         self.pause(1, ("command", "recipe"))
         self.pause(3, ("recipe", "command"))
 
-    def compare_gaps(self):
+    @thorough
+    @exclusive
+    def test_announced_gap_is_at_most_a_third_of_the_unannounced_one(self):
+        self.begin()
         for node_id in 1, 3:
             for form in "command", "recipe":
                 announced_s, silent_s = (self.pause(node_id, (form, form), announces) for announces in (True, False))
                 gaps = f"node {node_id}, {form}: {announced_s:.2f} s if announced, otherwise {silent_s:.2f} s"
                 sys.stdout.write(f"\n{gaps}")
                 self.assertLessEqual(announced_s, silent_s / 3, gaps)
-
-    @thorough
-    @exclusive
-    def test_announced_gap_is_at_most_a_third_of_the_unannounced_one(self):
-        self.begin()
-        self.compare_gaps()
-
-    @thorough
-    @exclusive
-    def test_gaps_are_alike_with_nodes_of_version_0_10(self):
-        self.begin(release=VERSION_0_10)
-        self.compare_gaps()
 
 
 @extended

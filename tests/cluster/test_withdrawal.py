@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Final
 
 from tests.cli.invocation import vbcast
-from tests.cluster.open_access import PORTS, Gateway, OpenAccess, Secret, Viewer
+from tests.cluster.open_access import PORTS, OpenAccess, Secret, Viewer
 from tests.cluster.running import ClusterCase
-from tests.cluster.test_backup_versions import LEVEL_10, run_earlier
-from tests.released.trees import unpack_earlier
 from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.config import ListenConfig
@@ -22,7 +18,6 @@ from txvbcast.deploy.init_files import CERTS
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.expiry import now
 from txvbcast.security.identity import NodeIdentity
-from txvbcast.wire.messages import LEVEL
 
 #: Every credential, with every way to end it.
 TABLE: Final = {
@@ -172,33 +167,6 @@ class NodeTests(WithdrawalCase):
         session = password.log_in(self.listen(3))
         self.catch_up(1)
         self.assertTrue(self.accepts(1, session))
-
-    def test_released_sessions_work_until_the_level_rises(self) -> None:
-        unpack_earlier(code := Path(self.mktemp()).absolute(), LEVEL_10)
-        cluster = self.make(2)
-        new = dict(cluster.nodes)
-        twistd = ("-c", "from twisted.scripts.twistd import run; run()", "-n", "--pidfile=", "vbcast", "--config")
-        self.run_with(lambda node: (*twistd, str(node.config)), code)
-        cluster.nodes[1] = new[1]
-        self.run_cluster()
-        password = self.with_password("eve")
-        self.send("GET", "/v1/users", node_id=2)
-        sessions = [password.log_in(self.listen(k)) for k in (1, 2)]
-        self.assertTrue(all(self.accepts(k, session) for k in (1, 2) for session in sessions))
-        revoke = ("cert", "revoke", self.certs.add_user("eve", now()).certificate)
-        self.assertIn("node 2 runs an older version", self.vbcast(*revoke, code=ExitCode.REFUSED))
-        cluster[2].stop()
-        cluster.nodes[2] = new[2]
-        self.restart(2)
-        self.wait_until("the level has risen", lambda: (cluster[1].status() or {}).get("level") == LEVEL)
-        self.wait_home()
-        with contextlib.closing(sessions[1].connect(self.listen(1).etcd)) as connection:
-            connection.request(*Gateway.put, headers=sessions[1].headers)
-            self.assertIn(b"etcdserver: invalid auth token", connection.getresponse().read())
-        self.assertTrue(self.accepts(1, password.log_in(self.listen(1))))
-        self.vbcast(*revoke)
-        result = run_earlier(code, "--node", self.listen(1).http, "backup", code / "backup")
-        self.assertEqual(result.returncode, 0, result.stderr)
 
     def test_revoke_command_takes_a_key_id_and_rejects_other_files(self) -> None:
         self.start(1)

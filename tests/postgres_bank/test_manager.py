@@ -19,11 +19,14 @@ TRANSFER = Tx("bank", b"a 1 2 5", Mode("2pc"), "1.1.1", 0, 1)
 UNAVAILABLE = Refused("the database is unavailable", retry=True)
 
 
-class RecordedStatus:
-    """The context of a node of version 0.7.0, which has no identity."""
+class Context:
+    """The database context of a node, which records the manager's reports."""
 
     reason = ""
     returns = 0
+
+    def __init__(self, node_id: int, cluster_id: str = "cluster") -> None:
+        self.node_id, self.cluster_id = node_id, cluster_id
 
     def unavailable(self, reason: str) -> None:
         self.reason = reason
@@ -33,16 +36,11 @@ class RecordedStatus:
         self.reason = ""
 
 
-class Context(RecordedStatus):
-    def __init__(self, node_id: int, cluster_id: str = "cluster") -> None:
-        self.node_id, self.cluster_id = node_id, cluster_id
-
-
 @extended
 class ManagerTests(unittest.TestCase):
     def setUp(self) -> None:
         self.server = self.enterContext(temporary_postgres(postgres_programs()))
-        self.status = RecordedStatus()
+        self.status = Context(1)
         self.bank = Bank("bank", self.server.dsn)
         self.addCleanup(lambda: ensureDeferred(self.bank.stop()))
 

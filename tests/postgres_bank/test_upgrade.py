@@ -1,4 +1,4 @@
-"""The bank is upgraded from version 0.7.0 node by node, under load and with outages of its databases."""
+"""The bank is upgraded from the last release node by node, under load and with outages of its databases."""
 
 from __future__ import annotations
 
@@ -11,20 +11,18 @@ from twisted.trial import unittest
 from examples.postgres_bank.sandbox.cluster import EXAMPLE, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
 from tests.postgres_bank.programs import postgres_programs
-from tests.released.trees import VERSION_0_7, unpack_earlier
+from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, unpack_earlier
 from tests.tiers import extended
 from tests.torture.audit import audit
 from tests.torture.transfers import Transfers
 from txvbcast.wire.messages import LEVEL
-
-LEVEL_0_7 = 15
 
 
 @extended
 class RollingUpgradeTests(unittest.SynchronousTestCase):
     def setUp(self):
         directory = Path(self.mktemp()).absolute()
-        unpack_earlier(directory / "earlier", VERSION_0_7)
+        unpack_earlier(directory / "earlier", LAST_RELEASE)
         self.nodes = self.enterContext(temporary_nodes(postgres_programs(), directory / "cluster"))
         self.launcher = self.nodes[0].launcher
         for node in self.nodes:
@@ -55,8 +53,8 @@ class RollingUpgradeTests(unittest.SynchronousTestCase):
             self.have_outage(first, load)  # the master, which hands over to the new version
             self.have_outage(second, load)
             self.upgrade(first, load)
-            self.assertEqual({node.status()["level"] for node in self.nodes}, {LEVEL_0_7})
+            self.assertEqual({node.status()["level"] for node in self.nodes}, {RELEASED_LEVEL})
             self.upgrade(third, load)
-            wait_until("the level has risen", lambda: all(node.status()["level"] == LEVEL for node in self.nodes))
+            wait_until("the level is current", lambda: all(node.status()["level"] == LEVEL for node in self.nodes))
             load.wait_commits(self.nodes)
         self.assertEqual(audit(self.nodes, load.ended), [])

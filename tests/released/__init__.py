@@ -1,1 +1,1 @@
-"""Tests that programs written for earlier releases keep working."""
+"""Tests that the programs of the last release work with this version."""

@@ -1,4 +1,4 @@
-"""The client libraries and the ``vbcast`` commands of earlier releases work with today's nodes, over TLS."""
+"""The client library and the ``vbcast`` command of the last release work with today's nodes, over TLS."""
 
 from __future__ import annotations
 
@@ -9,22 +9,8 @@ from pathlib import Path
 
 from tests import ROOT
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
-from tests.released.trees import (
-    RELEASES,
-    VERSION_0_1,
-    VERSION_0_2,
-    VERSION_0_3,
-    VERSION_0_4,
-    VERSION_0_5,
-    VERSION_0_6,
-    VERSION_0_7,
-    VERSION_0_8,
-    VERSION_0_9,
-    VERSION_0_10,
-    VERSION_0_11,
-    tree_of,
-)
-from tests.tiers import extended, thorough
+from tests.released.trees import LAST_RELEASE, tree_of
+from tests.tiers import extended
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.wire.messages import LEVEL
@@ -56,68 +42,17 @@ class ReleasedClientTests(ClusterCase):
     def result(self, *words, **options):
         return json.loads(self.vbcast("--json", *words, **options))
 
-    def test_program_for_version_0_1_runs_with_the_library_of_each_version(self):
+    def test_program_runs_with_the_released_library_and_with_this_one(self):
         endpoints = [endpoint(node) for node in self.cluster.nodes.values()]
-        for number, tree in enumerate((*map(tree_of, RELEASES), ROOT)):
+        for number, tree in enumerate((tree_of(LAST_RELEASE), ROOT)):
             library = self.python(tree, PROGRAM, f"{number}/", self.cluster.admin, *endpoints)
             self.assertEqual(Path(library.strip()).parents[1], tree)
 
-    def test_command_of_version_0_1_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_1)
-
-    @thorough
-    def test_command_of_version_0_2_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_2)
-        self.assertEqual(self.result("check-corruption")["result"], "ok")
-
-    @thorough
-    def test_command_of_version_0_3_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_3)
-        self.check_hook()
-
-    @thorough
-    def test_command_of_version_0_4_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_4)
-        self.check_hook()
-
-    @thorough
-    def test_command_of_version_0_5_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_5)
-        self.check_hook()
-        self.assertEqual(self.result("check-corruption")["result"], "ok")
-
-    @thorough
-    def test_command_of_version_0_6_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_6)
-        self.check_hook()
-        self.assertEqual(self.result("check-corruption")["result"], "ok")
-
-    @thorough
-    def test_command_of_version_0_7_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_7)
-        self.check_hook()
-        self.assertEqual(self.result("check-corruption")["result"], "ok")
-
-    @thorough
-    def test_command_of_version_0_8_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_8)
-        self.check_hook()
-        self.assertEqual(self.result("check-corruption")["result"], "ok")
-
-    @thorough
-    def test_command_of_version_0_9_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_9)
-        self.check_hook()
-        self.assertEqual(self.result("check-corruption")["result"], "ok")
-
-    @thorough
-    def test_command_of_version_0_10_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_10)
-        self.check_hook()
-        self.assertEqual(self.result("check-corruption")["result"], "ok")
-
-    def test_command_of_version_0_11_uses_and_operates_the_cluster(self):
-        self.check_command(VERSION_0_11)
+    def test_released_command_uses_and_operates_the_cluster(self):
+        self.tree = tree_of(LAST_RELEASE)
+        self.check_keys()
+        self.check_users()
+        self.check_operations()
         self.check_hook()
         self.assertEqual(self.result("check-corruption")["result"], "ok")
 
@@ -127,12 +62,6 @@ class ReleasedClientTests(ClusterCase):
         last = self.cluster[1].api.get("/v1/inactive").objects("changes")[-1]
         self.assertEqual((last["source"], last["outcome"]), ("freeze-hook", "done"))
         self.wait_home()
-
-    def check_command(self, commit):
-        self.tree = tree_of(commit)
-        self.check_keys()
-        self.check_users()
-        self.check_operations()
 
     def check_keys(self):
         self.vbcast("kv", "put", "a/1", "one", "--mode", "2pc")

@@ -1,4 +1,4 @@
-"""The source trees of earlier releases, taken from the Git history."""
+"""The source tree of the last release, taken from the Git history."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import compileall
 import fcntl
 import functools
 import io
+import os
 import re
 import shutil
 import subprocess
@@ -17,44 +18,18 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.patience import WAIT_S
 
-# The repository has no tags, so each release is named by its commit. A shallow clone lacks them, and skips their tests.
-VERSION_0_1 = "af7ca40"
-VERSION_0_2 = "c62ac7f"
-VERSION_0_3 = "fa85c8e"
-VERSION_0_4 = "0e9a45a"
-VERSION_0_5 = "7ed7ac2"
-VERSION_0_6 = "b08e205a"
-VERSION_0_7 = "15053c41"
-VERSION_0_8 = "92cae276"
-VERSION_0_9 = "dad5d24e"
-VERSION_0_10 = "62979ec3"
-VERSION_0_11 = "edfedf1f"
-RELEASES = (
-    VERSION_0_1,
-    VERSION_0_2,
-    VERSION_0_3,
-    VERSION_0_4,
-    VERSION_0_5,
-    VERSION_0_6,
-    VERSION_0_7,
-    VERSION_0_8,
-    VERSION_0_9,
-    VERSION_0_10,
-    VERSION_0_11,
-)
+#: The commit of 0.12.0. The repository has no tags. A shallow clone lacks the commit, and skips its tests.
+LAST_RELEASE = "924aba9a"
 #: The feature level of the last release.
 RELEASED_LEVEL = 16
 
-#: The last commit that supports only feature level 1.
-WITH_LEVEL_1 = "639538e"
-#: A commit with feature level 4, at which members can change but users cannot.
-WITH_MEMBERS = "0688527"
 #: The packages of an earlier version that neither its nodes nor its commands import. They are a quarter of its code.
 _UNUSED = re.compile(r"/tree/txvbcast/(sim|bench|conformance|testing)/")
 
 
-def unpack_earlier(directory: Path, commit: str = WITH_LEVEL_1, *more: str) -> None:
+def unpack_earlier(directory: Path, commit: str = LAST_RELEASE, *more: str) -> None:
     """Put the compiled modules of an earlier version, and ``more`` paths, from the Git history into ``directory``."""
     shutil.copytree(_compiled(commit), directory, dirs_exist_ok=True)
     if more:
@@ -92,3 +67,12 @@ def tree_of(commit):
     directory = Path(f"release-{commit}").absolute()  # in trial's temporary directory
     unpack_earlier(directory, commit, "examples")
     return directory
+
+
+def run_vbcast(code: Path, *words: object) -> subprocess.CompletedProcess[str]:
+    """Run the ``vbcast`` command of the version in the directory ``code``."""
+    command = (sys.executable, "-m", "txvbcast.cli.main", *map(str, words))
+    environment = {**os.environ, "PYTHONPATH": str(code)}
+    return subprocess.run(
+        command, cwd=code, env=environment, capture_output=True, text=True, timeout=WAIT_S, check=False
+    )
