@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
-
 from tests.client.test_session import SessionCase
 from txvbcast.client.effects import Effect
 from txvbcast.wire.client_messages import Committed, Failed, FailureKind, Pong, Submit
@@ -35,7 +33,7 @@ class ForgottenSessionTests(SessionCase):
         self.connect_at()
         self.submit()
         self.lose(1)
-        self.assertEqual(self.sinces(), [UNSET, 0])
+        self.assertEqual(self.sinces(), [0, 0])
 
     def test_refused_resend_fails_at_once_and_keeps_the_session(self) -> None:
         self.connect_at(applied=7)

@@ -22,7 +22,6 @@ from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
 from txvbcast.kv.lessor import Lessor
 from txvbcast.wire.client_messages import AskChanges, Changes
-from txvbcast.wire.kv import encode_result
 from txvbcast.wire.kv_operations import CommandResult, Compact, OpResponse, encode_command, encode_outcome
 
 
@@ -117,10 +116,9 @@ class MethodTests(ClientCase):
         lease = await call(client.lease, 5)
         await call(client.txn, then=[steps.put("k", b"", lease.id)])
         await call(lease.keep_alive)
-        await call(lease.keep)
         await call(lease.revoke)
         self.assertIsNone(await call(client.get, "k"))
-        for gone in (lease.keep_alive, lease.keep, lease.revoke):
+        for gone in (lease.keep_alive, lease.revoke):
             with self.assertRaises(Aborted):
                 await call(gone)
         with self.assertRaises(BadRequest):
@@ -284,13 +282,6 @@ class WatchTests(ClientCase):
 
 
 class OfflineTests(SynchronousTestCase):
-    def test_txn_below_the_required_feature_level_is_aborted_with_a_remedy(self) -> None:
-        flow = recipes.transact("kv", (), [steps.delete("a")], (), 5.0)
-        next(flow)
-        with self.assertRaises(Aborted) as caught:
-            flow.send(Committed(7, 0, encode_result(False, 0, 0, "the payload is not an operation")))
-        self.assertIn("upgrade every node to this node's version", caught.exception.reason)
-
     def test_committed_txn_whose_reads_cannot_be_fetched_is_outcome_unknown(self) -> None:
         done = OpResponse(0, 2, steps=(OpResponse(0, 2, succeeded=True, steps=(OpResponse(0, 2), OpResponse(0, 2))),))
         for error in (NoQuorum("no node responded in time"), ClientClosed("the client is closed")):

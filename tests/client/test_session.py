@@ -986,13 +986,13 @@ class QueryTests(SessionCase):
         self.assertEqual(len(self.of(effects.DeliverQueryFailed, produced)), 1)
         self.assertEqual(self.sent(wire.Unfollow, produced), [(1, wire.Unfollow(question.query))])
 
-    def test_query_that_an_older_node_does_not_know_fails_locally(self) -> None:
+    def test_query_that_the_node_does_not_support_fails_locally(self) -> None:
         """The node would close the connection."""
         self.connect()
         produced = self.watch()
         self.assertEqual(self.sent(wire.AskChanges, produced), [])
         (failed,) = self.of(effects.DeliverQueryFailed, produced)
-        self.assertIs(failed.failure.kind, FailureKind.ABORTED)
+        self.assertIs(failed.failure.kind, FailureKind.BAD_REQUEST)
         self.assertIn("node 1 runs an older version", failed.failure.reason)
 
     def test_queries_over_the_limit_are_overloaded(self) -> None:
@@ -1088,7 +1088,7 @@ class QueryTests(SessionCase):
         ((_, again),) = self.sent(wire.Follow, self.welcome(link, 1))
         self.assertEqual(again.place, wire.Place("A", 50, 20, 7))
 
-    def test_events_of_first_release_nodes_are_deduplicated_by_time(self) -> None:
+    def test_events_are_deduplicated_by_time_while_no_position_is_known(self) -> None:
         one, two = self.connect()
         ((_, follow),) = self.sent(wire.Follow, self.do(self.session.subscribe(self.now_s, WALL_S, 8)))
         self.receive(one, self.event(50, follow.query, 100.0))
@@ -1097,7 +1097,7 @@ class QueryTests(SessionCase):
         reported = [self.receive(two, self.event(k, again.query, 98.0 + k)) for k in (0, 1, 2, 3)]
         self.assertEqual([self.events(each) for each in reported], [[], [], [(self.standby, 2)], [(self.standby, 3)]])
 
-    def test_time_is_still_compared_after_leaving_a_first_release_node(self) -> None:
+    def test_time_is_still_compared_after_a_failover_without_a_position(self) -> None:
         one, two = self.connect()
         ((_, follow),) = self.sent(wire.Follow, self.do(self.session.subscribe(self.now_s, WALL_S, 8)))
         ((_, again),) = self.sent(wire.Follow, self.lose(one))

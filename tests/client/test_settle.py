@@ -11,7 +11,7 @@ from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast import Aborted, OutcomeUnknown, Settlement
 from txvbcast.client import BadRequest, ClientClosed
-from txvbcast.client.effects import DeliverFailed, DeliverQueryFailed
+from txvbcast.client.effects import DeliverFailed
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload
@@ -105,12 +105,6 @@ class SessionTests(SessionCase):
         (failed,) = [each for each in self.wait(10) if isinstance(each, DeliverFailed)]
         error = failed.error(*failed.request_ids)
         self.assertEqual((type(error), error.request_id, error.since), (OutcomeUnknown, "order", 7))
-
-    def test_node_of_an_earlier_version_is_sent_no_settlement(self):
-        self.begin()
-        self.welcome(1, 1, newest=172)
-        (failed,) = self.session.ask(self.now_s, 1, wire.Settle(1, "order", 1), 5.0)
-        self.assertEqual((type(failed), failed.failure.kind), (DeliverQueryFailed, FailureKind.BAD_REQUEST))
 
     def test_resend_that_finds_its_id_settled_is_aborted_although_the_first_node_is_silent(self):
         self.begin()

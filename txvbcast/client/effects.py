@@ -125,7 +125,7 @@ class DeliverQueryFailed(msgspec.Struct, frozen=True):
 class Event(msgspec.Struct, frozen=True):
     """A cluster event, as reported by one node.
 
-    :ivar told_by: the former name of :attr:`reported_by`.
+    :ivar told_by: the same as :attr:`reported_by`, under the name that hooks receive.
     :ivar id: the event's number within the reporting node's current incarnation.
     :ivar time_s: the time on that node's wall clock, in seconds since the Unix epoch.
     :ivar kind: the kind of event, as in ``GET /v1/events``.

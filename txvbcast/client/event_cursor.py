@@ -17,8 +17,8 @@ from txvbcast.events import as_event
 from txvbcast.wire.client_messages import Following, Place
 from txvbcast.wire.messages import Count, Standing
 
-#: Nodes that run the first release do not report log positions, so their events are deduplicated by timestamp. The
-#: clocks of two nodes may differ by this much without an event being lost.
+#: A subscriber that knows no log position at a failover deduplicates events by timestamp. The clocks of two nodes may
+#: differ by this much without an event being lost.
 CLOCK_SKEW_S: Final = 1.0
 
 

@@ -46,7 +46,6 @@ class NodeLink:
     :ivar outstanding: the number of transactions that the node has not answered.
     :ivar newest: the highest message type number that the node understands.
     :ivar applied: the highest committed seq that the node has reported.
-    :ivar takes_since: whether the node understands the ``since`` of a Submit.
     :ivar members: the members that the node has last reported. The list is outdated while that node is behind.
     :ivar attempts: the Submit messages that are not fully answered, by message ID.
     :ivar queries: the outstanding queries, by message ID.
@@ -69,7 +68,6 @@ class NodeLink:
     payload_bytes_max: int = 0
     newest: int = 0
     applied: int = 0
-    takes_since: bool = False
     members: tuple[NodeLine, ...] = ()
     attempts: dict[int, Attempt] = attrs.field(factory=dict)
     queries: dict[int, Query] = attrs.field(factory=dict)

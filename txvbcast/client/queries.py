@@ -30,7 +30,7 @@ from txvbcast.wire.limits import QUERIES_MAX
 
 #: The delay before a watch or subscription is sent again to a node that has no quorum.
 NO_QUORUM_RETRY_S: Final = 0.5
-#: The type numbers of queries that older nodes do not understand. Such a node would close the connection.
+#: The type numbers of queries that a node may not support. Such a node would close the connection.
 _NEWER_QUERIES: Final[dict[type, int]] = {
     cls: number for number, cls in wire.CLIENT_OPCODES.items() if number > wire.FIRST_NEWEST
 }
@@ -81,9 +81,7 @@ class Queries:
 
     def _send(self, now_s: float, query: Query, link: NodeLink) -> None:
         if type(query.message) in _NEWER_QUERIES and link.newest < _NEWER_QUERIES[type(query.message)]:
-            is_settlement = isinstance(query.message, wire.Settle)  # Aborted would seem to be its answer
-            kind = FailureKind.BAD_REQUEST if is_settlement else FailureKind.ABORTED
-            self._fail(query, f"node {link.node_id} {_OLDER_VERSION}", kind)
+            self._fail(query, f"node {link.node_id} {_OLDER_VERSION}", FailureKind.BAD_REQUEST)
             return
         self._number += 1
         message: Any = msgspec.structs.replace(query.message, query=self._number)
@@ -200,7 +198,7 @@ class Queries:
     def is_renewal_overdue(self, now_s: float, link: NodeLink) -> bool:
         """Return whether a lease request on ``link`` has just reached its deadline.
 
-        A node holds such a request while it cannot reach a master, and older versions never report that.
+        A node holds such a request while it cannot reach a master, so another node may do better.
         """
         return any(
             isinstance(query.message, wire.AskLease) and query.ticket in self._open and now_s >= query.deadline_s

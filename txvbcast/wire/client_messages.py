@@ -58,7 +58,7 @@ class ClientHello(msgspec.Struct, frozen=True):
     :ivar require_quorum: whether queries that need a quorum fail with ``no-quorum`` as soon as the node has lost it,
         instead of waiting for it to return.
     :ivar wants_applied: whether the node should report ``applied`` in :class:`Welcome`, :class:`Pong` and
-        :class:`Failed`. Versions up to 0.6.0 never do.
+        :class:`Failed`.
     """
 
     version_min: Positive
@@ -175,8 +175,7 @@ class Submit(msgspec.Struct, frozen=True):
     :ivar payloads: one payload per transaction.
     :ivar request_ids: one application-chosen request ID per transaction. If present, ``first`` and ``done`` are
         ignored.
-    :ivar since: a seq that was committed before the first attempt of each transaction, for its label. It is
-        ignored below feature level 15.
+    :ivar since: a seq that was committed before the first attempt of each transaction, for its label.
     """
 
     batch: Positive
@@ -231,7 +230,7 @@ class Failed(msgspec.Struct, frozen=True):
     :ivar code: ``id-reused`` if the request ID belongs to another transaction, ``result-dropped`` if its session has
         passed its number, ``already-applied`` if it was applied but the result is no longer kept,
         ``session-forgotten`` if this attempt had no effect because an earlier one may have been forgotten, or
-        ``no-space``; absent for other causes, and up to version 0.5.0.
+        ``no-space``; absent for other causes.
     :ivar applied: as in :class:`Welcome`, if the client wants it and ``code`` is ``session-forgotten``.
     :ivar veto: true if ``kind`` is ``aborted``, and the voter has marked ``reason`` as its application's veto.
     """
@@ -633,7 +632,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class Settle(msgspec.Struct, frozen=True):
-    """Settles a request ID, which needs feature level 16. The response is :class:`Settled`.
+    """Settles a request ID. The response is :class:`Settled`.
 
     :ivar query: the number that the client gives a query, which the responses echo.
     :ivar request_id: the request ID to settle.
@@ -784,5 +783,5 @@ CLIENT_OPCODES: Final[dict[int, type[ClientMessage]]] = {
     163: AskChanges, 164: Changes, 165: ReadSpans, 166: Spans, 167: AskLease, 168: LeaseLeft,
     169: AskWork, 170: Work, 171: CastVotes, 172: VotesCast, 173: Settle, 174: Settled,
 }  # fmt: skip
-#: The highest message type number to assume for an older node that does not report one in its Welcome.
+#: The highest message type number to assume for a node that does not report one in its Welcome.
 FIRST_NEWEST: Final = 162

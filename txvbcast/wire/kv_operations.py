@@ -184,7 +184,7 @@ class ExpireLeases(_Operation, frozen=True, tag="expire"):
     """Revokes leases that have expired according to the clock of the master of ``epoch``.
 
     The command takes effect only if that same master appended it to the log, because another may have renewed them.
-    From feature level 9 on, masters use :class:`UpdateLeases` instead.
+    Only logs below feature level 9 hold this command. Masters write :class:`UpdateLeases`.
     """
 
     epoch: Count
@@ -203,7 +203,7 @@ class LeaseCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class UpdateLeases(_Operation, frozen=True, tag="leases"):
-    """Records the decisions of the master of ``epoch`` about leases. It needs feature level 9.
+    """Records the decisions of the master of ``epoch`` about leases.
 
     The command takes effect only if that same master appended it to the log.
 
@@ -297,14 +297,6 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
     revision: Count
     failure: CommandFailure = CommandFailure.NONE
     done: OpResponse | None = None
-
-
-def not_yet(what: str) -> str:
-    """Return the error message for a feature that some member's version does not support yet."""
-    return (
-        f"{what} are not available yet, because a member last ran an older version; "
-        "upgrade every node to this node's version"
-    )
 
 
 _encoder = msgspec.msgpack.Encoder()

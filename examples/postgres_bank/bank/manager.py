@@ -1,13 +1,12 @@
 """The resource manager, which decides for each of the node's calls whether it waits for a database that is down."""
 
 from collections.abc import Mapping
-from typing import Any
 
 from psycopg import OperationalError
 from twisted.plugin import IPlugin
 from zope.interface import implementer, provider
 
-from txvbcast.interfaces import IDatabaseResourceManager, IDatabaseStatus, IResourceManagerFactory, Refused, Tx
+from txvbcast.interfaces import IDatabaseContext, IDatabaseResourceManager, IResourceManagerFactory, Refused, Tx
 
 from .ledger import Ledger
 from .session import Owner
@@ -31,9 +30,8 @@ class Bank:
         self.applied_seq = 0
         self._dsn = dsn
 
-    async def start(self, database_status: IDatabaseStatus) -> None:
-        node: Any = database_status  # an IDatabaseContext, except on a node of version 0.7.0
-        self._ledger = Ledger(self._dsn, Owner(node.cluster_id, node.node_id) if hasattr(node, "node_id") else None)
+    async def start(self, database_status: IDatabaseContext) -> None:
+        self._ledger = Ledger(self._dsn, Owner(database_status.cluster_id, database_status.node_id))
         self._worker = Worker(self._ledger, database_status)
         self.applied_seq = await self._worker.retry(self._ledger.applied_seq)
         self._worker.monitor()

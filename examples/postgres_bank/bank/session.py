@@ -29,7 +29,7 @@ class Owner(NamedTuple):
 class Session:
     """A connection whose ``application_name`` identifies its node and its process.
 
-    :param owner: None if the node does not tell its identity. The sessions of its predecessors are then not recognized.
+    :param owner: None for a session outside a node. The sessions of its predecessors are then not recognized.
     """
 
     def __init__(self, dsn: str, owner: Owner | None) -> None:

@@ -297,7 +297,7 @@ class NoQuorumTests(KeyCase):
         self.assertIsInstance(await self.ask(client, m.GetKeys(1, "kv", ("a",), False, 500)), m.Values)
         self.assertIs((await self.ask(client, m.AskOutcome(2, "id"))).kind, FailureKind.NO_QUORUM)
 
-    async def test_queries_of_an_older_client_keep_waiting(self) -> None:
+    async def test_queries_keep_waiting_unless_the_client_requires_a_quorum(self) -> None:
         client = await self.client(require_quorum=False)
         await self.waits(client, *self.QUERIES[:3])
         self.node.lose_quorum()
@@ -305,11 +305,11 @@ class NoQuorumTests(KeyCase):
 
 
 class BeforeRevisionsTests(ClientCase):
-    """A cluster in which a member may still run a version without revisions."""
+    """A cluster whose log has not reached the feature level of revisions yet."""
 
     async def test_watch_and_range_queries_are_aborted(self) -> None:
         client = await self.welcomed()
         for question in (m.AskChanges(1, "kv", ""), m.ReadSpans(2, "kv", (), 500)):
             answer = await self.ask(client, question)
             self.assertIs(answer.kind, FailureKind.ABORTED)
-            self.assertIn("upgrade every node to this node's version", answer.reason)
+            self.assertIn("are not available yet: this node has not caught up", answer.reason)
