@@ -21,15 +21,16 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.forked import ForkedCluster, ForkedNode
 from tests.cluster.running import POLL_INTERVAL_S, ProgramNode, tolerate_stalls
+from tests.released.trees import LAST_RELEASE, tree_of
 from tests.tiers import extended, sensitive, thorough
 from txvbcast.conformance.catalog import all_cases
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.results import Outcome
 from txvbcast.conformance.runner import run_cases
-from txvbcast.conformance.target import PLACEHOLDER, Target
+from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import dump
-from txvbcast.wire.messages import OPCODES, Entry
+from txvbcast.wire.messages import LEVEL, OPCODES, Entry
 
 EXAMPLE = ROOT / "examples" / "minimal_follower.py"
 MODES = ("broadcast", "2pc", "3pc")
@@ -161,9 +162,12 @@ class ThirdMemberCase(unittest.SynchronousTestCase):
         self.count = 0
         for each in self.cluster.nodes.values():
             each.config.write_text(each.config.read_text() + self.settings)
+        self.start_nodes()
+        self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
+
+    def start_nodes(self) -> None:
         for each in self.cluster.nodes.values():
             each.start()
-        self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
 
     def wait_for(self, node_id: int, master: int, standings: dict[int, str]) -> None:
         """Wait until a real node is normal, and reports this master and these standings."""
@@ -334,3 +338,36 @@ class CompactionTests(ThirdMemberCase):
         self.compact()
         self.follower.start()
         self.assert_follower_exits(r"node 1 has compacted entry \d+, and this example installs no snapshot")
+
+
+class UpgradeTests(ThirdMemberCase):
+    """The cluster begins with the last release, and with its example."""
+
+    def start_nodes(self) -> None:
+        tree, self.current = tree_of(LAST_RELEASE), dict(self.cluster.nodes)
+        for node_id, node in self.current.items():
+            program = (str(tree / "examples" / EXAMPLE.name), "--config") if node_id == 3 else DEFAULT_COMMAND[1:-1]
+            words = (*program, str(node.config))
+            self.cluster.nodes[node_id] = ProgramNode(
+                node_id, node.config, node.data_dir, node.log, node.api, words=words, code=tree
+            )
+        super().start_nodes()
+
+    def upgrade(self, node_id: int) -> None:
+        self.cluster[node_id].stop()
+        self.cluster.nodes[node_id] = self.current[node_id]
+        self.cluster[node_id].start()
+
+    @extended
+    def test_follower_keeps_its_data_directory_and_is_upgraded_first(self) -> None:
+        self.put(1, "3pc")
+
+        self.upgrade(3)
+        self.cluster.wait("the level has risen", lambda: (self.cluster[2].status() or {}).get("level") == LEVEL)
+        for node_id in (2, 1):
+            self.upgrade(node_id)
+            self.wait_for(node_id, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
+            self.put(node_id, "2pc")
+
+        self.assertEqual(self.keys(2), {"key1", "key2", "key3"})
+        self.assert_follower_has_log_of(1)
