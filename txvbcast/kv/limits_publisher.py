@@ -59,14 +59,12 @@ class LimitsPublisher:
 
     def _due(self) -> InternalCommand | None:
         store, term = self._kv.store, self._node.view.term
-        if term is None or not store.has_kv_limits:
+        if term is None or not store.has_safeguards:
             return None
         if store.awaits_beginning:
             return store.beginning(self._node.applied)
         if store.limits.current == self._configured:
             return None
-        if store.is_unwritten and not store.has_safeguards:
-            return None  # the store may be new, and below this level a member that ignores a command cannot add it
         return SetLimits(term.epoch, self._configured)
 
     def _check(self, delay_s: float = 0.0) -> None:

@@ -3,8 +3,8 @@
 The results of a transaction are read from the key history after it was applied, and a native client fetches them with a
 second request. A compaction in between must not fail that transaction.
 
-Once the events are released, a request for such results fails, or reports them as ``forgotten``. Until all nodes run
-version 0.5.0 or later, a compaction only makes the values unreadable.
+Once the events are released, a request for such results fails, or reports them as ``forgotten``. Below
+``DISCARDED_VALUES_LEVEL``, a compaction only makes the values unreadable.
 """
 
 from __future__ import annotations
