@@ -9,9 +9,12 @@ from __future__ import annotations
 import base64
 import re
 import zlib
+from hashlib import sha256
 from random import Random
 from typing import Any, Final
 
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
@@ -24,15 +27,29 @@ from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import check_loggable, cut
 from txvbcast.api.http.site import ApiSite
 from txvbcast.api.listeners.authentication import PAUSE_S, Authenticator
-from txvbcast.security.access import NOBODY, AuthContext
+from txvbcast.security.access import NOBODY, AuthContext, Credential, CredentialKind
 from txvbcast.security.passwords import Passwords
+from txvbcast.security.signed_sessions import Claims
 from txvbcast.security.users import User, Users
+from txvbcast.wire.users import KEY_ID_BYTES, SESSION_ID_BYTES, AddSessionKey
 
 #: The node's host name. Requests for other hosts are rejected.
 HOST: Final = "node.example"
 
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3}) ")
 _FIELD: Final = re.compile(rb"(?i)(authorization: *(?:basic|bearer) +)([^\r\n]*)")
+_PASSWORD_HASH: Final = b"the hash of a password"
+_SESSION_KEY: Final = AddSessionKey(
+    2, Ed25519PrivateKey.from_private_bytes(bytes(32)).public_key().public_bytes_raw(), bytes(KEY_ID_BYTES)
+)
+
+
+def forged_session(user: str, until_s: int) -> str:
+    """Return a session token of which only the signature is wrong."""
+    password = sha256(_PASSWORD_HASH).digest()[:16]
+    credential = Credential(CredentialKind.SESSION, bytes(SESSION_ID_BYTES), 0, password, 1)
+    claims = Claims(user, credential, False, until_s, _SESSION_KEY.node_id, _SESSION_KEY.public_key[:KEY_ID_BYTES])
+    return base64.urlsafe_b64encode(bytes(64) + msgspec.msgpack.encode(claims)).decode()
 
 
 class _Transport(frames.Transport):
@@ -64,7 +81,8 @@ class Port:
         self.resource = _RecordingResource()
         self.logged: list[str] = []
         users = Users(Passwords(lambda work, *args: succeed(False), self.clock.seconds), self.clock.seconds)
-        users.put("eve", User(("admin",), b"the hash of a password"))
+        users.put("eve", User(("admin",), _PASSWORD_HASH))
+        users.withdrawals.session_keys[_SESSION_KEY.node_id] = (_SESSION_KEY,)
         self.site: Any = ApiSite(self.resource, 4096, 10, self.clock)
         self.site.by_authorization = Authenticator(users, self.clock).by_header
         self.site.is_own_name = lambda host: host == HOST

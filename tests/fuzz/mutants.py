@@ -17,7 +17,7 @@ from txvbcast.config import schema, units
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net import link
 from txvbcast.net import tls as encryption
-from txvbcast.security import invitations, sealing, sessions, users
+from txvbcast.security import invitations, sealing, signed_sessions, users
 from txvbcast.security.access import OPEN
 from txvbcast.wire import bodies, codec, datagram
 from txvbcast.wire.bodies import Family
@@ -162,7 +162,7 @@ def _hello_leaks() -> None:
 
 def _proof_unchecked() -> None:
     """Accept a session token without a valid proof."""
-    _replace(sessions, "_proof", lambda claims, password: bytes(32))
+    _replace(signed_sessions, "Ed25519PublicKey", mock.Mock())
 
 
 def _login_leaks() -> None:

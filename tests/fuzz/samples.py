@@ -354,7 +354,7 @@ def _basic(credentials: bytes) -> str:
 
 def _login(user: str, until_s: int) -> str:
     """Return an Authorization value with a session token that is well-formed but has an invalid proof."""
-    return f"Bearer {base64.urlsafe_b64encode(bytes(32) + _PACK([user, until_s, bytes(16)])).decode()}"
+    return f"Bearer {logins.forged_session(user, until_s)}"
 
 
 def _good_logins() -> Iterator[tuple[str, bytes]]:

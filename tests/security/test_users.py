@@ -14,7 +14,7 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from txvbcast.errors import Forbidden, Overloaded
-from txvbcast.security import passwords, sessions
+from txvbcast.security import passwords, signed_sessions
 from txvbcast.security.access import LOCAL, NOBODY, OPEN, Action, AuthContext, Trust, Unauthenticated
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.permissions import KeyRangeSet
@@ -245,11 +245,6 @@ class AuthenticationTests(UsersCase):
         waiting[0].callback(b"hash")
         self.assertEqual((self.successResultOf(begun[0]), len(waiting)), (b"hash", passwords.AT_ONCE + 1))
 
-    def test_session_that_is_signed_with_the_empty_key_is_rejected(self) -> None:
-        """Anyone could make such a token for a user without a password, such as a new cluster's admin."""
-        forged = sessions.Sessions(lambda name: b"", lambda: self.now_s).begin("admin")
-        self.assertRaises(Unauthenticated, self.users.by_token, forged)
-
     def test_session_token_is_valid_without_its_padding(self) -> None:
         """A WebSocket subprotocol cannot contain ``=``."""
         for name in ("eve", "root", "admin"):
@@ -263,12 +258,14 @@ class AuthenticationTests(UsersCase):
         other = Users(Passwords(run_inline), lambda: self.now_s)
         self.assertRaises(Unauthenticated, other.by_token, token)
         other.put("eve", User(password=stored))
+        key = self.users.signed_sessions.own_key
+        other.withdrawals.session_keys[key.node_id] = (key,)
         self.assertEqual((other.by_token(token), self.users.by_token(token)), (eve, eve))
         for index in (0, 20, 60):
             letter = "A" if token[index] != "A" else "B"
             self.assertRaises(Unauthenticated, self.users.by_token, token[:index] + letter + token[index + 1 :])
         self.assertRaises(Unauthenticated, self.users.by_token, token[:-4])
-        self.now_s += sessions.SESSION_S
+        self.now_s += signed_sessions.SESSION_S
         self.assertRaises(Unauthenticated, self.users.by_token, token)
         self.now_s -= 1
         self.users.by_token(token)
@@ -276,13 +273,13 @@ class AuthenticationTests(UsersCase):
         self.assertRaises(Unauthenticated, self.users.by_token, token)
 
     def test_use_extends_a_limited_number_of_sessions(self) -> None:
-        self.patch(sessions, "EXTENDED_MAX", 2)
+        self.patch(signed_sessions, "EXTENDED_MAX", 2)
         eve = self.put_user("eve", password=b"a hash")
         forgotten, *kept = tokens = [self.users.begin_session("eve") for _ in range(3)]
         for used in (tokens, kept, kept):
-            self.now_s += sessions.SESSION_S - 1
+            self.now_s += signed_sessions.SESSION_S - 1
             self.assertEqual({self.users.by_token(token) for token in used}, {eve})
             if used is kept:
                 self.assertRaises(Unauthenticated, self.users.by_token, forgotten)
-        self.now_s += sessions.SESSION_S
+        self.now_s += signed_sessions.SESSION_S
         self.assertRaises(Unauthenticated, self.users.by_token, kept[0])

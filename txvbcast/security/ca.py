@@ -203,8 +203,7 @@ def _renewed_start(previous: x509.Certificate, now: datetime.datetime, end: date
     """Return the start of a renewed certificate, before backdating.
 
     The clock may be ahead, so the certificate reaches back to the issue of its predecessor, and at least by one
-    renewal interval if the predecessor did. It does not simply keep the old start, because version 0.3.0 derives the
-    time of renewal from the start, and would renew ever more often.
+    renewal interval if the predecessor did.
     """
     issued, interval = previous.not_valid_after_utc - life_of(previous), (end - now) * (1 - DUE_FRACTION)
     return min(now, max(previous.not_valid_before_utc + BACKDATED, min(issued, now - interval)))

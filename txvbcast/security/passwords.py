@@ -76,8 +76,6 @@ def _bcrypt_of(password: str) -> bytes:
 def from_bcrypt(hashed: bytes) -> bytes:
     """Validate a bcrypt hash such as ``$2a$10$...``, and return it in the form in which it is stored.
 
-    Nodes below ``BCRYPT_LEVEL`` cannot verify the result.
-
     :raises ValueError: if the hash is malformed or too expensive to verify.
     """
     match = _BCRYPT.fullmatch(hashed)

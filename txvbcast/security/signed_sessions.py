@@ -16,11 +16,14 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from txvbcast.security import sessions
 from txvbcast.security.access import AuthContext, Credential, CredentialKind, Trust
 from txvbcast.security.withdrawals import Withdrawals
 from txvbcast.wire.users import KEY_ID_BYTES, SESSION_ID_BYTES, AddSessionKey
 
+#: How long a session lasts after the login or its latest use, by the nodes' wall clocks.
+SESSION_S: Final = 3600
+#: The number of sessions whose latest use a node remembers. The others end :data:`SESSION_S` after their login.
+EXTENDED_MAX: Final = 10_000
 _CHARS_MAX: Final = 500
 _SIGNATURE_BYTES: Final = 64
 
@@ -81,7 +84,7 @@ class SignedSessions:
         return self._sign(user, credential, is_viewer=True)
 
     def _sign(self, user: str, credential: Credential, is_viewer: bool) -> str:
-        own, until_s = self.own_key, int(self._wall_s()) + sessions.SESSION_S
+        own, until_s = self.own_key, int(self._wall_s()) + SESSION_S
         claims = Claims(user, credential, is_viewer, until_s, own.node_id, own.public_key[:KEY_ID_BYTES])
         payload = msgspec.msgpack.encode(claims)
         self.on_signed()
@@ -103,9 +106,9 @@ class SignedSessions:
         if claims.is_viewer != is_viewer or now_s >= until_s or self._public_key(claims) is None:
             return None
         if not is_viewer:
-            self._used[data] = claims, max(claims.until_s, now_s + sessions.SESSION_S)
+            self._used[data] = claims, max(claims.until_s, now_s + SESSION_S)
             self._used.move_to_end(data)
-            if len(self._used) > sessions.EXTENDED_MAX:
+            if len(self._used) > EXTENDED_MAX:
                 self._used.popitem(last=False)
         return AuthContext(Trust.NAMED, claims.user, claims.credential)
 

@@ -26,7 +26,9 @@ from txvbcast.api.http import dashboard_stream
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
-from txvbcast.security.access import NOBODY, AuthContext, Trust
+from txvbcast.security.access import NOBODY, AuthContext, Credential, CredentialKind, Trust
+from txvbcast.security.signed_sessions import SESSION_S
+from txvbcast.security.users import Users
 from txvbcast.wire.messages import Mode
 
 OTHER_KEY = "key of node 2"
@@ -237,7 +239,7 @@ class ViewerTokenTests(UsersCase):
     """Viewers that fail over from another node."""
 
     def make(self) -> HttpApi:
-        self.viewer_tokens = ViewerTokens("own key")
+        self.viewer_tokens = ViewerTokens("own key", wall_s=self.clock.seconds, users=self.node.users)
         return HttpApi(
             self.node,
             1,
@@ -249,14 +251,16 @@ class ViewerTokenTests(UsersCase):
             viewer_tokens=self.viewer_tokens,
         )
 
-    async def ask_with(self, key: str, auth: AuthContext) -> tuple[int, Any, Any]:
+    async def ask_with(self, key: str, auth: AuthContext, users: Any = None, age_s: int = 0) -> tuple[int, Any, Any]:
         """Request the stream with a token that a node holding ``key`` has issued for ``auth``."""
-        (update,) = ViewerTokens("", lambda: {1: ("h:1", key)}).issue(auth)
+        issued_s = self.clock.seconds() - age_s
+        issuer = ViewerTokens("", lambda: {1: ("h:1", key)}, lambda: issued_s, users or self.node.users)
+        (update,) = issuer.issue(auth)
         return await self.ask("GET", f"/page/live?follow=0&pass={update['pass']}")
 
     async def test_valid_token_gives_the_users_current_permissions_and_allows_cross_origin_reads(self) -> None:
         self.authenticate_as(NOBODY)
-        eve = AuthContext(Trust.NAMED, "eve")
+        eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
         allow(self.node, "read")
         code, body, headers = await self.ask_with("own key", eve)
         self.assertEqual((code, headers.getRawHeaders("access-control-allow-origin")), (200, ["*"]))
@@ -267,9 +271,11 @@ class ViewerTokenTests(UsersCase):
     async def test_token_with_a_wrong_key_no_user_or_bad_format_is_rejected(self) -> None:
         self.authenticate_as(NOBODY)
         allow(self.node, "read")
-        eve = AuthContext(Trust.NAMED, "eve")
-        self.assertEqual((await self.ask_with("another", eve))[0], 403)
-        self.assertEqual((await self.ask_with("own key", NOBODY))[0], 401)
+        eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
+        self.assertEqual((await self.ask_with("own key", eve, Users()))[0], 403)
+        self.assertEqual((await self.ask_with("another", NOBODY))[0], 403)
+        self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S - 1))[0], 401)
+        self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S))[0], 403)
         self.assertEqual((await self.ask("GET", "/page/live?follow=0&pass=x"))[0], 403)
 
     async def test_cross_origin_read_without_a_token_is_not_allowed(self) -> None:
@@ -428,8 +434,8 @@ class FaultTests(DashboardCase):
     async def test_event_names_the_fault(self) -> None:
         events = RecentEvents()
         event: Any = {"kind": "node_inactive", "node_id": 2, "time_s": 1.0, "reason": "announced an absence (storage)"}
-        events.add(event | {"fault": "disk_or_database"})
-        self.assertEqual(events.to_json()[0]["reason"], "fault: disk or database")
+        events.add(event | {"fault": "database"})
+        self.assertEqual(events.to_json()[0]["reason"], "fault: database")
 
 
 @extended
