@@ -21,7 +21,7 @@ from txvbcast.core.base.inputs import (
     SnapshotWanted,
 )
 from txvbcast.errors import CorruptStore
-from txvbcast.interfaces import IIncrementalResourceManager
+from txvbcast.interfaces import IIncrementalResourceManager, Tx
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.snapshots import merged_rows, snapshot_merge, snapshot_transfer
 from txvbcast.node.snapshots.block_checksums import BLOCK_BYTES, BlockChecksums
@@ -29,7 +29,8 @@ from txvbcast.runtime.steps import finish
 from txvbcast.security.users import Users
 from txvbcast.store.snapshot_files import read_verified
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.messages import LEVEL, SnapshotChunk
+from txvbcast.wire.messages import LEVEL, Mode, SnapshotChunk
+from txvbcast.wire.users import USERS_MANAGER, AddUser, UserFailure, decode_outcome, encode_command
 
 
 def flipped(data: bytes, offset: int) -> bytes:
@@ -201,7 +202,8 @@ class CorruptSnapshotTests(SnapshotCase):
         users, _ = ResourceManagers([UsersManager(Users())]).full_snapshot()
         restored = UsersManager(Users())
         restored.restore_rows(dict(users.rows), 1)
-        self.assertIn("cannot change yet", restored.objection)
+        tx = Tx(USERS_MANAGER, encode_command(AddUser("eve")), Mode.BROADCAST, "1.1.1", 0, 2)
+        self.assertEqual(decode_outcome(restored.commit(tx)).failure, UserFailure.MALFORMED)
 
     def test_node_keeps_running_if_a_manager_cannot_list_its_rows(self) -> None:
         self.node = Node(self.clock, {}, rm=ChangesOnly())

@@ -11,7 +11,6 @@ import msgspec
 from zope.interface import implementer
 
 from txvbcast.interfaces import (
-    IBoundedResourceManager,
     IIncrementalResourceManager,
     ILevelManager,
     IRevisionedResourceManager,
@@ -100,9 +99,7 @@ class _Rejected(Exception):
         self.outcome = UserOutcome(failure, name)
 
 
-@implementer(
-    IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager, IScannableRows
-)
+@implementer(IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager, IScannableRows)
 class UsersManager:
     """The resource manager that applies user, role and invitation commands to ``users``."""
 
@@ -132,12 +129,7 @@ class UsersManager:
             **dict.fromkeys((AddInvitation, ClaimInvitation, RevokeInvitation), self._change_invitation),
         }
 
-    # --- IResourceManager, IBoundedResourceManager, ILevelManager, IRevisionedResourceManager ---
-
-    @property
-    def objection(self) -> str:
-        """The reason why user and role commands are rejected, or an empty string if they are accepted."""
-        return "" if self._has_begun else "users and roles cannot change yet: a node may still run an older version"
+    # --- IResourceManager, ILevelManager, IRevisionedResourceManager ---
 
     def on_level(self, level: int, seq: int) -> None:
         """Create the initial users and start accepting commands, once the feature level supports user management."""
