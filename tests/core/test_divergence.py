@@ -7,7 +7,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, E3_3, config, entry, flight, only, stored
 from txvbcast.core.base.effects import Notify, Persist, ResetLinks, SendDatagram
-from txvbcast.core.base.inputs import Identity, PeerDiverged, PeerUp, Persisted, Received, Restored
+from txvbcast.core.base.inputs import Identity, PeerUp, Persisted, Received, Restored
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.core.base.states import MastershipRole
 from txvbcast.core.replica import Replica
@@ -228,8 +228,3 @@ class OnLinkTests(unittest.SynchronousTestCase):
         self.assertIsNone(self.replica.divergence.check(1, restarted))
         self.replica.step(0.0, PeerUp(1, restarted))
         self.assertEqual(len(only(SendDatagram, self.receive(1, self.heartbeat()))), 1)
-
-    def test_node_stops_for_a_master_of_an_older_version(self):
-        self.receive(3, Start(E3_3, 0, (Run(1, E1_1),), 4))
-        rejected = PeerDiverged(3, Identity(1, "new-3", start=3, level=7), "why")
-        self.assertRaises(StateDiffers, self.replica.step, 0.0, rejected)

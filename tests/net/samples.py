@@ -27,9 +27,10 @@ from txvbcast.net.link import Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import FrameDecoder, encode_frame
-from txvbcast.wire.messages import Hello, Message
+from txvbcast.wire.messages import Hello, LogSummary, Message
 
 reactor: Any = _reactor
+EMPTY_LOG = LogSummary(0, (), (), (), False, False)
 LOOPBACK = "127.0.0.1"
 CLUSTER = "c0ffee"
 
@@ -97,7 +98,7 @@ def config(node_id: int, listed: Listed, listen: Address | None = None, **more: 
 
 def identity(node_id: int, incarnation: int = 1, start: int = 0) -> Identity:
     """Return the identity of a new node's process."""
-    return Identity(incarnation=incarnation, disk_id=f"disk{node_id}", start=start)
+    return Identity(incarnation=incarnation, disk_id=f"disk{node_id}", start=start, log=EMPTY_LOG)
 
 
 def hello(node_id: int, listed: Listed, incarnation: int = 1, start: int = 0, **more: Any) -> Hello:

@@ -19,7 +19,7 @@ from twisted.internet.protocol import ClientFactory, Protocol
 from twisted.trial import unittest
 
 from tests.net.memory_net import BUFFER_BYTES, Host, MemoryNet
-from tests.net.samples import RecordingReceiver, config
+from tests.net.samples import EMPTY_LOG, RecordingReceiver, config
 from tests.net.test_datagrams import announcement
 from tests.net.test_tls import BOTH, PLAIN, TLS, own
 from tests.tiers import FIRST_SEED, thorough
@@ -67,7 +67,7 @@ class Process(RecordingReceiver):
 
     def __init__(self, world: World, node_id: int, ip: str = "") -> None:
         start = next(world.numbers)
-        super().__init__(lambda: None, Identity(start, str(start), start=start, level=LEVEL))
+        super().__init__(lambda: None, Identity(start, str(start), start=start, log=EMPTY_LOG))
         self.world, self.id, self.reset_disk = world, node_id, start
         self.sessions: dict[int, Session] = {}
         self.host = Host(world.net, ip or IPS[node_id])
