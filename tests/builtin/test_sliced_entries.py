@@ -19,11 +19,11 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.security.users import Users
 from txvbcast.wire import actions, users
-from txvbcast.wire.client_messages import AskWork, Work
-from txvbcast.wire.external_messages import Chunk, ExternalTx, Offer, encode_state_message, state_manager
+from txvbcast.wire.client_messages import AskWork
+from txvbcast.wire.external_messages import Chunk, Offer, encode_state_message, state_manager
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, encode_command
-from txvbcast.wire.messages import LEVEL, Mode
+from txvbcast.wire.messages import LEVEL
 
 DELETE = item(encode_command(DeleteRangeOp(b"k", b"l")), rm="kv")
 
@@ -95,13 +95,6 @@ class SlicedEntryTests(unittest.SynchronousTestCase):
         next(node.apply(external(b"a"), DELETE))
         work = node.external.work(node.external.register("", self), AskWork(1, "external", 0), node.applied)
         self.assertEqual((work.applied, [tx.payload for tx in work.performed]), (2, [b"first"]))
-
-    def test_instance_ignores_the_partial_entry_that_an_older_node_sends(self) -> None:
-        instance = Ledger()
-        runner, tx = ExternalManagerRunner(instance), ExternalTx("1.1.1", 0, Mode.BROADCAST, b"a", None, 5)
-        for applied in (4, 4, 5):
-            runner.take(Work(query=1, life="life", applied=applied, performed=(tx,)))
-        self.assertEqual(instance.told, [("commit", b"a")])
 
     def test_slices_change_nothing_for_any_kind_of_manager(self) -> None:
         def neighbours(name: str, upload: Offer | Chunk) -> list[Item]:

@@ -121,7 +121,7 @@ class ClientLinks(Watcher):
         later = node.assembled.environment.turn.at_end
         connections = self.connections[node.node_id] = ClientConnections(node.driver, (), port_info, later, external)
         if config.witness:
-            connections.leave(f"node {node.node_id} is a witness")
+            connections.reject_as_witness()
 
     def on_members(self, node: SimNode) -> None:
         """Send the new node list to the node's clients."""
