@@ -40,7 +40,6 @@ BASICS = {
     "txvbcast.runtime.version",
     "txvbcast.wire",
     "txvbcast.wire.problems",
-    "txvbcast.wire.released_text",
 }
 
 

@@ -7,8 +7,8 @@ from twisted.trial import unittest
 from tests.core.samples import context
 from txvbcast.config import HeartbeatConfig
 from txvbcast.core.node_states.standing import Peer
+from txvbcast.wire.absence_sources import proxy_source
 from txvbcast.wire.messages import SELF, AbsenceOver, Inactive, Standing, StandingEntry
-from txvbcast.wire.released_text import proxy_source
 
 HOST_A, HOST_B = proxy_source(2, "host-a"), proxy_source(2, "host-b")
 

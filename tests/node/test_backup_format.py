@@ -18,7 +18,6 @@ from txvbcast.node.formats.backup_format import (
     Complete,
     Content,
     LogChunk,
-    mark_without_quorum,
     pack,
     unpack,
 )
@@ -100,14 +99,12 @@ class IntactBackupTests(BackupCase):
             at_level = msgspec.structs.replace(title(2), level=level)
             data = b"".join(pack(at_level, (), pieces(1, 2)))
             self.assertTrue(data.startswith(line))
-            self.assertTrue(b"".join(mark_without_quorum([data])).startswith(line))
             self.assertEqual(next(unpack([data])), at_level)
 
     def test_restore_guard_is_invisible_to_readers_and_is_verified(self) -> None:
         header = msgspec.structs.replace(self.title, level=11)
         data = b"".join(pack(header, [self.state], pieces(6, 10)))
-        for each in (data, b"".join(mark_without_quorum([data]))):
-            self.assertEqual(list(unpack([each]))[1:-1], list(unpack([self.data]))[1:-1])
+        self.assertEqual(list(unpack([data]))[1:-1], list(unpack([self.data]))[1:-1])
         self.assert_rejected(data.replace(b"payload_bytes\xff", b"payload_bytes\x00"), "corrupt at byte")
 
     def test_backup_without_a_snapshot_holds_the_whole_log(self) -> None:
@@ -169,17 +166,3 @@ class CorruptBackupTests(BackupCase):
         state = b"".join(map(packer.pack, run(0, 3)))
         self.assertNotIsInstance(run(0, 3)[-1], End)
         self.assert_rejected(with_digest(FIRST_LINE, pack_frame(title(3, state))[0], state), "the data is truncated")
-
-
-class MarkWithoutQuorumTests(BackupCase):
-    def test_only_the_header_and_the_digest_change(self) -> None:
-        marked = msgspec.structs.replace(self.title, without_quorum=True)
-        expected = b"".join(pack(marked, [self.state], pieces(6, 10)))
-        for size in (1, 1000, len(self.data)):
-            chunks = (self.data[at : at + size] for at in range(0, len(self.data), size))
-            self.assertEqual(b"".join(mark_without_quorum(chunks)), expected)
-
-    def test_corrupt_backup_does_not_get_a_valid_digest(self) -> None:
-        wrong_digest = self.data.replace(b"backup 2\n", b"backup 1\n")
-        for data in (wrong_digest, self.data[:-1], self.data + b"x"):
-            self.assertRaises(StoreError, list, mark_without_quorum([data]))

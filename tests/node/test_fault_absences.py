@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec import UNSET
-from msgspec.structs import replace
-
 from tests.node.test_database_cluster import COMPACTING, DatabaseCase
-from txvbcast.core.absences.absence import AbsenceProtocol
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import PLATFORM, STALL, Policy
 from txvbcast.wire.messages import Mode
@@ -45,12 +41,6 @@ class FaultTests(FaultCase):
             self.assertEqual(self.seen("fault"), [fault] * 3)
             absence.end("done")
             self.settle()
-
-    def test_member_of_version_0_7_0_has_a_fault_of_its_disk_or_database(self) -> None:
-        announcement = AbsenceProtocol._announcement
-        self.patch(AbsenceProtocol, "_announcement", lambda protocol: replace(announcement(protocol), fault=UNSET))
-        self.stop_databases(3)
-        self.assertEqual(self.seen("fault")[:2], ["disk_or_database"] * 2)
 
     def test_planned_change_neither_hides_a_fault_nor_prolongs_it(self) -> None:
         for through in (3, 1):

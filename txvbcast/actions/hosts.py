@@ -6,8 +6,7 @@ from collections.abc import Iterable
 
 from txvbcast.core.base.membership_table import Member
 from txvbcast.node.driver import Driver
-from txvbcast.wire import released_text
-from txvbcast.wire.actions import HostAlarm
+from txvbcast.wire.actions import NO_RESULT, HostAlarm
 from txvbcast.wire.messages import Role, Standing
 
 
@@ -31,4 +30,4 @@ def former_alarms(driver: Driver, alarms: Iterable[HostAlarm]) -> list[HostAlarm
     table, hosts = driver.view.dispatched_table, all_hosts(driver)
     retired = () if table.records else (*table.removed, *(member.node_id for member in table.members))
     former = (alarm for alarm in alarms if alarm.node_id not in hosts)
-    return [alarm for alarm in former if released_text.is_lost_result(alarm.problem) or alarm.node_id not in retired]
+    return [alarm for alarm in former if alarm.problem == NO_RESULT or alarm.node_id not in retired]

@@ -34,7 +34,7 @@ class ActionRow(msgspec.Struct, frozen=True, array_like=True):
 class ActionsManager:
     """The resource manager that applies the commands of actions to :attr:`state`. It never runs a program.
 
-    It does not track the feature level, because nodes propose runs only from feature level 10 on.
+    It does not track the feature level, because no log below level 10 holds a run.
 
     :ivar on_change: called after each change of the state, while the node is applying the log.
     """

@@ -25,7 +25,7 @@ def is_settled(check: StartedCheck, state: ActionState, attempts: Attempts | Non
     :param report: the host's last report on the action.
     """
     if attempts is None or attempts.step[:-1] != check.key:
-        return True  # the check never started, or an older version has continued without deleting the record
+        return True  # the check never started, or an earlier release has continued without deleting the record
     kind, count = StepKind(attempts.step[-1]), attempts.count
     if (kind is StepKind.CHECK and not count) or (kind is StepKind.APPLY and count):
         return True

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from txvbcast.wire.actions import (
+    NO_RESULT,
     AbortRun,
     ActionCommand,
     CommitRun,
@@ -26,7 +27,6 @@ from txvbcast.wire.actions import (
     RunRecord,
     RunState,
 )
-from txvbcast.wire.released_text import NO_RESULT
 
 #: Per action, the number of committed runs that are kept for hosts that have not applied them, and the total size of
 #: their inputs. The history of other runs has the same limits. Changing either requires a new feature level.

@@ -15,7 +15,7 @@ import msgspec
 from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, PAUSES_KEPT, UNANNOUNCED, past_absence_of
 
-#: This table does not affect the database's format number, because older versions ignore it.
+#: This table does not affect the database's format number, because a version that lacks it ignores it.
 SCHEMA = "CREATE TABLE IF NOT EXISTS absences (number INTEGER PRIMARY KEY, record TEXT NOT NULL)"
 
 #: These errors roll back only their own statement. The transaction, including its log writes, continues.

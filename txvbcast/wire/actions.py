@@ -17,6 +17,8 @@ from txvbcast.wire.messages import Count, NodeId
 ACTIONS_MANAGER: Final = "(actions)"
 #: The maximum size of a run's input.
 INPUT_BYTES_MAX: Final = 1 << 20
+#: The problem in the alarm of a host whose commands a recovery has cancelled. Stored records hold it.
+NO_RESULT: Final = "no result is recorded: the cluster was restored or recovered, and may have lost log entries"
 
 #: The name of an action, or the ID of a run.
 Name = Annotated[str, msgspec.Meta(pattern=ACTION_NAME.pattern)]

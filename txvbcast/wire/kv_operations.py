@@ -14,8 +14,6 @@ from typing import Annotated, Union
 
 import msgspec
 
-from txvbcast.wire.released_text import NO_SPACE_REASON
-
 #: The maximum number of comparisons, and of operations in each branch, of a Txn that a port or a client builds.
 OPERATIONS_MAX = 128
 #: The maximum nesting depth of Txn operations.
@@ -241,6 +239,11 @@ class CommandFailure(StrEnum):
     TOO_COSTLY = "too-costly"
 
 
+#: The reason for NO_SPACE. It is part of a transaction's result, which is replicated state, so it must never change.
+NO_SPACE_REASON = (
+    "NOSPACE: the key-value store is above its quota, or the NOSPACE alarm is raised; "
+    "delete keys, raise kv.quota, or clear the alarm"
+)
 #: The result of every put and command that is rejected for lack of space. It has the form of a failed single-key put,
 #: which all releases can decode, and is constant, so that a port can recognize it without decoding.
 NO_SPACE_RESULT = msgspec.msgpack.encode((False, 0, 0, NO_SPACE_REASON))

@@ -22,9 +22,9 @@ NOBODY = ""
 #: The pseudo resource manager that starts a corruption check. A transaction addressed to it changes nothing, but makes
 #: every node checksum its data after that log entry.
 CHECK_MARKER = "(corruption check)"
-#: The payload of such a transaction for a check on demand, which compares databases. Versions up to 0.7.0 ignore it.
+#: The payload of such a transaction for a check on demand, which compares databases.
 CHECK_DATABASES = b"databases"
-#: The payload if a periodic check is to compare them. Versions up to 0.8.0 ignore it.
+#: The payload if a periodic check is to compare them.
 SCAN_DATABASES = b"scan"
 #: A resource manager's **internal name** is this prefix followed by its name. The ports reject internal names, so a
 #: manager that receives a transaction under its internal name knows that a node created it.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hashlib import sha256
 from typing import Any
 
 from h2.events import RemoteSettingsChanged
@@ -76,7 +75,7 @@ class ConnectionTests(SynchronousTestCase):
 
     def drain(self) -> None:
         """Drain the clients at the address of the first one."""
-        self.connections.drain(lambda client: client == self.first)
+        self.connections.drain(Client(self.first).fingerprints.__contains__)
         self.client.pump()
 
     def reconnect(self, host: str = "192.0.2.9") -> MovingClient:
@@ -191,16 +190,6 @@ class ConnectionTests(SynchronousTestCase):
             self.assertTrue(here.can_move(here.fingerprints.__contains__), host)
             self.assertEqual(here.can_move(there.fingerprints.__contains__), host == "192.0.2.9", host)
 
-    def test_clients_move_to_and_from_a_member_of_version_0_2(self) -> None:
-        for host in ("127.0.0.1", "192.0.2.9"):
-            self.side.connect(host)
-            older = int.from_bytes(sha256(host.encode()).digest()[:8]) >> 1  # all that such a member reports or seeks
-            for user_agent in ("", "grpc-go/", "grpc-c/", "grpc-node-js/", "tonic/"):
-                client = Client.of(self.side.transport, b"a").identified(user_agent, "one")
-                self.assertIn(older, client.fingerprints, (host, user_agent))
-                self.assertTrue(client.can_move({older}.__contains__), (host, user_agent))
-                self.assertTrue(client.can_wait({older}.__contains__), (host, user_agent))
-
     def test_cluster_on_loopback_addresses_is_one_machine(self) -> None:
         self.assertEqual(loopback_scope(["127.0.0.1", "::1", "localhost"]), b"")
         self.assertNotEqual(loopback_scope(["127.0.0.1", "node2.example"]), b"")
@@ -304,14 +293,6 @@ class LibraryTests(SynchronousTestCase):
         for other_authority in ("one", None):
             self.assertFalse(self.is_drained(self.CPP, other_authority))
             self.assertFalse(self.absent.port.connections.is_draining)
-
-    def test_cpp_client_is_not_reported_so_that_version_0_6_would_drain_it(self) -> None:
-        """That version takes it for any client of gRPC's core."""
-        self.connect(self.absent, self.PYTHON, "one")
-        self.connect(self.other, self.CPP, "one")
-        self.connect(self.other)
-        self.drain()
-        self.assertFalse(self.absent.port.connections.has_sent_away)
 
     def test_starved_node_serves_a_new_single_endpoint_client_that_looks_like_a_drained_one(self) -> None:
         self.is_drained(self.PYTHON, "one")

@@ -29,7 +29,7 @@ class EndpointSide(Side):
         self.stopping = self.lag = ""
         self.alarms: list[Alarm] = []
         self.rendering: Deferred[tuple[bytes, str]] = Deferred()
-        self.view = SimpleNamespace(master=1, is_normal=True)
+        self.view = SimpleNamespace(master=1, is_normal=True, level_wait="")
         node: Any = SimpleNamespace(
             driver=SimpleNamespace(view=self.view, lag_reason=lambda: self.lag),
             kv=SimpleNamespace(alarms=self.alarms),
@@ -80,6 +80,12 @@ class EndpointTests(SynchronousTestCase):
         self.side.lag = "this node is far behind"
         self.assertEqual(self.statuses(), [503, 503, 200, 200])
         self.assertIn("[-]linearizable_read failed: this node is far behind\n", self.get("/readyz")[1])
+
+    def test_node_that_waits_for_the_feature_level_is_live_but_not_ready(self) -> None:
+        self.side.view.level_wait = "node 3 is missing"
+        self.assertEqual(self.statuses(), [503, 503, 200, 200])
+        self.assertIn("[-]linearizable_read failed: node 3 is missing\n", self.get("/readyz")[1])
+        self.assertEqual(json.loads(self.get("/health")[1])["reason"], "node 3 is missing")
 
     def test_node_without_a_master_is_live_but_not_ready(self) -> None:
         self.side.view.master = 0

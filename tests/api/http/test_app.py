@@ -86,6 +86,11 @@ class NodeTests(HttpCase):
         self.assertEqual((await self.ask("GET", "/readyz"))[:2], (503, {"ready": False, "reason": self.node.lag}))
         self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
 
+    async def test_node_that_waits_for_the_feature_level_is_alive_but_not_ready(self) -> None:
+        self.node.view.level_wait = reason = "node 3 is missing"
+        self.assertEqual((await self.ask("GET", "/readyz"))[:2], (503, {"ready": False, "reason": reason}))
+        self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
+
     async def test_readyz_fails_during_shutdown(self) -> None:
         self.api.leave("node 1 stops")
         expected = {"ready": False, "reason": "node 1 stops"}

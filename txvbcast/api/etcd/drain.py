@@ -3,8 +3,7 @@
 To hold off a connection, the port completes the TLS handshake but withholds its HTTP/2 SETTINGS.
 
 While the port serves a Go client's extra channel (:meth:`Connections.serve_surplus`), that client's other calls may
-briefly use this node too, so a pause at that moment delays them. The extra channel stays held if a member runs 0.3.0 or
-earlier.
+briefly use this node too, so a pause at that moment delays them.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from txvbcast.runtime.text import printable
-from txvbcast.wire.released_text import NODE_STOPPED
-from txvbcast.wire.status import ActionStatus, CommandStatus, RunHostStatus, RunStatus
+from txvbcast.wire.status import NODE_STOPPED, ActionStatus, CommandStatus, RunHostStatus, RunStatus
 
 #: The problem of a command or an alarm during which the node stopped. The stored records have only the text.
 _INTERRUPTED: Final = re.compile(rf"((check|apply): )?(terminated|given up) {NODE_STOPPED}")

@@ -13,7 +13,7 @@ import hashlib
 import re
 from typing import Final
 
-from txvbcast.wire import released_text
+from txvbcast.wire import absence_sources
 
 DEFAULT_URI: Final = "qemu:///system"
 SUSPEND: Final = "suspend"
@@ -38,7 +38,7 @@ def source_of(kind: str, host: str) -> str:
 
 def given_source(announced: str) -> str:
     """Return the source that a caller gave, without the node and the user that the cluster has added to it."""
-    return (announced.partition(": ")[2] if released_text.names_proxy(announced) else announced).partition(" [")[0]
+    return (announced.partition(": ")[2] if absence_sources.names_proxy(announced) else announced).partition(" [")[0]
 
 
 def is_watcher(announced: str) -> bool:

@@ -60,8 +60,8 @@ class Prediction:
 def join_steps(records: Iterable[PastAbsence]) -> list[PastAbsence]:
     """Replace the steps in which a proxy has announced one operation by one record.
 
-    A step that no job has announced, or a proxy up to version 0.5.0, has a series of its own. It is recognized because
-    it begins just before the previous one ends.
+    A step that no job has announced has a series of its own, and a stored record may have none. It is recognized
+    because it begins just before the previous one ends.
     """
     joined: list[PastAbsence] = []
     by_series: dict[tuple[str, str], int] = {}

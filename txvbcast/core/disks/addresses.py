@@ -1,6 +1,6 @@
 """The addresses that members advertise: how the log records them, and what member lists show.
 
-Each node states its configured addresses in Hello. From feature level 10 on, the master copies them into the member's
+Each node states its configured addresses in Hello. The master copies them into the member's
 row, so that every node knows them while the member is down.
 """
 

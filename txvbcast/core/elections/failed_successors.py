@@ -61,15 +61,11 @@ class FailedSuccessors:
         self.barred.add(node_id)
         self.unseen.add(node_id)
 
-    def lift_bars(self) -> None:
-        """Stop passing over any member."""
-        self.barred.clear()
-        self.unseen.clear()
-
     def on_tick(self, term: MasterTerm | None, is_away: bool) -> None:
         """Begin the delay of the barred members that have stored the term's log, or lift the bars after the absence."""
         if not is_away:
-            self.lift_bars()
+            self.barred.clear()
+            self.unseen.clear()
         elif term is not None:
             for node_id in sorted(self.unseen & term.stored.keys()):
                 self.unseen.remove(node_id)

@@ -165,8 +165,8 @@ class Reconfiguration:
         """Return the reason to reject ``change``, or an empty string if it is allowed or already fulfilled."""
         if table.level < MEMBERS_LEVEL:
             return (
-                f"cannot change members yet: the cluster is at feature level {table.level} because a node has been "
-                "running an older version; start every node with the same version as this one"
+                f"cannot change members while the log is at feature level {table.level}: upgrade and start every "
+                "member or, if one is lost, use 'vbcast members force-quorum'"
             )
         if change.what is MemberChange.ADD:
             return self._why_not_add(change, table)

@@ -19,7 +19,7 @@ class Mandate:
     :ivar probation_ms: for how long a sticky master must have led with enough CPU before it may leave for lack of CPU,
         or 0 if it never may.
     :ivar chosen: the member that an operator has chosen as master, or 0. It does not hand back, and any other master
-        hands back to it. Only HANDOFF carries the choice, so an election or an older version ends it.
+        hands back to it. Only HANDOFF carries the choice, so an election ends it.
     """
 
     sticky: bool = False

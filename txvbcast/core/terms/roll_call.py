@@ -14,7 +14,7 @@ from txvbcast.wire.messages import QuorumCheck, QuorumCheckReply
 class RollCall:
     """A QUORUM_CHECK, and the members that have responded to it.
 
-    Nodes of every feature level respond to that message over the link, and without waiting for their disk.
+    Nodes respond to that message over the link, and without waiting for their disk.
 
     :ivar until_s: when the master stops waiting for responses.
     """

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from txvbcast.core.base.inputs import PastAbsence
-from txvbcast.wire import released_text
+from txvbcast.wire import absence_sources
 
 #: Number of absence records kept for operators and the estimator. An absence writes one at its start and one at its
 #: end.
@@ -56,5 +56,9 @@ def past_absence_of(fields: Mapping[str, Any]) -> PastAbsence:
 
     :raises msgspec.ValidationError: a field is missing or has the wrong type.
     """
-    was_updated = fields.get("announced_s") != fields.get("expected_s")
-    return msgspec.convert({**released_text.absence_flags(fields, was_updated), **fields}, PastAbsence)
+    # A record may lack these flags, which then follow from its other fields. A manual update looks like an extension.
+    is_told, was_updated = fields.get("basis") == "told", fields.get("announced_s") != fields.get("expected_s")
+    is_stall = is_told and (fields.get("kind"), fields.get("source")) == ("storage", "disk")
+    is_adopted = is_told and absence_sources.names_proxy(str(fields.get("source")))
+    flags = {"stalled_disk": is_stall, "adopted": is_adopted, "extendable": is_stall or (is_told and was_updated)}
+    return msgspec.convert({**flags, **fields}, PastAbsence)

@@ -41,7 +41,7 @@ from txvbcast.wire.actions import (
 )
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, Label
-from txvbcast.wire.released_text import NODE_STOPPED
+from txvbcast.wire.status import NODE_STOPPED
 
 #: The problem of a simulated command that is terminated at its timeout.
 TIMED_OUT: Final = "timed out"
