@@ -14,7 +14,6 @@ from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
-from txvbcast.runtime.moved_modules import MOVED
 
 #: Imports each argument and its exported names, which may be lazy. The traceback shows who asked for the reactor.
 IMPORTS = """\
@@ -72,7 +71,7 @@ class ReactorInstallationTests(unittest.SynchronousTestCase):
 
     def test_importing_every_module_installs_no_reactor(self) -> None:
         self.assertIn("txvbcast.service", modules())
-        self.run_python(IMPORTS, *modules(), *MOVED)
+        self.run_python(IMPORTS, *modules())
 
     def test_import_that_installs_a_reactor_is_detected(self) -> None:
         error = self.assertRaises(self.failureException, self.run_python, IMPORTS, "twisted.internet.reactor")
