@@ -108,9 +108,8 @@ def conformance(
 def _list(cases: Sequence[Case], profile: str, as_json: bool) -> None:
     """Print the cases whose requirements apply to ``profile``."""
     from txvbcast.conformance.case import skip_reason
-    from txvbcast.wire.messages import LEVEL
 
-    listed = [case for case in cases if not skip_reason(case.requirements, profile, LEVEL)]
+    listed = [case for case in cases if not skip_reason(case.requirements, profile)]
     if as_json:
         rows = [{"case": case.name, "section": case.section, "requirements": case.requirements} for case in listed]
         click.echo(json.dumps({"cases": rows}))

@@ -30,7 +30,7 @@ class ClusterOptions(TypedDict, total=False):
     config: Mapping[str, object]
 
 
-def skip_reason(requirement_ids: Iterable[str], profile: str, _level: int = 0) -> str:
+def skip_reason(requirement_ids: Iterable[str], profile: str) -> str:
     """Return why a case with these requirements does not apply to a node, or an empty string if it does."""
     for requirement in map(load_requirements().__getitem__, requirement_ids):
         if requirement.profile not in ("all", profile):
