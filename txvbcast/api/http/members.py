@@ -168,7 +168,7 @@ def listed(status: NodeStatus) -> dict[str, Any]:
     members = [{name: member[name] for name in facts} for member in status["members"]]
     settings: Final = ("generation", "removed", "level", "heartbeat_interval_ms", "heartbeat_timeout_ms")
     identity = {"cluster": status["cluster"], "cluster_id": status["cluster_id"]}
-    recovered = {"recovered": True} if status.get("recovered") else {}
+    recovered = {"recovered": True} if status["recovered"] else {}
     return {**identity, **recovered, "members": members, **{name: status[name] for name in settings}}
 
 
