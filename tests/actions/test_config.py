@@ -12,8 +12,8 @@ from txvbcast.actions import runner, state
 from txvbcast.api.http.support import settings_of
 from txvbcast.config.actions import ARGUMENT_CHARS_MAX, ActionConfig
 from txvbcast.config.file import parse
+from txvbcast.config.settings import ACTIONS_MAX
 from txvbcast.config.units import format_size
-from txvbcast.config.validation import ACTIONS_MAX
 from txvbcast.errors import ConfigError
 from txvbcast.wire.actions import INPUT_BYTES_MAX
 

@@ -27,7 +27,8 @@ from txvbcast.api.listeners.send_queue import SendQueue
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.wire import client_messages as m
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.bodies import CLIENTS
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv_operations import PutOp, encode_command
 

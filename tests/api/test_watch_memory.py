@@ -27,7 +27,8 @@ from txvbcast.api.native.registry import ClientConnections
 from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.runtime import pacer
 from txvbcast.wire import client_messages as m
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.bodies import CLIENTS
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, PutOp, TxnCommand, encode_command
 

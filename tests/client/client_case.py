@@ -20,7 +20,8 @@ from txvbcast.client import (
     connect,
 )
 from txvbcast.wire import client_messages as wire
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.bodies import CLIENTS
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 
 reactor: Any = default_reactor
 

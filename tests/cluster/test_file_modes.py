@@ -10,7 +10,7 @@ from twisted.trial.unittest import SkipTest
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, stop, until
 from tests.tiers import extended
-from txvbcast.cli.hosts.host import hand_over
+from txvbcast.cli.hosts.ownership import hand_over
 from txvbcast.config.file import load
 from txvbcast.wire.kv import put_payload
 

@@ -24,7 +24,8 @@ from txvbcast.config.file import load
 from txvbcast.core.base import epochs
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.net.link import HELLO_TIMEOUT_S
-from txvbcast.net.link_manager import STRANGERS_MAX, configured, own_hello
+from txvbcast.net.link_admission import configured, own_hello
+from txvbcast.net.link_manager import STRANGERS_MAX
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX

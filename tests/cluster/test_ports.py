@@ -17,8 +17,9 @@ from txvbcast.api.fd_limits import allow_open_files
 from txvbcast.client import blocking
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
+from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import ClientHello, ClientMessage, Refused, Welcome
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 
 #: The number of simultaneous clients beyond a node's limit.
 EXCESS_CLIENTS = 200

@@ -34,6 +34,7 @@ from txvbcast.config import (
 from txvbcast.config.addresses import parse_address, reached_by
 from txvbcast.config.file import FILE_BYTES_MAX, load, parse
 from txvbcast.config.schema import DEPTH_MAX, PROBLEMS_LISTED_MAX
+from txvbcast.config.settings import FLIGHT_BYTES_MAX
 from txvbcast.config.units import format_duration, format_size, parse_duration, parse_size
 from txvbcast.errors import ConfigError
 from txvbcast.wire.limits import FRAME_BYTES_MAX
@@ -691,7 +692,7 @@ class ValidateTests(unittest.TestCase):
         self.assertEqual(third, "hooks[1].command: expected a program and its arguments, got no program")
 
     def test_largest_flight_fits_in_half_a_frame(self) -> None:
-        self.assertLessEqual(2 * validation.FLIGHT_BYTES_MAX, FRAME_BYTES_MAX)
+        self.assertLessEqual(2 * FLIGHT_BYTES_MAX, FRAME_BYTES_MAX)
 
 
 class AddressTests(unittest.TestCase):

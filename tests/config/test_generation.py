@@ -14,7 +14,7 @@ from tests.tiers import extended
 from txvbcast.cli.hosts.generation import begin_generation
 from txvbcast.config.file import load
 from txvbcast.config.generation import new_generation
-from txvbcast.config.validation import GENERATION_MAX
+from txvbcast.config.settings import GENERATION_MAX
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import ConfigError
 

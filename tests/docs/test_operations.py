@@ -10,7 +10,7 @@ from tests.docs.pages import DOCS, rows
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.cluster.master import USUAL_REASONS
 from txvbcast.config import LOG_PARTS, HookConfig, KvConfig, quota
-from txvbcast.config.validation import HOOKS_MAX
+from txvbcast.config.settings import HOOKS_MAX
 from txvbcast.core.elections.health import Concern
 from txvbcast.core.elections.reasons import Reason
 from txvbcast.node.processes import command_process, hooks

@@ -22,6 +22,7 @@ from tests.wire.samples import CLIENT_TYPICAL, CLUSTER_ID
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import PortInfo
+from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import (
     ClientHello,
     ClientMessage,
@@ -44,7 +45,7 @@ from txvbcast.wire.client_messages import (
     Values,
     Welcome,
 )
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 
 PORT_INFO: Final = PortInfo(
     cluster_id=CLUSTER_ID,

@@ -29,8 +29,9 @@ from txvbcast.api.listeners.tls_sniffer import HANDSHAKE
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.security.access import Open
+from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import Refused
-from txvbcast.wire.codec import CLIENTS, FrameDecoder
+from txvbcast.wire.codec import FrameDecoder
 
 _RECORD_BYTES: Final = 5
 #: The length of ``HTTP/1.1 400``.

@@ -22,8 +22,9 @@ from tests.fuzz.mutants import MUTANTS, Mutant
 from tests.tiers import THOROUGH, extended, thorough
 from tests.wire.samples import CLUSTER_ID
 from txvbcast.config import schema
+from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import CLIENT_OPCODES
-from txvbcast.wire.codec import CLIENTS, FrameDecoder
+from txvbcast.wire.codec import FrameDecoder
 from txvbcast.wire.datagram import decode_datagram
 from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, Message
 

@@ -18,7 +18,7 @@ from txvbcast.kv import history
 from txvbcast.kv.watches import engine as watches
 from txvbcast.kv.watches import event_buffer
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches.engine import WatchSet
+from txvbcast.kv.watches.subscription import WatchSet
 from txvbcast.kv.watches.turns import FairQueue
 from txvbcast.wire.client_messages import Committed
 from txvbcast.wire.key_range import KeyRange, with_prefix

@@ -15,7 +15,8 @@ from txvbcast.kv import history
 from txvbcast.kv.watches import engine as watches
 from txvbcast.kv.watches import event_buffer
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches.engine import Watch, Watches, WatchSet
+from txvbcast.kv.watches.engine import Watches
+from txvbcast.kv.watches.subscription import Watch, WatchSet
 from txvbcast.runtime import pacer
 from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv_operations import Command, Compact, PutOp, encode_command

@@ -31,7 +31,8 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
 from txvbcast.kv.watches.cursor import Batch
 from txvbcast.kv.watches.delivery import Delivery
-from txvbcast.kv.watches.engine import Watch, Watches
+from txvbcast.kv.watches.engine import Watches
+from txvbcast.kv.watches.subscription import Watch
 
 ROUNDS = 3
 LONG_RUN = f"{__name__}.ModelTests.test_many_seeds_match_the_model"

@@ -11,7 +11,8 @@ from tests.kv.snapshots import install_snapshot
 from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.kv.watches import engine as watches
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches.engine import Watch, Watches
+from txvbcast.kv.watches.engine import Watches
+from txvbcast.kv.watches.subscription import Watch
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, encode_command

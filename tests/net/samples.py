@@ -24,7 +24,8 @@ from txvbcast.config import Address, Config, ListenConfig, MemberConfig, Protoco
 from txvbcast.core.base.inputs import Identity
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.net.link import Link
-from txvbcast.net.link_manager import LinkManager, configured, own_hello
+from txvbcast.net.link_admission import configured, own_hello
+from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import Hello, LogSummary, Message

@@ -11,9 +11,12 @@ from txvbcast.core.base.effects import Persist, ReadReady, Send
 from txvbcast.core.base.inputs import ReadRequested, Received
 from txvbcast.errors import Aborted, Committed
 from txvbcast.sim.base.outcomes import ClientRead, Outcome
-from txvbcast.sim.checks import Agreement, Violation, all_checks, check_outcomes
+from txvbcast.sim.base.violations import Violation
+from txvbcast.sim.checks import all_checks
+from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.confirmations import Confirmations
 from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView, Observations
+from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.reads import ReadCheck
 from txvbcast.sim.checks.terms import ObservedClaim, Promise, Terms
 from txvbcast.sim.swarm import Swarm

@@ -23,7 +23,7 @@ from tests import ROOT, child_timeouts
 from tests.tiers import extended, thorough
 from txvbcast.sim import __main__ as command
 from txvbcast.sim import campaign
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import Options
 from txvbcast.sim.reports.trace import TraceCounters

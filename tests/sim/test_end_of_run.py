@@ -17,8 +17,8 @@ from txvbcast.kv.history import STEP_PARTS, KeyHistory
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage
 from txvbcast.sim import swarm
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.campaign import run_seed
-from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.lasting_state import COUNTERS, LASTING, PERIODIC, UNTIL_NEXT_WRITES
 from txvbcast.sim.checks.leaks import PACKAGES
 from txvbcast.sim.faults.bad_reads import BadReads

@@ -14,7 +14,7 @@ from txvbcast.client.batch import Batch
 from txvbcast.client.transactions import Transactions
 from txvbcast.errors import Committed
 from txvbcast.sim.base.outcomes import Outcome
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm

@@ -10,7 +10,7 @@ from tests.tiers import extended
 from txvbcast.core.disks import bootstrap
 from txvbcast.errors import NoQuorum
 from txvbcast.sim.base.stored_logs import LEASE, LEASE_TTL_S, STORED_LEVELS, stored_log
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.levels import LevelCheck
 from txvbcast.sim.faults.injection import UPGRADE_FAULTS
 from txvbcast.sim.options import Options

@@ -21,7 +21,7 @@ from tests.wire import samples as samples
 from tests.wire.describe import UNIONS
 from tests.wire.samples import framed
 from txvbcast.errors import LocalProtocolError, RemoteProtocolError, StoreError
-from txvbcast.wire import codec
+from txvbcast.wire import bodies, codec
 from txvbcast.wire import messages as m
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.codec import CorruptEntry, FrameDecoder, decode_entry, encode_entry, encode_frame
@@ -160,7 +160,7 @@ class MalformedTests(unittest.TestCase):
             self.assert_rejected(framed(b"\x80", number=number)[:12], f"unknown type {number}")
 
     def test_type_of_other_family_is_rejected_naming_both_ports(self) -> None:
-        for family, other in ((codec.PEERS, codec.CLIENTS), (codec.CLIENTS, codec.PEERS)):
+        for family, other in ((bodies.PEERS, bodies.CLIENTS), (bodies.CLIENTS, bodies.PEERS)):
             for number, cls in other.classes.items():
                 decoder: FrameDecoder[Any] = FrameDecoder(family=family)
                 expected = f"type {number} ({cls.__name__}) belongs to {other.port}, not to {family.port}"

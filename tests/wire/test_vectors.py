@@ -17,7 +17,7 @@ from twisted.trial import unittest
 
 from tests.wire import samples as samples
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.wire import codec
+from txvbcast.wire import bodies, codec
 from txvbcast.wire.bodies import type_number
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.datagram import decode_datagram, encode_datagram
@@ -88,7 +88,7 @@ class Vector:
     comment: str
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
-    family: codec.Family[Any] | None = None
+    family: bodies.Family[Any] | None = None
 
     @property
     def path(self) -> Path:
@@ -109,7 +109,7 @@ class Vector:
         return bytes.fromhex("".join(line for line in lines if not line.startswith("#")))
 
 
-def decode_frame(data: bytes, family: codec.Family[Any]) -> Any:
+def decode_frame(data: bytes, family: bodies.Family[Any]) -> Any:
     """Decode exactly one frame. A frame that declares a larger length is rejected instead of awaited."""
     decoder: codec.FrameDecoder[Any] = codec.FrameDecoder(len(data) - codec.HEADER_BYTES, family=family)
     (message,) = decoder.feed(data)
@@ -148,7 +148,7 @@ def frame_vectors() -> list[Vector]:
             f"{prefix}{name}", message, f"frame of type {type_number(message)}, {name.split('.')[0]}",
             codec.encode_frame, functools.partial(decode_frame, family=family), family,
         )
-        for prefix, family, found in (("", codec.PEERS, messages()), ("client-", codec.CLIENTS, clients))
+        for prefix, family, found in (("", bodies.PEERS, messages()), ("client-", bodies.CLIENTS, clients))
         for name, message in found.items()
     ]  # fmt: skip
 

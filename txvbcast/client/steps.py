@@ -7,21 +7,11 @@ from typing import Any, Protocol
 from txvbcast.wire import arguments
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv import checked_key
-from txvbcast.wire.kv_operations import NUMBER_MAX, Compare, DeleteRangeOp, PutOp, RangeOp, Relation, Target
-
-__all__ = [
-    "AnyLease",
-    "Compare",
-    "DeleteRangeOp",
-    "PutOp",
-    "RangeOp",
-    "delete",
-    "delete_prefix",
-    "get",
-    "items",
-    "put",
-    "when",
-]
+from txvbcast.wire.kv_operations import NUMBER_MAX, Relation, Target
+from txvbcast.wire.kv_operations import Compare as Compare
+from txvbcast.wire.kv_operations import DeleteRangeOp as DeleteRangeOp
+from txvbcast.wire.kv_operations import PutOp as PutOp
+from txvbcast.wire.kv_operations import RangeOp as RangeOp
 
 
 class AnyLease(Protocol):

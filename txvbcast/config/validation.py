@@ -16,7 +16,6 @@ import attrs
 
 from txvbcast.config import value_types as types
 from txvbcast.config.actions import ACTION_NAME
-from txvbcast.config.actions import HOOK_TIMEOUT_S_MIN as HOOK_TIMEOUT_S_MIN
 from txvbcast.config.addresses import (
     address_key,
     check_address,
@@ -28,12 +27,7 @@ from txvbcast.config.addresses import (
 from txvbcast.config.declaration import Section, Setting, dotted
 from txvbcast.config.etcd import EtcdConfig
 from txvbcast.config.names import check_name, short_repr
-from txvbcast.config.settings import ACTIONS_MAX as ACTIONS_MAX
 from txvbcast.config.settings import CONFIG, Address, Config
-from txvbcast.config.settings import FLIGHT_BYTES_MAX as FLIGHT_BYTES_MAX
-from txvbcast.config.settings import GENERATION_MAX as GENERATION_MAX
-from txvbcast.config.settings import HOOKS_MAX as HOOKS_MAX
-from txvbcast.config.settings import MARGIN_MAX as MARGIN_MAX
 from txvbcast.config.units import format_duration, format_size
 from txvbcast.errors import ConfigError
 

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from txvbcast.conformance.connection import Connection
 from txvbcast.conformance.loop import Loop
+from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import ClientHello, Committed, GetKeys, Ping, Pong, Submit, Value, Values, Welcome
-from txvbcast.wire.codec import CLIENTS
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 

@@ -10,8 +10,9 @@ from OpenSSL import SSL
 from txvbcast.conformance.inbox import Handler, Inbox
 from txvbcast.conformance.loop import Loop, Violation
 from txvbcast.errors import RemoteProtocolError
+from txvbcast.wire.bodies import PEERS, Family
 from txvbcast.wire.client_messages import ClientMessage
-from txvbcast.wire.codec import PEERS, Family, FrameDecoder, encode_frame
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import Message, StartTls
 
 _READ_BYTES: Final = 1 << 18

@@ -20,7 +20,7 @@ from txvbcast.deploy.init_files import CERTS
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.files import replace_file
 from txvbcast.runtime.links import pinned
-from txvbcast.security.credentials import format_time
+from txvbcast.security.ca import format_time
 from txvbcast.security.etcd_credentials import check_usable
 from txvbcast.security.expiry import now
 from txvbcast.security.files import (

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 import attrs
 import msgspec
 
-from txvbcast.errors import Forbidden as Forbidden
+from txvbcast.errors import Forbidden
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.users import KEY_ID_BYTES
 

@@ -15,8 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL import crypto
 
 from txvbcast.errors import ConfigError
-from txvbcast.security.ca import REPLACE_CA, CertificateAuthority, has_host, is_issued_by
-from txvbcast.security.ca import format_time as format_time
+from txvbcast.security.ca import REPLACE_CA, CertificateAuthority, format_time, has_host, is_issued_by
 from txvbcast.security.files import PrivateKey, certificate_file, certificates_with_key, read_certificates, read_key
 from txvbcast.security.identity import NodeIdentity, Principal, principal_of
 

@@ -11,9 +11,8 @@ from twisted.logger import Logger
 from txvbcast.config import Config
 from txvbcast.config.addresses import is_wildcard
 from txvbcast.runtime.callbacks import periodic
-from txvbcast.security.ca import DUE_FRACTION as DUE_FRACTION
-from txvbcast.security.ca import life_of
-from txvbcast.security.credentials import Credentials, format_time, subject_of
+from txvbcast.security.ca import format_time, life_of
+from txvbcast.security.credentials import Credentials, subject_of
 from txvbcast.wire.status import CertificateStatus
 
 #: The interval between expiry checks on a running node.

@@ -22,7 +22,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, global
 from zope.interface import implementer
 
 from txvbcast.core.base.coverage import CoverageProbe
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.options import Options
 from txvbcast.sim.reports.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.reports.trace import TraceCounters

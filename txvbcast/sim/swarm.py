@@ -13,8 +13,8 @@ from txvbcast.core.queue.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.interfaces import Tx
 from txvbcast.kv.watches.cursor import CHANGES_AT_ONCE
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.bookings.run import BookingRun
-from txvbcast.sim.checks import Violation
 from txvbcast.sim.checks.dropped_proposals import DroppedProposals
 from txvbcast.sim.checks.lasting_state import UNTIL_NEXT_WRITES
 from txvbcast.sim.checks.leaks import Leaks

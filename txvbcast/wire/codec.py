@@ -14,15 +14,10 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore, LocalProtocolError, RemoteProtocolError
 from txvbcast.wire import bodies
-from txvbcast.wire.bodies import CLIENTS, PEERS, Family, M
+from txvbcast.wire.bodies import PEERS, Family, M
 from txvbcast.wire.client_messages import ClientMessage
 from txvbcast.wire.limits import FRAME_BYTES_MAX, VERSION
 from txvbcast.wire.messages import Entry, Message
-
-__all__ = (
-    "CLIENTS", "ENTRY_VERSION", "HEADER_BYTES", "PEERS", "CorruptEntry", "Family", "FrameDecoder",
-    "decode_entry", "encode_entry", "encode_frame", "is_intact_entry",
-)  # fmt: skip
 
 _LENGTH = struct.Struct("!I")
 _CHECKED = struct.Struct("!IBBH")  # the part of the header that the checksum covers: length, version, type, flags

@@ -17,7 +17,7 @@ from txvbcast.api.listeners import tls_sniffer
 from txvbcast.api.listeners.authentication import FAILURES_MAX, PAUSE_S, Authenticator
 from txvbcast.api.listeners.listener_set import PLAIN_MAX
 from txvbcast.api.listeners.tls_sniffer import HANDSHAKE_S
-from txvbcast.security.credentials import format_time
+from txvbcast.security.ca import format_time
 
 
 def basic(name: str, password: str) -> str:

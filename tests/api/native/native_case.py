@@ -23,7 +23,8 @@ from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import PortInfo
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire import client_messages as m
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.bodies import CLIENTS
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import Mode
 
 reactor: Any = _reactor

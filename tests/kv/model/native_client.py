@@ -9,7 +9,8 @@ from tests.kv.model.client import Client
 from tests.kv.model.reference import KeyState, Mismatch
 from tests.kv.model.subscription import Subscription
 from txvbcast.wire import client_messages as m
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.bodies import CLIENTS
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.kv_operations import TxnCommand, decode_outcome, encode_command
 from txvbcast.wire.messages import Mode
 

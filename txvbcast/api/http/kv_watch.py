@@ -22,7 +22,8 @@ from txvbcast.api.listeners.watch_memory import MemoryGate
 from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.events import Event
 from txvbcast.kv.watches.cursor import ENTRY, Batch, Cursor
-from txvbcast.kv.watches.engine import Watch, Watches
+from txvbcast.kv.watches.engine import Watches
+from txvbcast.kv.watches.subscription import Watch
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent

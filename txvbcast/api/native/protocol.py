@@ -30,8 +30,9 @@ from txvbcast.errors import RemoteProtocolError
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare, send
 from txvbcast.security.access import AuthContext
+from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import Changes, ClientMessage, ToClient
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.problems import RefusalCode
 

@@ -10,8 +10,8 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.hosts.generation import begin_generation
-from txvbcast.cli.hosts.host import keeping_owner
 from txvbcast.cli.hosts.manager_databases import AFTER_FORCED_QUORUM
+from txvbcast.cli.hosts.ownership import keeping_owner
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config

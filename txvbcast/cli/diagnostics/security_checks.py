@@ -11,9 +11,9 @@ from txvbcast.cli.connection.signer import certificates_in, find_signer, http_ad
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.cli.output.tables import short_duration
 from txvbcast.deploy.etcd_certificates import renewed_sources
-from txvbcast.security.ca import REPLACE_CA
+from txvbcast.security.ca import DUE_FRACTION, REPLACE_CA
 from txvbcast.security.credentials import EXPIRY_WARNING
-from txvbcast.security.expiry import DUE_FRACTION, renewal_advice
+from txvbcast.security.expiry import renewal_advice
 from txvbcast.wire.status import (
     EtcdPortStatus,
     NodeStatus,

@@ -26,7 +26,7 @@ from twisted.internet.defer import Deferred
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.range_index import STEP_LOOKUPS, RangeIndex
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, EventSource, Unit
-from txvbcast.kv.watches.delivery import BYTES_PER_WORK, ENCODE_WORK, Delivery, Feed, report, work_to_send
+from txvbcast.kv.watches.delivery import ENCODE_WORK, Delivery, Feed, report, work_to_send
 from txvbcast.kv.watches.event_buffer import EventBuffer
 from txvbcast.kv.watches.gap import may_cross_gap
 from txvbcast.kv.watches.subscription import ChangeWaiter, OpenGate, Watch, WatchGate, WatchSet, WatchSink
@@ -36,8 +36,6 @@ from txvbcast.runtime.pacer import SEND_WORK, Job, Pacer
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
-
-__all__ = ["BYTES_PER_WORK", "ENCODE_WORK", "WatchSet", "Watch", "WatchGate", "WatchSink", "Watches"]
 
 #: The dispatcher yields to the reactor after examining this many events, and the queue after as much work.
 EVENTS_PER_TURN: Final = 10_000

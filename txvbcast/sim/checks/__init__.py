@@ -54,7 +54,6 @@ conditions for a skip are:
 
 from __future__ import annotations
 
-from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.absences import AbsenceCheck
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.bounds import EqualSnapshots, LimitCheck
@@ -66,7 +65,6 @@ from txvbcast.sim.checks.entry_holders import EntryHolders
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
 from txvbcast.sim.checks.levels import LevelCheck
-from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.positions import Positions
 from txvbcast.sim.checks.promises import Promises
 from txvbcast.sim.checks.reads import ReadCheck
@@ -78,8 +76,6 @@ from txvbcast.sim.checks.steps import Steps
 from txvbcast.sim.checks.terms import Terms
 from txvbcast.sim.checks.votes import Everywhere, Votes
 from txvbcast.sim.watch import Watcher
-
-__all__ = ["Agreement", "Violation", "all_checks", "check_outcomes"]
 
 
 def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]:

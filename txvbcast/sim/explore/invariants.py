@@ -19,7 +19,7 @@ from txvbcast.core.base.membership_table import (
     with_members,
     with_standing,
 )
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.explore.nodes import Applied, ClientResult, Durable, InstalledSnapshot, Local, Lost, NodeSummary, Note
 from txvbcast.sim.explore.scopes import Scope
 from txvbcast.sim.explore.state_codec import InternTable

@@ -24,7 +24,7 @@ from txvbcast.runtime.callbacks import raise_if_failed
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.base.clock import NodeClock, SimClock
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.explore.invariants import InvariantChecker, Past
 from txvbcast.sim.explore.nodes import (
     FROZEN_S,

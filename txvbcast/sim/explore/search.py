@@ -20,7 +20,7 @@ import attrs
 
 from txvbcast.core.base import epochs
 from txvbcast.core.base.states import MastershipRole, OwnState
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.explore.invariants import InvariantChecker, Past
 from txvbcast.sim.explore.nodes import Event, Local, Locals, Packet, StepOutcome, another_disk
 from txvbcast.sim.explore.scopes import BUDGETS, Scope

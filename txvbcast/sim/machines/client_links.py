@@ -18,8 +18,9 @@ from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.sim.base.network import CLUSTER_ID
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
+from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import AskWork, CastVotes, ClientMessage, NodeLine, Work
-from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.codec import FrameDecoder, encode_frame
 
 #: Offset added to client IDs, so that they differ from node IDs in the hash of all traffic that identifies a run.
 CLIENT_IDS = 1000

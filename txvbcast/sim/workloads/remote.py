@@ -21,7 +21,7 @@ from txvbcast.client.session import Session
 from txvbcast.errors import Committed
 from txvbcast.sim.base.clock import Call
 from txvbcast.sim.base.outcomes import Outcome
-from txvbcast.sim.checks import Violation
+from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.client_messages import ClientMessage
