@@ -50,6 +50,7 @@ class MissingMemberCase(StoredCase):
                 status, body = self.ports.request(node_id, path, etcd=etcd)
                 self.assertEqual(status, 503, (path, etcd, body))
                 self.assertIn(NAMING, str(body))
+            self.assertIn(NAMING, self.cluster[node_id].log.read_text())
         self.assertEqual(self.diagnosis()["state"], "problem")
 
     def diagnosis(self) -> dict[str, str]:

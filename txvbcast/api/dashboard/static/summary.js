@@ -31,9 +31,10 @@ export function renderSummary(model, feed, actions) {
 }
 
 /** Describe the connected node's disk, database and adapter problems, and the actions that hosts have failed to apply. */
-function problemsOf({ name, disk, adapters, actions, databases }) {
+function problemsOf({ name, level_wait, disk, adapters, actions, databases }) {
   const disconnected = adapters.filter((adapter) => adapter.state === 'lost');
   return [
+    ...(level_wait ? [`Cannot commit: ${level_wait}.`] : []),
     ...(disk?.standing_ms ? [`Disk on ${name} is stalled.`] : []),
     ...(disk?.shortage ? [`Disk on ${name} is low on space: ${disk.shortage}.`] : []),
     ...databases.map((each) => `On ${name}, ${each.outage ?? `${each.pending_call}() of resource manager ${each.name} has been pending for ${duration(each.pending_ms)}`}.`),
