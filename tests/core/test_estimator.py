@@ -13,7 +13,8 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from txvbcast.config import CHANGE_KINDS
-from txvbcast.core.node_states.estimator import FIXED_S, LEAST_S, PASSES_MAX, PAST_MAX, PAST_MIN, Estimate, estimate
+from txvbcast.config.settings import ESTIMATES_S
+from txvbcast.core.node_states.estimator import LEAST_S, PASSES_MAX, PAST_MAX, PAST_MIN, Estimate, estimate
 from txvbcast.interfaces import FACTS
 
 #: Facts for a copy that takes 30 s per pass.
@@ -52,13 +53,13 @@ class EstimatorCase(unittest.TestCase):
 
 class FixedTests(EstimatorCase):
     def test_fixed_times_exist_for_exactly_the_known_kinds(self) -> None:
-        self.assertEqual(set(FIXED_S), set(CHANGE_KINDS))
+        self.assertEqual(set(ESTIMATES_S), set(CHANGE_KINDS))
         for kind in CHANGE_KINDS:
-            self.expect(FIXED_S[kind], "fixed", kind)
+            self.expect(ESTIMATES_S[kind], "fixed", kind)
 
     def test_configured_time_overrides_the_fixed_time_of_its_kind(self) -> None:
         self.expect(0.5, "configured", "reboot", configured_s={"reboot": 0.5})
-        self.expect(FIXED_S["freeze"], "fixed", "freeze", configured_s={"reboot": 7.0})
+        self.expect(ESTIMATES_S["freeze"], "fixed", "freeze", configured_s={"reboot": 7.0})
 
     def test_every_basis_is_capped_at_the_maximum(self) -> None:
         self.expect(2.0, "fixed", "redeploy", max_s=2.0)
@@ -76,7 +77,7 @@ class PlatformTests(EstimatorCase):
 
     def test_zero_or_invalid_platform_estimate_is_ignored(self) -> None:
         for wrong in (0, 0.0, *INVALID):
-            self.expect(FIXED_S["freeze"], "fixed", "freeze", expected_s=wrong)
+            self.expect(ESTIMATES_S["freeze"], "fixed", "freeze", expected_s=wrong)
 
     def test_platform_estimate_is_skipped_if_half_of_earlier_changes_took_longer(self) -> None:
         self.expect(28.0, "learned", past_s=PAST, expected_s=9)
@@ -113,7 +114,7 @@ class FormulaTests(EstimatorCase):
             self.expect(4.0, "formula", kind, **facts)
             self.expect(30.0, "formula", kind, **{**facts, **MOVING})
         for kind in ("memory", "freeze", "reboot", "storage"):
-            self.expect(FIXED_S[kind], "fixed", kind, **facts)
+            self.expect(ESTIMATES_S[kind], "fixed", kind, **facts)
 
     def test_memory_and_vcpu_deltas_add_to_the_fixed_time(self) -> None:
         self.expect(9.0, "formula", "memory", memory_delta_bytes=4 * 2**30)
@@ -122,18 +123,18 @@ class FormulaTests(EstimatorCase):
         self.expect(30.0, "formula", "memory", memory_delta_bytes=4 * 2**30, **MOVING)
 
     def test_zero_unrelated_or_invalid_delta_is_ignored(self) -> None:
-        self.expect(FIXED_S["vcpu"], "fixed", "vcpu", vcpu_delta=0)
-        self.expect(FIXED_S["vcpu"], "fixed", "vcpu", memory_delta_bytes=2**30)
-        self.expect(FIXED_S["freeze"], "fixed", "freeze", vcpu_delta=1, memory_delta_bytes=2**30)
+        self.expect(ESTIMATES_S["vcpu"], "fixed", "vcpu", vcpu_delta=0)
+        self.expect(ESTIMATES_S["vcpu"], "fixed", "vcpu", memory_delta_bytes=2**30)
+        self.expect(ESTIMATES_S["freeze"], "fixed", "freeze", vcpu_delta=1, memory_delta_bytes=2**30)
         for wrong in ("4", True, None, math.nan, math.inf, -math.inf, 10**400, -(10**400)):
-            self.expect(FIXED_S["memory"], "fixed", "memory", memory_delta_bytes=wrong)
+            self.expect(ESTIMATES_S["memory"], "fixed", "memory", memory_delta_bytes=wrong)
 
     def test_estimate_is_at_least_the_downtime(self) -> None:
         self.expect(40.0, "formula", **MOVING, downtime_s=40)
         self.expect(30.0, "formula", **MOVING, downtime_s=0.3)
         self.expect(6.0, "formula", downtime_s=6)
         self.expect(6.0, "formula", expected_s=3, downtime_s=6)
-        self.expect(FIXED_S["migrate_out"], "fixed", downtime_s=0.3)
+        self.expect(ESTIMATES_S["migrate_out"], "fixed", downtime_s=0.3)
 
     def test_finished_copy_takes_the_minimum_time(self) -> None:
         self.expect(LEAST_S, "formula", remaining_bytes=0, bandwidth_bytes_per_s=10, downtime_s=0.3)
@@ -144,13 +145,13 @@ class FormulaTests(EstimatorCase):
 
     def test_incomplete_facts_fall_back_to_the_fixed_time(self) -> None:
         for name in (*MOVING, "dirty_bytes_per_s", "memory_bytes", "remaining"):
-            self.expect(FIXED_S["migrate_out"], "fixed", **{name: 60})
-        self.expect(FIXED_S["migrate_out"], "fixed", remaining_bytes=6, bandwidth_bytes_per_s=0)
+            self.expect(ESTIMATES_S["migrate_out"], "fixed", **{name: 60})
+        self.expect(ESTIMATES_S["migrate_out"], "fixed", remaining_bytes=6, bandwidth_bytes_per_s=0)
 
     def test_invalid_facts_are_ignored(self) -> None:
         for wrong in INVALID:
             for name in MOVING:
-                self.expect(FIXED_S["migrate_out"], "fixed", **{**MOVING, name: wrong})
+                self.expect(ESTIMATES_S["migrate_out"], "fixed", **{**MOVING, name: wrong})
             for name in ("downtime_s", "dirty_bytes_per_s", "memory_bytes", "vcpu_delta", "expected_s"):
                 self.expect(30.0, "formula", **MOVING, **{name: wrong})
 
@@ -162,7 +163,7 @@ class LearnedTests(EstimatorCase):
         self.expect(28.0, "learned", past_s=PAST)
 
     def test_too_few_earlier_changes_are_not_used(self) -> None:
-        self.expect(FIXED_S["migrate_out"], "fixed", past_s=PAST[1:])
+        self.expect(ESTIMATES_S["migrate_out"], "fixed", past_s=PAST[1:])
         self.expect(7.0, "configured", past_s=PAST[1:], configured_s={"migrate_out": 7.0})
 
     def test_only_the_latest_changes_count(self) -> None:
@@ -171,7 +172,7 @@ class LearnedTests(EstimatorCase):
         self.expect(3.0, "learned", past_s=deque([1000.0] * 50 + [3.0] * PAST_MAX))
 
     def test_invalid_past_durations_are_ignored(self) -> None:
-        self.expect(FIXED_S["migrate_out"], "fixed", past_s=[*PAST[1:], *INVALID, 0.0])
+        self.expect(ESTIMATES_S["migrate_out"], "fixed", past_s=[*PAST[1:], *INVALID, 0.0])
         self.expect(28.0, "learned", past_s=[*PAST, *INVALID, 0.0])
 
 

@@ -11,8 +11,8 @@ from tests.adapters.recording_sink import adapter_context
 from tests.docs.pages import DOCS, code, rows
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN
+from txvbcast.config.settings import ESTIMATES_S
 from txvbcast.config.units import parse_duration
-from txvbcast.core.node_states.estimator import FIXED_S
 
 
 class AdapterTests(unittest.TestCase):
@@ -30,7 +30,7 @@ class AdapterTests(unittest.TestCase):
         page = (DOCS / "adapters/estimates.md").read_text()
         table = rows(page, "from the sixth absence on.")
         documented = {kind: parse_duration(code(duration)[0]) for duration, kinds in table for kind in code(kinds)}
-        self.assertEqual(documented, dict(FIXED_S))
+        self.assertEqual(documented, dict(ESTIMATES_S))
 
     @extended
     def test_option_tables_list_exactly_the_supported_options(self) -> None:

@@ -3,8 +3,8 @@
 The log knows a check only by its result, and can cancel or forget a run. So each host keeps its latest check on its own
 disk, until ``apply`` has started or ``abort`` has ended.
 
-The record is ``DATA_DIR/actions/NAME.check``. An ``abort`` from the record submits no report, so it also works in a
-cluster with earlier versions, and after the run has left the history.
+The record is ``DATA_DIR/actions/NAME.check``. An ``abort`` from the record submits no report, so it also works after
+the run has left the history.
 """
 
 from __future__ import annotations

@@ -78,8 +78,7 @@ class AccountRow(msgspec.Struct, frozen=True, array_like=True):
 
     A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``. A role that may
     run actions or announce absences has a further row for each, which lists the actions or members in ``roles``. An
-    invitation is encoded in ``password``, because another field would keep nodes from comparing their checksums with
-    those of earlier versions.
+    invitation is encoded in ``password``, because stored snapshots and their checksums have no other field.
 
     A revoked key's row has its note in ``roles``. A node's session keys and a user's logouts are encoded in
     ``password``.
@@ -477,7 +476,7 @@ def _members_row(members: Iterable[int]) -> AccountRow:
 
 
 def _revision_row(revision: int) -> AccountRow:
-    # A new field would change the encoding of every row, and with it the checksums that older nodes compare.
+    # A new field would change the encoding of every row, and with it the checksums of stored snapshots.
     return AccountRow(roles=(str(revision),))
 
 

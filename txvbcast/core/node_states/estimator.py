@@ -13,9 +13,6 @@ import attrs
 
 from txvbcast.config.settings import ESTIMATES_S
 
-#: The fixed time in seconds for each kind of change.
-FIXED_S = ESTIMATES_S
-
 #: Lower limit of a reported, computed or learned estimate. Adapters cannot resolve less than their poll interval.
 LEAST_S = 1.0
 
@@ -81,7 +78,7 @@ def estimate(
     past = sorted(length_s for length_s in map(_number, tuple(past_s)[-PAST_MAX:]) if length_s)
     learned_s = _quantile(past, QUANTILE) if len(past) >= PAST_MIN else None
     least_s = _quantile(past, 0.5) if learned_s is not None else 0.0
-    fixed = Estimate(configured_s[kind], "configured") if kind in configured_s else Estimate(FIXED_S[kind], "fixed")
+    fixed = Estimate(configured_s[kind], "configured") if kind in configured_s else Estimate(ESTIMATES_S[kind], "fixed")
     platform_s = _number(facts.get("expected_s"))
     computed_s = _formula_s(kind, facts, learned_s, fixed.expected_s)
     if platform_s and platform_s >= least_s:
