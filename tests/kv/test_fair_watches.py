@@ -18,6 +18,7 @@ from txvbcast.kv import history
 from txvbcast.kv.watches import engine as watches
 from txvbcast.kv.watches import event_buffer
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
+from txvbcast.kv.watches.delivery import BYTES_PER_WORK
 from txvbcast.kv.watches.subscription import WatchSet
 from txvbcast.kv.watches.turns import FairQueue
 from txvbcast.wire.client_messages import Committed
@@ -28,7 +29,7 @@ from txvbcast.wire.messages import Mode
 
 CROWD = 100
 #: The node sends ten such values per reactor turn.
-VALUE = bytes(watches.EVENTS_PER_TURN // 10 * watches.BYTES_PER_WORK)
+VALUE = bytes(watches.EVENTS_PER_TURN // 10 * BYTES_PER_WORK)
 BUSY = with_prefix(b"busy/")
 
 
