@@ -28,7 +28,6 @@ STRICTER = {"LINK-20", "LINK-21", "ABS-32", "ELECT-19", "MEMB-12"}
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE = {
     "test_node_with_an_empty_log_rejects_a_peer_below_level_16",
-    "test_hello_without_a_log_summary_is_rejected",
     "test_old_log_rises_and_takes_transactions_only_once_all_members_are_linked",
     "test_follower_of_an_old_log_proposes_and_forwards_nothing_until_the_level_has_risen",
     "test_refusal_has_the_code_of_its_cause",

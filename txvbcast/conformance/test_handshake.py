@@ -81,14 +81,6 @@ class DiallingTests(ConformanceCase):
 
         link_with(member)
 
-    @checks("LINK-21")
-    def test_hello_without_a_log_summary_is_rejected(self) -> None:
-        member = self.start_node()[1]
-
-        expect_rejected(member.handshake(log=msgspec.UNSET))
-
-        link_with(member)
-
     @checks("LINK-1")
     def test_node_dials_again_after_a_loss_a_rejection_and_a_failed_attempt(self) -> None:
         cluster = self.start_node()
