@@ -27,7 +27,7 @@ from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.cli.diagnostics.security_checks import RECENT_MS
 from txvbcast.core.node_states.estimator import PAST_MIN
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.net.link_admission import _why_unsupported
+from txvbcast.net.link_admission import too_old
 from txvbcast.wire.hello import check_hello
 from txvbcast.wire.levels import MEMBERS_LEVEL
 
@@ -825,7 +825,7 @@ class FeatureLevelTests(DoctorCase):
         ours, theirs = (hello(node_id, peers(3)) for node_id in (1, 3))
         recovered = replace(theirs, cluster_id=f"{theirs.cluster_id}/9", generation=9)
         for reason, advice in (
-            (_why_unsupported(replace(theirs, level=7), 1), "start node 3 with this version"),
+            (too_old(replace(theirs, level=7), 1), "start node 3 with this version"),
             (check_hello(ours, recovered), "keep one generation"),
             (check_hello(ours, replace(theirs, cluster_id="other")), "compare the two configurations"),
         ):
