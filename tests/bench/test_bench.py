@@ -817,12 +817,11 @@ class CommandTests(CliCase):
         await self.fails(ExitCode.USAGE, "bench", "--outstanding", "1,900", says="--outstanding: 900: 1028 open files")
         self.assertEqual(self.node.asked, [])
 
-    async def test_missing_baseline_is_a_usage_error_with_either_flag(self) -> None:
+    async def test_missing_baseline_is_a_usage_error(self) -> None:
         self.patch(baselines, "_PROGRAMS", {"etcd": "no-such-program", "nats": "neither"})
         says = "--baselines: cannot compare with a system that is not installed; "
         says += "install etcd (available in Debian 13's package etcd-server, or from scripts/get-tools)"
-        for flag in ("--baselines", "--peers"):
-            await self.fails(ExitCode.USAGE, "bench", flag, "etcd", says=says)
+        await self.fails(ExitCode.USAGE, "bench", "--baselines", "etcd", says=says)
 
     async def test_unwritable_chart_is_a_usage_error(self) -> None:
         words = ("--seconds", "0.1", "--outstanding", "1", "--way", "HTTP", "--svg", "/no/such/folder/x.svg")

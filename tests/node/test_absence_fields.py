@@ -12,9 +12,6 @@ from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import PLATFORM, STALL, Policy
 
-#: The fields that the history of version 0.5.0 lacks.
-LATER = ("stalled_disk", "extendable", "adopted", "series")
-
 
 class SourceTests(JobCase):
     def hold(self, through: int, source: str, owner: str = "", policy: Policy = PLATFORM) -> Absence:
@@ -71,20 +68,15 @@ class DoctorTests(JobCase):
         self.absences(through).end_by(key, "job", "done")
         self.until(self.world.quiet, "the return")
 
-    def doctor(self, node_id: int, is_old: bool = False) -> str:
+    def doctor(self, node_id: int) -> str:
         history: dict[str, Any] = self.world.nodes[node_id].driver.history()
-        if is_old:
-            history["pauses"]["announced"] = sum(each["member"] == node_id for each in history["absences"])
-            for name in ("absences", "predictions"):
-                history[name] = [{key: each[key] for key in each if key not in LATER} for each in history[name]]
         return str(of_history(lambda: ApiResponse("node", {}, json.dumps(history).encode(), False)))
 
     def test_each_job_counts_once_and_gets_no_advice(self) -> None:
         for through, seconds in ((2, 0.25), (2, 7), (2, 7), (3, 5)):
             self.run_job(through, seconds)
-        for is_old in (False, True):
-            self.assertNotRegex(self.doctor(2, is_old) + self.doctor(3, is_old), "--expect|warning")
-            self.assertRegex(self.doctor(3, is_old), "recorded: 4.*4 of 4 were announced.*absences: 1;.*absences: 3;")
+        self.assertNotRegex(self.doctor(2) + self.doctor(3), "--expect|warning")
+        self.assertRegex(self.doctor(3), "recorded: 4.*4 of 4 were announced.*absences: 1;.*absences: 3;")
 
     def test_job_counts_once_if_its_member_misses_steps(self) -> None:
         self.run_job(2, 2, pause_s=6)

@@ -163,8 +163,9 @@ class TransactionTests(KeyCase):
 
 
 class BeforeRevisionsTests(HttpCase):
-    """A cluster in which a member may still run a version without revisions."""
+    """A cluster whose log waits at a feature level without revisions."""
 
     async def test_transaction_is_aborted(self) -> None:
+        self.node.view.level_wait = "node 3 is missing"
         document = await self.refused(409, "aborted", "POST", "/v1/kv", {"then": [{"get": "a"}]})
-        self.assertIn("upgrade every node to this node's version", document["detail"])
+        self.assertIn("not available yet: node 3 is missing", document["detail"])

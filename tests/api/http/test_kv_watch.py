@@ -207,11 +207,12 @@ class WatchRouteTests(Revisions, HttpCase):
 
 
 class BeforeRevisionsTests(HttpCase):
-    """A cluster in which a member may still run a version without revisions."""
+    """A cluster whose log waits at a feature level without revisions."""
 
     async def test_watch_is_aborted(self) -> None:
+        self.node.view.level_wait = "node 3 is missing"
         document = await self.refused(409, "aborted", "GET", "/v1/kv?watch=1")
-        self.assertIn("upgrade every node to this node's version", document["detail"])
+        self.assertIn("not available yet: node 3 is missing", document["detail"])
 
 
 class KeyWatchTests(unittest.TestCase):

@@ -91,9 +91,10 @@ class LeaseTests(KeyCase):
 
 
 class BeforeRevisionsTests(HttpCase):
-    """A cluster in which a member may still run a version without revisions."""
+    """A cluster whose log waits at a feature level without revisions."""
 
     async def test_every_lease_request_is_aborted(self) -> None:
+        self.node.view.level_wait = "node 3 is missing"
         for method, path, body in (
             ("GET", "/v1/leases", None),
             ("POST", "/v1/leases", {"ttl_s": 5}),
@@ -103,4 +104,4 @@ class BeforeRevisionsTests(HttpCase):
             ("PUT", "/v1/kv/a?lease=5", b""),
         ):
             document = await self.refused(409, "aborted", method, path, body)
-            self.assertIn("upgrade every node to this node's version", document["detail"])
+            self.assertIn("not available yet: node 3 is missing", document["detail"])
