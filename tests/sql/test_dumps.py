@@ -228,25 +228,21 @@ class Dump(DumpCase):
         self.assertEqual(rows_of(target), [("a1", "old", 9)])
         self.assert_logged("using the defaults for the columns ['price']")
 
-    async def test_column_that_the_database_lacks_is_skipped(self):
-        source = self.seats(SOLD, "ALTER TABLE seats ADD COLUMN price VARCHAR(5) DEFAULT 'a\tb\n'")
-        first, second = await self.copy(source, target := self.seats())
-        self.assertEqual(rows_of(target), [("a1", "old")])
-        self.assert_logged("skipping the columns ['price']")
-        self.assertNotEqual((await checksum(first))[0], (await checksum(second))[0])
+    async def test_header_gives_the_order_of_the_values(self):
+        dump = await (await self.start(self.seats(SOLD))).snapshot()
+        swapped = dump.replace(b'"tables":{"seats":["owner","seat"]}', b'"tables":{"seats":["seat","owner"]}')
+        await (await self.start(target := self.seats(), node_id=2)).restore(swapped, 5)
+        self.assertEqual(rows_of(target), [("old", "a1")])
 
-    async def test_renamed_column_or_one_without_a_default_fails_the_restore(self):
-        renamed = self.server.create_database("CREATE TABLE seats (seat TEXT, holder TEXT)")
-        await self.assert_fails(self.copy(self.seats(SOLD), renamed), "['holder'] where the dump has ['owner']")
+    async def test_added_column_without_a_default_fails_the_restore(self):
         strict = self.server.create_database("CREATE TABLE seats (seat TEXT, owner TEXT, price INT NOT NULL)")
         await self.assert_fails(self.copy(self.seats(SOLD), strict), "price", "give each added column a default")
 
-    async def test_table_that_only_one_side_lists_is_left_alone(self):
-        first = await self.start(self.seats(SOLD, "CREATE TABLE a AS SELECT 1 AS n"), replicating("a", "seats"))
+    async def test_table_that_the_dump_lacks_keeps_its_rows(self):
+        first = await self.start(self.seats(SOLD))
         second = await self.start(target := self.seats("CREATE TABLE b AS SELECT 2 AS m"), replicating("seats", "b"))
         await second.restore(await first.snapshot(), 5)
         self.assertEqual(rows_of(target) + target.query("SELECT * FROM b"), [("a1", "old"), (2,)])
-        self.assert_logged("skipping table 'a'")
         self.assert_logged("keeping the rows of table 'b'")
 
     async def test_tables_on_both_sides_of_one_that_the_dump_lacks_are_restored(self):
@@ -331,6 +327,7 @@ class Dump(DumpCase):
             self.assertEqual((other[0], other[1] == value), (columns, False), rows)
         self.assertNotEqual(await of("('x', ''), ('x', '')"), await of("('y', ''), ('y', '')"))
         self.assertNotEqual((await of("('x', 1)", "a TEXT, b INT"))[0], columns)
+        self.assertNotEqual((await of("('x', '')", "a TEXT, b TEXT, c TEXT"))[0], columns)
 
 
 @for_dialects(globals(), "postgresql")

@@ -58,14 +58,18 @@ class SchemaChangeTests(SeatsCase):
             cluster.snapshot(1)
             self.upgrade(1)  # it starts from a snapshot without the column
             self.assertNotIn("restoring seq", cluster[1].log.read_text())
-            self.rebuild(1)
+            self.empty(1)
+            self.start(1)
             self.assertIn("using the defaults for the columns ['paid']", cluster[1].log.read_text())
             self.upgrade(2)
             cluster.snapshot(*cluster.nodes)
             cluster[1].kill()
             self.start(1)
-            self.rebuild(3)
-            self.assertIn("skipping the columns ['paid']", cluster[3].log.read_text())
+            self.empty(3)
+            cluster[3].start()  # it receives a dump with the column
+            self.assertEqual(cluster[3].process.wait(WAIT_S), 1)
+            self.assertIn("has rows for column 'paid' of table 'seats'", cluster[3].log.read_text())
+            self.assertEqual(cluster.databases[3].query("SELECT count(*) FROM seats"), [(0,)])
             self.upgrade(3)
         with cluster.client() as client:
             self.assertEqual(submit(client, "pay eve 5"), "committed (total 20)")
@@ -81,12 +85,11 @@ class SchemaChangeTests(SeatsCase):
         self.cluster[node_id].program = self.program
         self.start(node_id)
 
-    def rebuild(self, node_id: int) -> None:
-        """Empty a node's database and data directory, so that it receives another node's snapshot."""
+    def empty(self, node_id: int) -> None:
+        """Stop a node, and empty its database and data directory, so that it receives another node's snapshot."""
         self.cluster[node_id].stop()
         self.cluster.databases[node_id].query("DELETE FROM seats; DELETE FROM txvbcast_position")
         shutil.rmtree(self.cluster[node_id].data_dir)
-        self.start(node_id)
 
     def start(self, node_id: int) -> None:
         """Start a node, and wait until it is normal and the load has continued."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 
 import attrs
 
@@ -62,6 +63,13 @@ def rename_column(target: Target) -> None:
     _alter(target, ("name",), "ALTER TABLE holders ADD COLUMN owner VARCHAR(20)")
     _copy(target, "name", "owner")
     _alter(target, ("owner",), "ALTER TABLE holders DROP COLUMN name")
+    target.shut_down()  # its snapshot still has the column
+    target.start_again()
+    wait_current(target.cluster.nodes)
+    backup = str(target.cluster.directory.parent / "after-drop.backup")
+    for node in target.cluster.nodes:  # this replaces the dumps that have the column
+        attrs.evolve(target, node=node).command("backup", backup)
+        Path(backup).unlink()
 
 
 def add_column(target: Target) -> None:
