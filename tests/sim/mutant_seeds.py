@@ -46,6 +46,7 @@ MAIN = (
     "any_disk_counts",
     "chain_not_compared_in_hello",
     "acknowledgements_not_remembered",
+    "failure_after_pause_is_definite",
     "log_not_retained_for_the_absent",
     "log_is_never_compacted",
     "proposed_below_the_minimum_level",

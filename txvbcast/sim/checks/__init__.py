@@ -41,6 +41,8 @@ conditions for a skip are:
   lost. Any other stop fails the run.
 * ``diverged link`` (23): One of the two nodes has taken a snapshot, and lacks the hashes of earlier entries.
 * ``failure before a revert`` (4): The failed transaction is pending in the memory image to which its node returns.
+* ``failure after a revert`` (4): A reverted node fails a committed transaction of its memory image, and has seen no
+  pause: its clock has advanced by less than the heartbeat timeout, or it was starting or short of CPU.
 * ``later promise`` (55): The disk of the member that reports the promise was replaced or reverted.
 * ``linearization search`` (16): The search reaches its limit of steps. The check against the log's order still applies.
 * ``log size`` (46): The node has further resource managers, as in a run with ``scarcity``.

@@ -1,12 +1,17 @@
-"""Invariants 33 and 34: no intact disk is doubted, and a peer notices the loss of what a disk has acknowledged."""
+"""Invariants 33 and 34: no intact disk is doubted, and a peer notices the loss of what a disk has acknowledged.
+
+Invariant 4 is also checked here, for the transactions that are pending in a VM snapshot.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from txvbcast.core.base.effects import Effect, Persist, Send
-from txvbcast.core.base.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received
+from txvbcast.core.base.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received, WasBusy
+from txvbcast.errors import Aborted, NoQuorum, Overloaded
 from txvbcast.node.managers.resource_managers import flight_name
+from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
@@ -40,6 +45,43 @@ class IntactDisks(Watcher):
                 was_told = isinstance(cause, DiskUntrusted | PauseSeen | Doubt)
                 if not was_told and effect.was.split()[-1] not in self.world.reverted_disks:
                     raise Violation(f"invariant 33: node {node.node_id} distrusts its intact disk after {event}")
+
+
+class RepeatedOutcomes(Watcher):
+    """A check that a reverted node reports no definite failure for a committed transaction of its VM snapshot.
+
+    It is skipped only if the node cannot have noticed the pause.
+    """
+
+    def __init__(self) -> None:
+        self._resuming: dict[SimNode, tuple[float, Sequence[Outcome]]] = {}
+        self._has_noticed: dict[Outcome, bool] = {}
+
+    def note_image(self, image: SimNode, outcomes: Sequence[Outcome]) -> None:
+        """Follow the transactions that are pending in a memory image. Call this before the image is moved."""
+        pending = [each for each in outcomes if each.node_id == image.node_id and each.answer is None]
+        self._resuming[image] = image.clock.seconds(), pending
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        if node in self._resuming:
+            saved_s, pending = self._resuming.pop(node)
+            heartbeat = node.driver.config.heartbeat
+            has_jumped = node.clock.seconds() - saved_s > heartbeat.timeout_s
+            had_ticked = saved_s > node.driver.replica.context.started_s + heartbeat.interval_s
+            self._has_noticed |= dict.fromkeys(pending, has_jumped and had_ticked and type(event) is not WasBusy)
+
+    def on_end(self) -> None:
+        seqs = {payload: seq for node in self.world.serving.values() for seq, payload in node.recorder.applied}
+        for outcome, has_noticed in self._has_noticed.items():
+            if outcome.payload not in seqs:
+                continue
+            has_failed = isinstance(outcome.answer, Aborted | NoQuorum | Overloaded)
+            self.world.count_check("failure after a revert", has_failed and not has_noticed)
+            if has_failed and has_noticed:
+                raise Violation(
+                    f"invariant 4: {outcome.payload!r} was applied at seq {seqs[outcome.payload]}, but node "
+                    f"{outcome.node_id} reported it as {outcome.kind} after its revert"
+                )
 
 
 class RevertEvidence(Watcher):

@@ -12,8 +12,9 @@ evidence reached it". That excuse is limited:
 * It does not apply if the logs have forked before the VM snapshots.
 * It ends when a verdict finds that the cluster has recovered with one history.
 
-A reverted node's false abort excuses only that flight. A transaction that is pending in a memory image may commit
-although it failed before the revert, so that failure counts as an unknown outcome.
+A reverted node may withdraw a committed flight. That excuses its managers' ``abort`` before ``commit``, but no failure
+that it reports to a client. A transaction that is pending in a memory image may commit although it failed before the
+revert, so that failure counts as an unknown outcome.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.histories import NoFalseAlarm
 from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.reads import ReadCheck
-from txvbcast.sim.checks.reverts import IntactDisks, RevertEvidence
+from txvbcast.sim.checks.reverts import IntactDisks, RepeatedOutcomes, RevertEvidence
 from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.faults.injection import FaultInjector
 from txvbcast.sim.faults.lasting_faults import LastingFaults
@@ -102,8 +103,9 @@ class Reverts(LastingFaults):
         self._make_twin = make_twin
         self._snapshots: dict[int, VmSnapshot] = {}
         self._evidence, self._generations = RevertEvidence(), Generations()
+        self._repeated = RepeatedOutcomes()
         self._has_lost_all_copies = False
-        checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence)
+        checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence, self._repeated)
         self._watch(*checks, self._generations, ForgottenAbsences())
 
     def run(self, seconds: float) -> None:
@@ -247,6 +249,7 @@ class Reverts(LastingFaults):
         if twin is None:
             world.revert(node_id, self._snapshots[node_id].disk.backup())
         else:
+            self._repeated.note_image(twin._world.nodes[node_id], twin._world.outcomes)
             world.revert(node_id, twin._world.nodes[node_id], self._random.choice([0.001, 0.001, 0.05, 1.0]))
             self._void_failures(node_id, twin)
             self._verdict.allowances.note_image(node_id, twin._verdict.allowances)
