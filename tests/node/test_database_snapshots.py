@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import attrs
+from twisted.internet.defer import succeed
 from twisted.internet.task import deferLater
 
 from tests.node.database import Database, StreamingTable, Table
@@ -430,6 +431,12 @@ class UnsupportedSnapshotTests(InitialRowsCase):
         self.join()
         self.until(lambda: self.databases[4].rows == [b"0"])
         self.assertIs(self.driver(1).snapshotter.extra.initial_rows, InitialRows.NONE)
+
+    def test_backup_does_not_warn_if_the_manager_provides_no_snapshots(self):
+        self.patch(Table, "snapshot", lambda table: succeed(b""))
+        wait = self.driver(1).dump_waits.for_backup()
+        self.until(wait.is_over)
+        self.assertEqual(wait.warning(), "")
 
     def test_failed_dump_is_not_repeated_and_a_backup_warns_at_once_even_in_an_outage(self):
         self.stop_databases(1)

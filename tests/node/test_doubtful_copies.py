@@ -19,14 +19,14 @@ from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 
 #: The copy has the majority's rows, and nobody is warned. Any other cell has the words of the warning.
 QUIET = ""
-OMITTED, NEIGHBOUR = "removal of resource manager second", "second, which has no streams"
+OMITTED = "removal of resource manager second"
 COPIES = ("backup", "join", "lost_disk", "self_repair")
 TABLE = {
     "difference": ("table differs", QUIET, QUIET, QUIET),
     "outage": ("connection refused", QUIET, QUIET, QUIET),
     "forgotten_manager": (OMITTED, OMITTED, OMITTED, OMITTED),
     "changed_schema": (QUIET, QUIET, QUIET, QUIET),
-    "neighbour": (NEIGHBOUR, NEIGHBOUR, NEIGHBOUR, NEIGHBOUR),
+    "neighbour": (QUIET, QUIET, QUIET, QUIET),
 }
 
 
@@ -301,6 +301,9 @@ class WitnessTests(RulesCase):
     def test_backup_of_only_the_log_warns_of_the_initial_rows(self):
         self.write(1)
         self.assertIn("lacks the initial rows of resource manager table", self.back_up(3))
+
+    def test_backup_prefers_a_data_node(self):
+        self.assertEqual([self.driver(k).source_health.is_healthy() for k in (1, 3)], [True, False])
 
     def test_backup_of_a_copied_snapshot_does_not_warn(self):
         self.write(1)

@@ -120,11 +120,27 @@ class NewMemberTests(RulesCase):
 class WithoutStreamsTests(RulesCase):
     table = Table
 
-    def test_backups_and_new_members_cause_no_dump(self):
-        self.write(1)
+    def test_backups_and_new_members_get_a_new_dump_even_without_a_commit(self):
+        self.load_by_hand()
         self.join()
         self.settle()
-        self.assertEqual((self.back_up(1), self.dumps(1)), ("", 1))
+        self.assertEqual((self.databases[4].rows, self.dumps(1)), ([b"initial", b"loaded"], 2))
+        self.assertEqual((self.back_up(1), self.dumps(1)), ("", 3))
+
+    def test_backup_warns_if_the_new_dump_fails(self):
+        self.databases[3].failing.add("snapshot")
+        self.assertRegex(self.back_up(), "earlier dump of resource manager table.*snapshot failed")
+
+    def test_slow_dump_counts_as_stalled_only_for_later_requests(self):
+        self.databases[3].held.add("snapshot")
+        first = self.request()
+        self.until(lambda: first.is_over() or self.databases[3].waiting)
+        later = self.request()
+        self.world.run(2.0)
+        self.assertEqual((first.stalled_s(), later.stalled_s() > 1.0), (0.0, True))
+        self.databases[3].release()
+        self.until(first.is_over)
+        self.assertEqual(first.warning(), "")
 
     def test_survivor_whose_first_snapshot_cannot_come_is_backed_up_at_once(self):
         self.write(1)
@@ -192,16 +208,11 @@ class WithoutStreamsTests(RulesCase):
 
 
 class MixedManagersTests(TwoManagersCase):
-    def test_backup_gets_a_dump_only_while_the_manager_without_streams_needs_none(self):
-        self.assertEqual((self.back_up(), self.dumps()), ("", 2))
+    def test_backup_gets_a_dump_of_both_managers(self):
         self.write_second()
-        self.assertIn("second, which has no streams", self.back_up())
+        self.assertEqual((self.back_up(), self.dumps(), self.second[3].calls.count("snapshot")), ("", 2, 2))
         self.restart()
-        self.assertIn("second, which has no streams", self.back_up())
-        self.assertEqual(self.second[3].calls.count("snapshot"), 1)
-        self.outcome(self.driver(3).rewrite_snapshot())
-        self.restart()
-        self.assertEqual((self.back_up(), self.second[3].calls.count("snapshot")), ("", 2))
+        self.assertEqual((self.back_up(), self.dumps(), self.second[3].calls.count("snapshot")), ("", 3, 3))
 
     def test_first_snapshot_of_new_tables_includes_the_other_database(self):
         self.write_second()
@@ -214,12 +225,10 @@ class ManagerInMemoryTests(TwoManagersCase):
     def make_second(self, node):
         return Sum()
 
-    def test_backup_calls_no_snapshot_that_could_stall_the_node(self):
+    def test_backup_gets_a_new_dump_and_a_new_snapshot(self):
         calls = []
         self.patch(Sum, "snapshot", lambda manager: calls.append(manager) or b"0")
-        self.assertTrue(self.request().is_over())
-        self.assertIn("resource manager second, which is not incremental, could stall this node", self.back_up())
-        self.assertEqual((calls, self.dumps()), ([], 1))
+        self.assertEqual((self.back_up(), len(calls), self.dumps()), ("", 1, 2))
 
 
 class ForgottenManagerTests(TwoManagersCase):

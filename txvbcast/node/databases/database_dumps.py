@@ -63,6 +63,8 @@ class DatabaseDumps:
     :ivar kept: those of them that have kept their rows at the start, so that the snapshot's dump may be outdated.
     :ivar awaited: those that were dumped in advance, until a snapshot with them has been saved or has failed.
     :ivar failures: why the latest dump of such a manager has failed, by name.
+    :ivar unsupported: those of them whose latest dump has shown that they provide no snapshots.
+    :ivar is_blocking: whether the dump of such a manager is in progress.
     :ivar captured: for the snapshot in progress, each database's result of ``snapshot()``, its stream, or its error.
     """
 
@@ -74,6 +76,8 @@ class DatabaseDumps:
         self.kept: set[str] = set()
         self.awaited: set[str] = set()
         self.failures: dict[str, str] = {}
+        self.unsupported: set[str] = set()
+        self.is_blocking = False
         self._in_advance: dict[str, tuple[int, object]] = {}  # each dump, after the number of changes that it reflects
         self._streamed_bytes = 0  # of the latest capture that has ended
         self.captured: dict[str, object] = {}
@@ -170,14 +174,19 @@ class DatabaseDumps:
         return ""
 
     def _dump(self, name: str) -> Steps[object]:
+        self.is_blocking = name in self.blocking
         try:
             if name in self.streaming:
                 return DumpStream((yield from self._databases.call(name, "open_snapshot")), self._layout_of(name))
             dump: object = yield from self._databases.call(name, "snapshot")
         except Exception as error:  # noqa: BLE001 - the caller reports it
             dump = error
+        self.is_blocking = False
+        self.unsupported.discard(name)
         if name in self.blocking and (problem := problem_of(dump)):
             self.failures[name] = f"cannot take a snapshot of resource manager {name}: {problem}"
+            if is_unsupported(dump):
+                self.unsupported.add(name)
         return dump
 
     def on_saved(self, log_bytes: int, was_requested: bool) -> None:
@@ -219,6 +228,11 @@ def problem_of(dump: object) -> str:
         return reason_of(dump) or type(dump).__name__
     is_valid = isinstance(dump, (DumpStream, bytes, bytearray)) and dump
     return "" if is_valid else f"snapshot() returned {shortened(dump)}"
+
+
+def is_unsupported(dump: object) -> bool:
+    """Return whether an error or a result of ``snapshot()`` says that the manager provides no snapshots."""
+    return dump is None or isinstance(dump, NotImplementedError) or (isinstance(dump, (bytes, bytearray)) and not dump)
 
 
 def has_dump(loaded: Loaded, name: str) -> bool:

@@ -35,8 +35,12 @@ class NodeManagers(Protocol):
         """The missing managers whose data the snapshot holds, each with the seq of that data."""
 
     @property
-    def whole_in_memory(self) -> list[str]:
-        """The managers whose ``snapshot()`` blocks the reactor in every snapshot."""
+    def with_initial_state(self) -> list[str]:
+        """The managers without a database that may have started with a state that no log entry has."""
+
+    @property
+    def without_snapshots(self) -> set[str]:
+        """The managers whose latest attempt has shown that they provide no snapshots."""
 
     @property
     def unscannable(self) -> str:

@@ -254,7 +254,7 @@ class Databases(Watcher):
     """A watcher that gives each node a :class:`Ledger`, writes to it, and injects faults into the databases.
 
     It checks invariant 59: a database has the committed rows up to its node's position, and all end with the same.
-    A backup without a warning has a streamed dump that began after its request.
+    A backup without a warning has a dump that began after its request.
 
     :ivar faults: the number of faults that were injected.
     """
@@ -334,7 +334,8 @@ class Databases(Watcher):
         node = self._backups[wait]
         if wait.is_over():
             covers = node.driver.snapshotter.to_json()["seq"] >= applied
-            if isinstance(ledger, StreamingLedger) and not (wait.warning() or (covers and ledger.completed > opened)):
+            is_new = covers and (not isinstance(ledger, StreamingLedger) or ledger.completed > opened)
+            if not (is_new or wait.warning()):
                 raise Violation(f"invariant 59: a backup of node {node.node_id} has an earlier dump")
         elif wait.has_fallback or not node.driver.resource_managers.snapshot_problem:
             node.clock.callLater(POLL_INTERVAL_S, self._poll_backup, wait, ledger, opened, applied)
