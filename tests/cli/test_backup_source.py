@@ -1,4 +1,4 @@
-"""``vbcast backup`` prefers a node that is up to date, and reports a backup that was taken without a quorum."""
+"""``vbcast backup`` prefers a node that is up to date, and takes a stale or incomplete backup only if forced."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tests.node.test_backup_format import pieces, title
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.api.http import backup
 from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.parsing import read_query
 from txvbcast.cli.backups.backup_progress import LINE_BYTES_MAX, ProgressReader
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import NoQuorum, StoreError
@@ -78,16 +79,16 @@ class BackupSourceTests(BackupCase):
             (1, (9, False, False), (9, False, True)),
         ):
             nodes = [BackupNode(*each) for each in states]
-            await self.to_json("backup", self.path, node=self.serve(*nodes))
+            await self.to_json("backup", "--force", self.path, node=self.serve(*nodes))
             self.assertEqual([k for k, node in enumerate(nodes) if node.wait.dumped_bytes], [expected], states)
 
     async def test_progress_and_the_nodes_warning_go_to_stderr_and_the_warning_into_the_result(self) -> None:
         self.patch(backup, "REPORT_INTERVAL_S", 0.0)
         node = BackupNode(3, True)
         node.wait.readiness, node.wait.risk = iter([False] * 3), "the dump is old"
-        stderr = (await self.run_here("backup", "-", node=self.serve(node)))[2]
+        stderr = (await self.run_here("backup", "--force", "-", node=self.serve(node)))[2]
         self.assertRegex(stderr, "(?s)The node is dumping its databases: 1.*Warning: the dump is old.")
-        code, stdout, _ = await self.run_here("--json", "backup", self.path, node=self.serve(node))
+        code, stdout, _ = await self.run_here("--json", "backup", "--force", self.path, node=self.serve(node))
         self.assertEqual((code, json.loads(stdout)["warning"]), (0, "the dump is old"))
 
     def test_progress_reports_may_be_split_anywhere_but_must_be_valid_and_short(self) -> None:
@@ -99,15 +100,36 @@ class BackupSourceTests(BackupCase):
         self.assertRaises(StoreError, read, b"txvbcast backup 2\n")
         self.assertRaises(StoreError, read, bytes(LINE_BYTES_MAX + 1))
 
+    async def assert_refused_unless_forced(self) -> None:
+        incomplete = BackupNode(3, True)
+        incomplete.wait.risk = "the dump is old"
+        for node, reason in ((BackupNode(3, False), "no quorum"), (incomplete, "the dump is old")):
+            path, address = self.file(b"earlier"), self.serve(node)
+            for target in (path, "-"):
+                code, stdout, stderr = await self.run_here("backup", target, node=address)
+                self.assertEqual((code, stdout), (3, b""))
+                self.assertRegex(stderr, f"{reason}.*--force")
+            self.assertEqual([each.read_bytes() for each in self.folder.iterdir()], [b"earlier"])
+            self.assertEqual((await self.run_here("backup", "--force", path, node=address))[0], 0)
+            self.assertEqual((await self.to_json("verify", path))["seq"], 3)
+
+    async def test_stale_or_incomplete_backup_leaves_the_earlier_file_unless_forced(self) -> None:
+        await self.assert_refused_unless_forced()
+
+    async def test_command_itself_refuses_if_the_node_refuses_nothing_and_does_not_know_force(self) -> None:
+        """A node of 0.12.0 behaves like that."""
+        self.patch(backup, "read_query", lambda uri, *allowed: read_query(uri, "progress") | {"force": "true"})
+        await self.assert_refused_unless_forced()
+
     async def test_without_any_quorum_the_node_that_has_applied_most_is_used(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(9, False), BackupNode(5, False))
-        document = await self.to_json("backup", self.path, node=nodes)
+        document = await self.to_json("backup", "--force", self.path, node=nodes)
         self.assertEqual((document["seq"], document["without_quorum"]), (9, True))
 
     async def test_backup_verify_and_restore_report_the_missing_quorum(self) -> None:
         node = self.serve(BackupNode(3, False))
-        self.assertIn(WARNING, await self.text("backup", self.path, node=node))
-        self.assertIn(WARNING, (await self.run_here("backup", "-", node=node))[2])
+        self.assertIn(WARNING, await self.text("backup", "--force", self.path, node=node))
+        self.assertIn(WARNING, (await self.run_here("backup", "--force", "-", node=node))[2])
         self.assertIn(WARNING, await self.text("verify", self.path))
         self.assertIs((await self.to_json("verify", self.path))["without_quorum"], True)
         for name in ("text", "json"):

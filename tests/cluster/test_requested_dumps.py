@@ -57,16 +57,23 @@ class RequestedDumpTests(BackupsCase):
     def snapshots(self, node):
         return (status := node.status()) and status["state_on_disk"]["made"]
 
-    def back_up(self):
+    def assert_refused(self, reason):
+        path = Path(self.mktemp()).absolute()
+        path.write_bytes(b"earlier")
+        result = run_vbcast(ROOT, "--node", self.old[1].api.url, "backup", path)
+        self.assertEqual((result.returncode, path.read_bytes()), (3, b"earlier"), result.stderr)
+        self.assertRegex(result.stderr, f"{reason}.*--force")
+
+    def back_up(self, *options):
         """Run ``vbcast backup``. Return whether its backup has a new dump, and its stderr."""
         path = self.path = Path(self.mktemp()).absolute()
-        result = run_vbcast(ROOT, "--node", self.old[1].api.url, "backup", path)
+        result = run_vbcast(ROOT, "--node", self.old[1].api.url, "backup", *options, path)
         self.assertEqual(result.returncode, 0, result.stderr)
         return b"by hand" in path.read_bytes(), result.stderr
 
     def download(self):
-        """Return a backup that was requested without progress reports."""
-        return b"".join(self.old[1].api.chunks("/v1/backup", TIMEOUT_S))
+        """Return a forced backup that was requested without progress reports."""
+        return b"".join(self.old[1].api.chunks("/v1/backup?force=true", TIMEOUT_S))
 
     def assert_restores(self, size):
         self.old.stop_nodes()
@@ -86,7 +93,8 @@ class RequestedDumpTests(BackupsCase):
     def test_backup_has_a_new_dump_unless_that_fails(self):
         self.start(1)
         self.gate.write_text("fail")
-        is_new, stderr = self.back_up()
+        self.assert_refused(f"{EARLIER_DUMP}.*the gate is closed")
+        is_new, stderr = self.back_up("--force")
         self.assertFalse(is_new)
         self.assertRegex(stderr, f"Warning: {EARLIER_DUMP}.*the gate is closed")
         self.gate.write_text("")
@@ -113,7 +121,8 @@ class RequestedDumpTests(BackupsCase):
         for k in (2, 3):
             self.old[k].kill()
         made = self.snapshots(self.old[1])
-        self.assertNotIn(EARLIER_DUMP, self.back_up()[1])
+        self.assert_refused("no quorum")
+        self.assertNotIn(EARLIER_DUMP, self.back_up("--force")[1])
         self.assertEqual(self.snapshots(self.old[1]), made + 1)
 
     @thorough
@@ -131,10 +140,10 @@ class RequestedDumpTests(BackupsCase):
         self.assert_restores(1)
 
     @thorough
-    def test_command_falls_back_from_a_dump_that_hangs(self):
+    def test_forced_command_falls_back_from_a_dump_that_hangs(self):
         self.start(1)
         self.gate.write_text("hang")
-        self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*has not ended in time")
+        self.assertRegex(self.back_up("--force")[1], f"{EARLIER_DUMP}.*has not ended in time")
 
     @thorough
     def test_new_disk_falls_back_from_a_dump_that_hangs(self):
@@ -146,14 +155,16 @@ class RequestedDumpTests(BackupsCase):
         self.assertIn("has not ended in time", "".join(self.old[k].log.read_text() for k in (1, 2)))
 
     @thorough
-    def test_backup_falls_back_beside_a_changed_manager_without_streams_and_once_that_is_forgotten(self):
+    def test_backup_has_a_new_dump_beside_a_manager_without_streams_until_that_is_forgotten(self):
         self.start(1, has_table=True)
         self.old[1].api.send("POST", "/v1/tx", body={"rm": "table", "payload": "row"}, wait_s=20.0)
-        self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*would stall the cluster")
+        is_new, stderr = self.back_up()
+        self.assertEqual((is_new, "Warning" in stderr), (True, False))
+        self.old[1].api.send("POST", "/v1/tx", body={"rm": "table", "payload": "later"}, wait_s=20.0)
         self.old.stop_nodes()
         (self.old.directory / "table").unlink()
         self.old.start()
-        self.assertRegex(self.back_up()[1], f"{EARLIER_DUMP}.*removal of resource manager table final")
+        self.assert_refused(f"{EARLIER_DUMP}.*removal of resource manager table final")
 
     @thorough
     def test_survivor_that_restarts_without_a_quorum_gives_a_new_dump_or_a_warning(self):
@@ -163,14 +174,16 @@ class RequestedDumpTests(BackupsCase):
             node.kill()
         self.old[1].start()
         self.old.wait("it responds", lambda: self.old[1].status() is not None)
-        is_new, stderr = self.back_up()
+        is_new, stderr = self.back_up("--force")
         self.assertEqual("until it has applied further entries" in stderr, not is_new, stderr)
 
     @thorough
-    def test_backup_fails_if_no_snapshot_has_the_database(self):
+    def test_backup_fails_unless_forced_if_no_snapshot_has_the_database(self):
         cluster = self.configure(1)
         (cluster.directory / "gate").write_text("fail")
         cluster.start()
         result = run_vbcast(ROOT, "--node", cluster[1].api.url, "backup", cluster.directory / "backup")
         self.assertNotEqual(result.returncode, 0)
         self.assertIn("a backup would lack a database", result.stderr)
+        self.old = cluster
+        self.assertIn("the initial rows of resource manager notes may be missing", self.back_up("--force")[1])

@@ -101,9 +101,9 @@ class BackupTests(HttpCase):
         expected = [*({"dumped_bytes": size} for size in range(1, 9)), {"dumped_bytes": 9, "ready": True}]
         self.assertEqual((list(map(json.loads, lines)), rest), (expected, b"onetwo"))
 
-    async def test_backup_with_reports_falls_back_if_the_dump_stalls(self) -> None:
+    async def test_forced_backup_with_reports_falls_back_if_the_dump_stalls(self) -> None:
         self.wait.readiness, self.wait.stall_s, self.wait.risk = repeat(False), 1.0, "old"
-        _, body, _ = await self.ask("GET", "/v1/backup?progress=true")
+        _, body, _ = await self.ask("GET", "/v1/backup?progress=true&force=true")
         self.assertEqual(body, b'{"dumped_bytes":1,"ready":true,"warning":"old"}\nonetwo')
 
     async def test_failure_after_a_report_is_the_last_report(self) -> None:
@@ -112,9 +112,9 @@ class BackupTests(HttpCase):
         _, body, _ = await self.ask("GET", "/v1/backup?progress=true")
         self.assertIn("first snapshot of a database", json.loads(body.splitlines()[-1])["error"])
 
-    async def test_backup_without_reports_falls_back_at_the_limit_with_an_escaped_warning(self) -> None:
+    async def test_forced_backup_without_reports_falls_back_at_the_limit_with_an_escaped_warning(self) -> None:
         self.wait.readiness, self.wait.risk = repeat(False), "old\r\nX: y"
-        code, body, headers = await self.ask("GET", "/v1/backup")
+        code, body, headers = await self.ask("GET", "/v1/backup?force=true")
         self.assertEqual((code, body, headers.getRawHeaders("vbcast-warning")), (200, b"onetwo", [r"old\r\nX: y"]))
 
     async def test_waiting_backup_takes_a_slot_until_its_client_disconnects(self) -> None:
@@ -148,9 +148,37 @@ class BackupTests(HttpCase):
         _, _, headers = await self.ask("GET", "/v1/backup")
         self.assertEqual((headers.getRawHeaders("vbcast-quorum"), self.without_quorum), (["true"], False))
 
-    async def test_backup_without_a_quorum_is_served_and_marked(self) -> None:
+    async def test_backup_without_a_quorum_is_refused_before_any_dump_but_head_is_not(self) -> None:
         self.node.failure = NoQuorum("this node knows of no master")
-        code, body, headers = await self.ask("GET", "/v1/backup")
+        document = await self.refused(503, "no-quorum", "GET", "/v1/backup")
+        self.assertRegex(document["detail"], "no quorum.*--force")
+        self.assertEqual((self.begun, self.wait.dumped_bytes), ([], 0))
+        self.node.failure = NoQuorum("this node knows of no master")
+        code, _, headers = await self.ask("HEAD", "/v1/backup")
+        self.assertEqual((code, headers.getRawHeaders("vbcast-quorum")), (200, ["false"]))
+
+    async def test_backup_with_a_warning_is_refused_and_a_long_warning_keeps_the_advice(self) -> None:
+        self.wait.risk = "old" * backup.TEXT_CHARS_MAX
+        document = await self.refused(503, "no-quorum", "GET", "/v1/backup")
+        self.wait.readiness = iter([False])
+        _, body, _ = await self.ask("GET", "/v1/backup?progress=true")
+        for text in (document["detail"], json.loads(body.splitlines()[-1])["error"]):
+            self.assertRegex(text, "oldold.*--force")
+        self.assertEqual(self.begun, [])
+
+    async def test_forced_backup_is_served_although_the_first_snapshot_has_failed(self) -> None:
+        def check() -> None:
+            raise NoQuorum("a backup would lack a database")
+
+        self.check = check
+        self.wait.readiness, self.wait.has_fallback, self.wait.risk = repeat(False), False, "no rows"
+        await self.refused(503, "no-quorum", "GET", "/v1/backup")
+        code, body, headers = await self.ask("GET", "/v1/backup?force=true")
+        self.assertEqual((code, body, headers.getRawHeaders("vbcast-warning")), (200, b"onetwo", ["no rows"]))
+
+    async def test_forced_backup_without_a_quorum_is_served_and_marked(self) -> None:
+        self.node.failure = NoQuorum("this node knows of no master")
+        code, body, headers = await self.ask("GET", "/v1/backup?force=true")
         self.assertEqual((code, body), (200, b"onetwo"))
         self.assertEqual((headers.getRawHeaders("vbcast-quorum"), self.without_quorum), (["false"], True))
 
@@ -225,11 +253,13 @@ class BackupTests(HttpCase):
         self.assertIn("use another node", document["detail"])
 
     async def test_new_disk_with_a_part_of_the_log_has_no_backup(self) -> None:
-        self.node.has_caught_up, self.node.failure = False, NoQuorum("this node is lagging")
-        await self.refused(503, "no-quorum", "GET", "/v1/backup")
+        for path in ("/v1/backup", "/v1/backup?force=true"):
+            self.node.has_caught_up, self.node.failure = False, NoQuorum("this node is lagging")
+            self.assertIn("new disk", (await self.refused(503, "no-quorum", "GET", path))["detail"])
 
     async def test_query_parameter_is_rejected(self) -> None:
         await self.refused(400, "bad-request", "GET", "/v1/backup?seq=1")
+        await self.refused(400, "bad-request", "GET", "/v1/backup?force=1")
 
 
 class DisklessTests(HttpCase):
