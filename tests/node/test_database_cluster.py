@@ -149,6 +149,8 @@ class PendingCallTests(DatabaseCase):
     def test_node_serves_local_reads_although_its_backlog_has_never_been_empty(self) -> None:
         self.write(1, 2)
         self.settle()
+        for node in (1, 2):  # without a new dump, node 3 must apply the log
+            self.databases[node].failing.add("snapshot")
         self.world.crash(3)
         self.world.disks[3] = Disk("new")
         database = self.databases[3] = Database(held={"commit"})
