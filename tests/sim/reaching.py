@@ -64,8 +64,8 @@ RARE = {
     CoverageProbe.HANDOVER_CANCELLED_TOO_LATE: "haste",
 }
 #: Probes that need no seed, because a scripted test in ``test_swarm``, ``test_streams``, ``test_standing``,
-#: ``test_snapshot_sources``, ``test_flight_machines``, ``test_group_commit``, ``test_own_results`` or
-#: ``test_backlogs`` reaches them.
+#: ``test_snapshot_sources``, ``test_flight_machines``, ``test_group_commit``, ``test_own_results``,
+#: ``test_participant`` or ``test_backlogs`` reaches them.
 SCRIPTED = (
     CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED,
     CoverageProbe.APPLIED_WHILE_PREPARING,  # from feature level 15 on, a flight waits for every member that votes
@@ -86,6 +86,7 @@ SCRIPTED = (
     CoverageProbe.RIVAL_QUEUE_DISSOLVED,
     CoverageProbe.RIVAL_FORWARD_RECALLED,
     CoverageProbe.FORWARD_LACKS_OWN_RESULT,
+    CoverageProbe.WITHDRAWN_BEYOND_OWN_LOG,
 )
 #: Number of runs after which a search saves its progress and checks which probes are still missing.
 BATCH = 12 * (os.cpu_count() or 1)
