@@ -190,3 +190,9 @@ class PausedNodeTests(unittest.SynchronousTestCase):
     def test_settled_request_stays_aborted(self):
         kind = self.reply_after_pause(lambda slices: ReplyAborted(slices, "settled", code=FailureCode.SETTLED))
         self.assertEqual(kind, "Aborted")
+
+    def test_request_whose_session_was_forgotten_is_unknown_and_not_submitted_again(self):
+        code = FailureCode.SESSION_FORGOTTEN
+        self.assertEqual(
+            self.reply_after_pause(lambda slices: ReplyAborted(slices, "old", code=code)), "OutcomeUnknown"
+        )
