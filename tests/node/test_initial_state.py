@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from twisted.logger import LogLevel
 
+from tests.node.database import Table
 from tests.node.dump_cases import TwoManagersCase
+from tests.node.test_database_cluster import NodeWithStore
+from tests.node.test_database_snapshots import InitialRowsCase
 from tests.node.test_snapshotter import Sum, Unlisted
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
+from txvbcast.sim.node import WatchedResourceManagers
 
 
 class IncrementalSum(Unlisted):
@@ -62,6 +66,9 @@ class InitialStateTests(InitialStateCase):
         self.restart()
         self.assertEqual(self.sums[3].value, 1001)
 
+    def test_node_does_not_tell_its_peers_that_it_has_a_database(self):
+        self.assertFalse(self.driver(3).identity().has_database)
+
     def test_backup_prefers_the_node_to_a_witness(self):
         self.assertIs(self.driver(3).source_health.is_healthy(), True)
 
@@ -99,6 +106,30 @@ class FailedSnapshotTests(InitialStateCase):
         self.join()
         self.assertEqual(self.caught_up(4), 1001)
         self.assertEqual([each for each in self.events if each["log_level"] is LogLevel.error], [])
+
+
+class DatabaseBesideManagerWithoutSnapshotsTests(InitialRowsCase):
+    table = Table
+
+    def setUp(self):
+        make = NodeWithStore.make_resource_managers
+
+        def with_second(node, config):
+            second = Sum()
+            second.name, second.snapshots = "second", lambda value: b""
+            managers = [each.original for each in make(node, config)._managers.values()]
+            return WatchedResourceManagers([*managers, second], node.watch_apply, lambda seq: None)
+
+        self.patch(NodeWithStore, "make_resource_managers", with_second)
+        super().setUp()
+
+    def settle(self):
+        self.until(self.world.quiet)
+
+    def test_backup_warns_that_the_initial_rows_are_missing(self):
+        wait = self.driver(1).dump_waits.for_backup()
+        self.until(wait.is_over)
+        self.assertIn("initial rows of resource manager table may be missing", wait.warning())
 
 
 class BuiltInManagersTests(InitialStateCase):

@@ -48,7 +48,7 @@ class FetchSources:
     @property
     def unsuitable(self) -> set[int]:
         """The members that may be witnesses, if this node may need initial rows, which a witness may lack."""
-        if not self.journal.has_databases or self.journal.tail > BOOTSTRAP_SEQ:
+        if not self.journal.copies_need_snapshot or self.journal.tail > BOOTSTRAP_SEQ:
             return set()
         links = self.context.links
         return {k for k in (*links, *self.context.others) if k not in links or links[k].witness}
