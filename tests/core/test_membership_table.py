@@ -8,6 +8,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples, standing
 from tests.properties import given
+from txvbcast.config import QuorumConfig
 from txvbcast.core.base.membership_table import (
     NO_DISK,
     LeaveStep,
@@ -127,7 +128,7 @@ class LeaveStepTests(unittest.TestCase):
     ) -> MembershipTable:
         """Assert that ``node_id`` leaves by exactly the ``expected`` steps, and return the resulting table."""
         for seq, want in enumerate(expected, 100):
-            step = leave_step(members, node_id, floor)
+            step = leave_step(members, node_id, QuorumConfig(floor))
             self.assertEqual(step, want)
             to = INACTIVE if step.node_id == node_id else members[step.node_id].standing
             members = with_standing(members, seq, standing(step.node_id, to, step.voter))
@@ -151,13 +152,8 @@ class LeaveStepTests(unittest.TestCase):
         reason = "without node 1 only 0 of 1 voters would be normal: there is no other voter"
         self.assert_steps(table(NORMAL, (NORMAL, False)), 1, LeaveStep(1, True, reason))
 
-    def test_reason_names_the_kept_votes_if_they_leave_no_majority(self) -> None:
-        step = leave_step(table(NORMAL, (INACTIVE, False), NORMAL), 3, 1, keeps_votes=True)
-        because = "a quorum needs 2, and an absence asks that no member loses its vote"
-        self.assertEqual(step.unsafe, f"without node 3 only 1 of 2 voters would be normal: {because}")
-
     def test_reason_names_a_witness_if_only_that_remains(self) -> None:
-        step = leave_step(MembershipTable((Member(1), Member(2, role=Role.WITNESS))), 1, 1)
+        step = leave_step(MembershipTable((Member(1), Member(2, role=Role.WITNESS))), 1, QuorumConfig(1))
         self.assertEqual(step.unsafe, "without node 1 only 1 of 2 voters would be normal: a witness cannot be master")
 
     def test_one_of_three_keeps_its_vote(self) -> None:
@@ -226,6 +222,40 @@ SHORT_OF_THREE = "without node 1 only 1 of 3 voters would be normal: node 3 is f
 members_of_any_kind = st.lists(st.tuples(st.sampled_from(list(Standing)), st.booleans()), min_size=2, max_size=5)
 
 
+class DefaultLeaveStepTests(unittest.TestCase):
+    def reason(self, members: MembershipTable, node_id: int) -> str:
+        return leave_step(members, node_id, QuorumConfig()).unsafe.partition("would be normal: ")[2]
+
+    @examples(300)
+    @given(members_of_any_kind)
+    def test_absence_takes_no_vote_and_is_safe_if_a_majority_stays(self, members: list[tuple[Standing, bool]]) -> None:
+        now = table(*members)
+        step = leave_step(now, 1, QuorumConfig())
+        self.assertEqual((step.node_id, step.voter), (1, now[1].voter))
+        self.assertEqual(step.unsafe == "", is_quorum(now.voters, now.normal - {1}))
+
+    def test_stated_floor_or_last_man_standing_takes_the_vote(self) -> None:
+        for quorum in (QuorumConfig(planned_floor=1), QuorumConfig(last_man_standing=True)):
+            self.assertEqual(leave_step(table(NORMAL, NORMAL), 1, quorum), LeaveStep(1, False))
+
+    def test_pair_is_told_its_two_choices(self) -> None:
+        self.assertEqual(
+            self.reason(table(NORMAL, NORMAL), 1),
+            "a pair needs both votes; add a witness, or set quorum.planned_floor: 1 to let one node commit alone",
+        )
+
+    def test_pair_with_a_witness_as_its_second_node_is_not_told_to_add_one(self) -> None:
+        members = MembershipTable((Member(1), Member(2, role=Role.WITNESS)))
+        self.assertEqual(self.reason(members, 1), "a witness cannot be master")
+        self.assertIn("add a member, or set quorum.planned_floor: 1", self.reason(members, 2))
+
+    def test_no_choice_is_offered_if_another_member_is_the_cause(self) -> None:
+        self.assertEqual(self.reason(table(NORMAL, FAILED), 1), "node 2 is failed")
+        self.assertEqual(self.reason(table(NORMAL, INACTIVE, NORMAL), 1), "node 2 is inactive")
+        self.assertEqual(self.reason(table(NORMAL, NORMAL, NORMAL, FAILED), 1), "node 4 is failed")
+        self.assertEqual(self.reason(table(NORMAL, (INACTIVE, False), NORMAL), 1), "node 2 has no vote")
+
+
 class LeavePropertyTests(unittest.TestCase):
     @examples(300)
     @given(members_of_any_kind, st.integers(1, 4), st.lists(st.integers(1, 5), min_size=1, max_size=8))
@@ -238,7 +268,7 @@ class LeavePropertyTests(unittest.TestCase):
             if node_id > len(members):
                 continue
             for _ in range(len(members) + 1):
-                step = leave_step(now, node_id, floor)
+                step = leave_step(now, node_id, QuorumConfig(floor))
                 before = set(now.voters)
                 to = INACTIVE if step.node_id == node_id else now[step.node_id].standing
                 now = with_standing(now, seq, standing(step.node_id, to, step.voter))

@@ -23,10 +23,10 @@ class OtherDisks(NamedTuple):
 def other_disks(replica: Replica) -> OtherDisks | None:
     """Return the other voters' progress, or None if this node has no contact with a master.
 
-    The commit watermark shows it, unless the quorum needs this node until its absence takes a vote, as in a pair.
+    The commit watermark shows it, unless the quorum needs this node until its absence takes a vote.
     """
     term, table, me = replica.term, replica.journal.table, replica.context.me
-    step = replica.monitor.leave_step(me, keep_vote=True)
+    step = replica.monitor.leave_step(me)
     takes_vote = step.voter != table[step.node_id].voter
     if term is not None:
         staying = [term.stored.get(k, 0) for k in table.voters_of(Standing.NORMAL) if takes_vote and k != me]

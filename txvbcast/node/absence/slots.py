@@ -25,7 +25,7 @@ def refusal(view: ReplicaView, member: int, notice: Notice) -> str:
     if notice.expected_s is not None and notice.expected_s > max_s:
         expected, longest = format_duration(notice.expected_s), format_duration(max_s)
         return f"{expected} is longer than inactivity.max ({longest}), the limit for an absence"
-    unsafe = view.unsafe_without(member, notice.policy.keep_vote)
+    unsafe = view.unsafe_without(member)
     if unsafe and not _others_can_commit(view, member, notice):
         return unsafe
     absent = [
