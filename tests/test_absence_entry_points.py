@@ -93,7 +93,7 @@ class EntryPointTests(EmbeddedCase):
         await self.until(sink.in_progress)
 
     async def check(self, *rows: tuple[Any, Any]) -> None:
-        """Announce nodes 2 and 3 through each entry point, and count the voters."""
+        """Announce nodes 2 and 3 through each entry point, and check what the master has recorded."""
         await self.start()
         master, second, third = (service.driver for service in self.services)
         for announce, policy in rows:
@@ -106,27 +106,27 @@ class EntryPointTests(EmbeddedCase):
                 # The master's verdict follows any loss of a vote, also where the entry point has refused node 3.
                 await self.services[2].begin_change("custom", 600.0, holdable=False)
                 await self.until(lambda: len(master.view.table.normal) == 1)
-                voters = len(master.view.table.voters)
-            self.assertEqual((voters, absence.notice.policy), (1 if policy is OPERATOR else 3, policy), announce)
+                recorded = len(master.view.table.voters), master.view.table[2].keeps_votes
+            self.assertEqual((*recorded, absence.notice.policy), (3, policy.keep_vote, policy), announce)
             for driver in (second, third):
                 for each in driver.absences.in_progress():
                     driver.absences.end(each["change_id"])
             await self.until(self.settled)
 
-    async def test_apis_take_votes_unless_asked_to_keep_them(self) -> None:
+    async def test_apis_take_no_vote_and_send_keep_vote_on_request(self) -> None:
         ways = self.begin_change, self.block, self.post, self.command_adapter
         await self.check(
             *((way, OPERATOR) for way in ways), *((partial(way, keep_vote=True), PLATFORM) for way in ways)
         )
 
     @extended
-    async def test_platform_adapters_keep_votes(self) -> None:
+    async def test_platform_adapters_send_keep_vote(self) -> None:
         self.assertEqual(ADAPTERS.keys(), BUILT_IN.keys() - {"command", "pause"})
         installed = [name for name in ADAPTERS if name != "libvirt" or find_spec("libvirt")]
         await self.check(*((partial(self.platform, name), ADAPTERS[name][0]) for name in installed))
 
     @extended
-    async def test_hooks_keep_votes_and_commands_do_on_request(self) -> None:
+    async def test_hooks_send_keep_vote_and_commands_do_on_request(self) -> None:
         options = "--kind snapshot --expect 10m --wait {wait} --force"
         job = "-- sh -c 'while [ -e {file} ]; do sleep 0.1; done'"
         rows = (

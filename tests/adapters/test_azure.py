@@ -130,6 +130,14 @@ class EventsTests(AzureCase):
         self.pages.start()
         await self.sink.until_called("begin", 2)
 
+    async def test_event_is_approved_if_the_cluster_can_never_spare_the_node(self) -> None:
+        await self.running()
+        self.pages.publish(azure_event())
+        await self.sink.until_called("begin")
+        self.sink.begun["C7061BAC"].callback(Clearance(confirmed=False, unsafe="a pair", is_indispensable=True))
+        await self.polled(5)
+        self.assertEqual(self.pages.approved, ["C7061BAC"])
+
     async def test_event_confirmed_after_it_started_is_not_approved(self) -> None:
         await self.running()
         self.pages.publish(azure_event())

@@ -112,7 +112,7 @@ class _Change:
     :ivar source_id: the ID under which the interruption is reported to the node. It stays the same even if Azure gives
         the event a new ID when it starts.
     :ivar member: the affected member's node ID, or None for this node.
-    :ivar approvable: whether the cluster has confirmed the absence, so that the event may be approved.
+    :ivar approvable: whether the cluster has confirmed the absence, or never can, so that the event may be approved.
     :ivar approved: whether Azure has accepted the approval.
     :ivar approval_failures: the number of failed approval requests.
     :ivar retry_at_s: the reactor time at which to retry the approval.
@@ -246,7 +246,7 @@ class AzureAdapter(PlatformAdapter):
         return response.decode_json(ScheduledEvents)
 
     async def _approve_next(self) -> None:
-        """Approve one event that has not started yet, if the cluster has confirmed the node's absence for it."""
+        """Approve one event that has not started yet, if the node's absence for it is cleared."""
         in_progress, now_s = self._sink.in_progress(), self._reactor.seconds()
         for change in self._changes.values():
             waits = (
@@ -389,7 +389,7 @@ class AzureAdapter(PlatformAdapter):
         return self._settings.approve and event.event_type in APPROVABLE and len(event.resources) == 1
 
     def _on_clearance(self, change: _Change, clearance: Clearance) -> None:
-        change.approvable = clearance.confirmed
+        change.approvable = clearance.confirmed or clearance.is_indispensable
 
     def _begin(self, change: _Change, wait_s: float) -> None:
         if change.source_id not in self._sink.in_progress():

@@ -62,7 +62,7 @@ _API_ADAPTER: Final = {
     Platform.KUBEVIRT: "kubevirt",
 }
 _FOR_REMOVALS: Final = "removing the VM snapshot runs no hook; configure the vcenter adapter (docs/adapters/vcenter.md)"
-_FROM_HOST: Final = f"wrap the operation in 'vbcast inactive run --keep-vote --member'; see {MANUAL}"
+_FROM_HOST: Final = f"wrap the operation in 'vbcast inactive run --member'; see {MANUAL}"
 _WATCHER: Final = (
     "on libvirt, run 'vbcast watch libvirt' on each hypervisor (docs/adapters/libvirt.md); "
     "a watcher that already runs there may be invisible from this guest"

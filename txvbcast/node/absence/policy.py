@@ -11,7 +11,7 @@ import attrs
 class Policy:
     """The rules for an absence's votes, slot and leases. Use one of this module's constants.
 
-    :ivar keep_vote: whether to ask that no member loses its vote while the change lasts.
+    :ivar keep_vote: whether to ask a master of 0.12.0 to take no member's vote. Later masters ignore it.
     :ivar copying: whether the guest is only being copied, and keeps running for all but a moment.
     :ivar during_copies: whether responsive members that are only being copied occupy no slot for this change.
     :ivar stalled_disk: whether the node itself reports that its disk has stalled. Such an absence suspends no lease.
@@ -23,7 +23,7 @@ class Policy:
     stalled_disk: bool
 
 
-#: A caller that lets the quorum shrink.
+#: An operator or application that asks for nothing special.
 OPERATOR: Final = Policy(keep_vote=False, copying=False, during_copies=False, stalled_disk=False)
 #: A platform, which may operate on several members at once.
 PLATFORM: Final = attrs.evolve(OPERATOR, keep_vote=True)
