@@ -204,9 +204,15 @@ class NodeTests(DoctorCase):
             self.change_status(members=members[:count], quorum={"voters": voters, "needed": len(voters), "ok": True})
             await self.expect(WARNING, "quorum", advice)
 
+    async def test_pair_is_told_its_choices(self) -> None:
+        self.change_status(
+            members=self.node.status()["members"][:2], quorum={"voters": [1, 2], "needed": 2, "ok": True}
+        )
+        await self.expect(WARNING, "quorum", "add a witness", "quorum.planned_floor: 1")
+
     async def test_sole_voter_of_three_members_is_a_warning(self) -> None:
         self.change_status(quorum={"voters": [3], "needed": 1, "ok": True})
-        await self.expect(WARNING, "quorum", "node 3 is the only voter of 3 members", "--keep-vote")
+        await self.expect(WARNING, "quorum", "node 3 is the only voter of 3 members", "remove quorum.planned_floor")
 
     async def test_own_absence_is_a_warning(self) -> None:
         self.change_status(standing="catching_up", state="returning")

@@ -335,6 +335,12 @@ class CommandTests(unittest.TestCase):
         self.assertIn(f"  twistd -n vbcast --config '{self.directory}/node2.yaml'\n", result.stdout)
         self.assertEqual(load(self.directory / "node2.yaml").cluster_name, "vbcast")
 
+    def test_only_a_pair_is_told_its_choices(self) -> None:
+        for nodes in ("1", "2", "3"):
+            self.directory = self.directory.with_name(nodes)
+            output = self.run_init("--nodes", nodes, "--insecure").stdout
+            self.assertEqual(["--witness" in output, "planned_floor: 1" in output], [nodes == "2"] * 2)
+
     def test_json_lists_the_written_files(self) -> None:
         result = self.run_init("--nodes", "2", "--insecure", "--json")
         self.assertEqual(

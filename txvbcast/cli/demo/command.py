@@ -34,6 +34,10 @@ _ONE_MACHINE = """
 master:
   leave_when_starved: false  # all nodes share one machine, so no other has more CPU time
 """
+_PAIR = """
+quorum:
+  planned_floor: 1  # one node commits alone during an announced absence of the other
+"""
 
 
 @click.command(short_help="Run a local cluster through freezes and a crash.")
@@ -43,7 +47,8 @@ master:
     metavar="N",
     type=click.IntRange(NODES_MIN, NODES_MAX),
     default=3,
-    help=f"Number of nodes, {NODES_MIN} to {NODES_MAX}. Default: 3. With 2, any unannounced absence blocks writes.",
+    help=f"Number of nodes, {NODES_MIN} to {NODES_MAX}. Default: 3. With 2, the demo sets quorum.planned_floor: 1, and "
+    "any unannounced absence blocks writes.",
 )
 @click.option(
     "--directory",
@@ -135,7 +140,7 @@ def _cluster(directory: Path, nodes: int) -> LocalCluster:
     for node in cluster.nodes.values():
         node.detached = True  # Ctrl-C must reach only this process; with --keep the nodes outlive the terminal
         with node.config.open("a") as config:
-            config.write(_ONE_MACHINE)
+            config.write(_ONE_MACHINE + (_PAIR if nodes == 2 else ""))
     return cluster
 
 
