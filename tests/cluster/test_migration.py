@@ -22,7 +22,7 @@ from tests.tiers import extended
 from txvbcast.api.etcd.dbfile.accounts import role_records, user_records
 from txvbcast.api.etcd.dbfile.writer import Contents, encode
 from txvbcast.deploy.local_cluster import LocalCluster
-from txvbcast.kv.store import REVISION_JUMP
+from txvbcast.kv.revision_jump import REVISION_JUMP
 from txvbcast.security.users import User
 
 

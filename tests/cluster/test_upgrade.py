@@ -1,4 +1,4 @@
-"""A rolling upgrade of a real cluster from the last release, and its rollback."""
+"""A rolling upgrade of a real cluster from the last release, with a rollback before the last node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from urllib.request import urlopen
 import attrs
 
 from tests.cluster.running import ClusterCase
-from tests.released.trees import LAST_RELEASE, tree_of
+from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, tree_of
 from tests.tiers import THOROUGH, extended
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
@@ -29,24 +29,24 @@ class RollingUpgradeTests(ClusterCase):
         self._check_for_defects()
 
     def test_key_history_survives_a_rolling_upgrade_and_a_rollback(self) -> None:
-        """The rollback of all nodes works only while both versions have the same feature level."""
         released = dict(self.make(program=tree_of(LAST_RELEASE)).nodes)
         new = {node_id: attrs.evolve(node, program=None) for node_id, node in released.items()}
         for node in released.values():
             node.config.write_text(node.config.read_text() + "\nsnapshot_every: 40KiB\n")
         self.run_cluster()
-        upgrade = [new[3], released[3]] * THOROUGH + [new[3], new[2], new[1]]
-        for node in upgrade:
-            self.exchange(node)
-        self.wait_until("the feature level is current", lambda: (new[3].status() or {}).get("level") == LEVEL)
-        upgraded = self.common_history()
-        self.assertGreaterEqual(len(upgraded), len(upgrade) * 100)
-        self.assertEqual(inspect(new[3].data_dir)["format"], FORMAT)
-        for node in released.values():
+        for node in new[3], new[2], released[3]:
             self.exchange(node)
         rolled_back = self.common_history()
-        self.assertEqual(rolled_back[: len(upgraded)], upgraded)
-        self.assertGreaterEqual(len(rolled_back), len(upgraded) + len(released) * 100)
+        self.assertGreaterEqual(len(rolled_back), 300)
+        self.assertEqual(inspect(new[2].data_dir)["format"], RELEASED_LEVEL)
+        rest = [released[2], new[2]] * THOROUGH + [new[3], new[1]]
+        for node in rest:
+            self.exchange(node)
+        self.wait_until("the format is current", lambda: inspect(new[3].data_dir)["format"] == FORMAT)
+        self.assertEqual(new[3].status()["level"], LEVEL)
+        upgraded = self.common_history()
+        self.assertEqual(upgraded[: len(rolled_back)], rolled_back)
+        self.assertGreaterEqual(len(upgraded), len(rolled_back) + len(rest) * 100)
 
     def common_history(self) -> list[object]:
         """Return the key history, which must be equal on all nodes."""

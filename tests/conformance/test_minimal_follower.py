@@ -21,7 +21,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.forked import ForkedCluster, ForkedNode
 from tests.cluster.running import POLL_INTERVAL_S, ProgramNode, tolerate_stalls
-from tests.released.trees import LAST_RELEASE, tree_of
+from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, tree_of
 from tests.tiers import extended, sensitive, thorough
 from txvbcast.conformance.catalog import all_cases
 from txvbcast.conformance.report import to_text
@@ -358,16 +358,20 @@ class UpgradeTests(ThirdMemberCase):
         self.cluster.nodes[node_id] = self.current[node_id]
         self.cluster[node_id].start()
 
+    def wait_level(self, level: int) -> None:
+        self.cluster.wait(f"the level is {level}", lambda: (self.cluster[2].status() or {}).get("level") == level)
+
     @extended
     def test_follower_keeps_its_data_directory_and_is_upgraded_first(self) -> None:
         self.put(1, "3pc")
 
         self.upgrade(3)
-        self.cluster.wait("the level has risen", lambda: (self.cluster[2].status() or {}).get("level") == LEVEL)
+        self.wait_level(RELEASED_LEVEL)
         for node_id in (2, 1):
             self.upgrade(node_id)
             self.wait_for(node_id, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
             self.put(node_id, "2pc")
 
+        self.wait_level(LEVEL)
         self.assertEqual(self.keys(2), {"key1", "key2", "key3"})
         self.assert_follower_has_log_of(1)

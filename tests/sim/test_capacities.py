@@ -34,7 +34,7 @@ EXEMPT = {
         core.transactions.forward_session GAP_MAX NUMBER_MAX
         kv.executor COMPARED_KEYS_MAX COPIED_BYTES_MAX
         kv.limits ALARMS_MAX
-        kv.store REVISION_JUMP SMALL_REVISION_LIMIT
+        kv.revision_jump REVISION_JUMP SMALL_REVISION_LIMIT
         kv.validation _NIL
         node.formats.backup_format VERSION
         node.formats.snapshot_format FRAME_BYTES FRAME_BYTES_MAX FRAME_ROWS VERSION

@@ -7,7 +7,7 @@ from twisted.trial import unittest
 
 from tests.sim.mutant_seeds import problems, replay
 from tests.sim.mutants import MUTANTS, PROFILES
-from txvbcast.kv.store import REVISION_JUMP
+from txvbcast.kv.revision_jump import REVISION_JUMP
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.machines.short_timers import ShortTimers

@@ -44,3 +44,5 @@ DISCARDED_VALUES_LEVEL = 13
 COHORT_LEVEL = 15
 #: Results are evicted without their sessions.
 SAFE_EVICTION_LEVEL = 15
+#: A series of recoveries computes each revision jump from the state before the first one.
+JUMP_SERIES_LEVEL = 17
