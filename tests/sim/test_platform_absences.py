@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import permutations
+from itertools import permutations, product
 
 import attrs
 from twisted.trial import unittest
@@ -16,6 +16,7 @@ from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.workloads.lease_holders import TTL_S, Holders
 from txvbcast.sim.world import World
+from txvbcast.wire.messages import Mode
 
 OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)
 COPY = attrs.evolve(OPERATOR, source="vcenter", policy=policy.COPY)
@@ -51,23 +52,15 @@ class VoteTests(PlatformCase):
             self.begin(COPY, *order)
             self.assertEqual(self.voters(), (1, 2, 3))
 
-    def test_other_absences_take_no_vote_meanwhile(self):
-        for first, second in permutations((COPY, OPERATOR)):
-            self.start()
-            self.begin(first, 1)
-            self.begin(second, 2)
-            self.assertEqual(self.voters(), (1, 2, 3))
+    def test_operators_absences_take_no_vote_even_with_two_slots(self):
+        self.start(inactivity=InactivityConfig(at_once=2))
+        absences = self.begin(OPERATOR, 3, 2)
+        self.assertEqual((self.voters(), absences[3].confirmed, absences[2].confirmed), ((1, 2, 3), True, False))
 
-    def test_master_that_knows_the_absence_only_from_its_log_takes_no_vote(self):
-        world = self.start(state_bytes=1)
-        self.begin(COPY, 3)
-        world.freeze(3)
-        for node_id in (1, 2):
-            world.crash(node_id)
-            world.restart(node_id)
-        world.run(3.0)
-        self.begin(OPERATOR, 2, gap_s=1.0)
-        self.assertEqual(self.voters(), (1, 2, 3))
+    def test_any_minority_is_confirmed(self):
+        self.start(5, inactivity=InactivityConfig(at_once=2))
+        absences = self.begin(OPERATOR, 1, 2)
+        self.assertEqual([each.confirmed for each in absences.values()], [True, True])
 
     def test_proxy_announcement_takes_no_vote(self):
         self.start()
@@ -80,27 +73,17 @@ class VoteTests(PlatformCase):
         self.begin(COPY, 3, 2)
         self.assertEqual(self.voters(), (1, 2, 3))
 
-    def test_votes_are_taken_again_after_the_platform_has_finished(self):
-        world = self.start()
-        copies = self.begin(COPY, 3)
-        self.begin(OPERATOR, 3)
-        copies[3].end("done")
-        world.run(0.2)
-        self.begin(OPERATOR, 2)
-        self.assertEqual(self.voters(), (1,))
-
-    def test_configured_quorum_rules_still_take_votes(self):
+    def test_configured_quorum_rules_take_votes(self):
         for settings in (
             {"quorum": QuorumConfig(planned_floor=1)},
             {"quorum": QuorumConfig(last_man_standing=True)},
-            {"inactivity": InactivityConfig(at_once=2)},
         ):
             self.start(**settings)
             self.begin(COPY, 3, 2)
             self.assertEqual(self.voters(), (1,), settings)
 
     def test_stand_in_of_a_pair_gives_up_its_vote_when_the_other_returns(self):
-        world = self.start(nodes=2)
+        world = self.start(nodes=2, quorum=QuorumConfig(planned_floor=1))
         copies = self.begin(COPY, 2, 1)
         self.assertEqual(self.voters(), (1,))
         copies[2].end("done")
@@ -125,6 +108,44 @@ class VoteTests(PlatformCase):
             options = Options.draw(seed).with_platform_operations(rolls_back=seed == 0)
             world = Swarm(seed, attrs.evolve(options, seconds=12.0, kv_clients=False)).run()
             self.assertIn("node_inactive", [event["kind"] for _, _, event in world.events])
+
+
+class UnsafeAbsenceTests(PlatformCase):
+    """The quorum needs the paused member, in a pair or in a cluster of four with a failed member."""
+
+    def stall_s(self, nodes, node_id, pause_s, lead_s=None):
+        """Pause a member, ``lead_s`` after an announcement. Return how long after the pause writes commit again."""
+        world = self.start(nodes)
+        if nodes == 4:
+            world.crash(4)
+            world.run(1.5)
+        if lead_s is not None:
+            self.begin(OPERATOR, node_id, gap_s=lead_s)
+        world.freeze(node_id)
+        world.run(pause_s)
+        world.thaw(node_id)
+        resumed_s = world.clock.seconds()
+        while not any(each.kind == "committed" for each in world.outcomes):
+            self.assertLess(world.clock.seconds(), resumed_s + RESUME_S)
+            world.submit(3 - node_id, b"k=%d" % len(world.outcomes), Mode.TWO_PHASE)
+            world.run(0.02)
+        self.assertEqual(len(self.voters()), nodes)
+        return world.clock.seconds() - resumed_s
+
+    def test_writes_resume_as_soon_as_after_a_silent_pause(self):
+        for case in product((2, 4), (1, 2), (0.6, 1.5)):
+            limit_s = self.stall_s(*case) + self.world.config.heartbeat.interval_s
+            for lead_s in (0.002, 0.3):  # a master is paused during its handover, or after it
+                self.assertLess(self.stall_s(*case, lead_s), limit_s, (case, lead_s))
+
+    def test_writes_commit_through_both_nodes_of_a_pair_until_the_pause(self):
+        for absent in ((1,), (2,), (1, 2), (2, 1)):
+            world = self.start(2)
+            absences = self.begin(OPERATOR, *absent)
+            outcomes = [world.submit(k, b"%d %s" % (k, mode.value.encode()), mode) for k in (1, 2) for mode in Mode]
+            world.run(0.3)
+            self.assertEqual({each.kind for each in outcomes}, {"committed"})
+            self.assertTrue(all(each.unsafe for each in absences.values()))
 
 
 class LeaseTests(PlatformCase):
