@@ -32,6 +32,11 @@ class ClusterTests(unittest.SynchronousTestCase):
         cluster.resume(1)
         self.assertEqual(cluster.read(1).total, 5)
 
+    def test_one_of_two_nodes_continues_during_an_announced_pause(self) -> None:
+        cluster = MemoryCluster(Tally, 2)
+        cluster.pause(1, announce=True)
+        self.assertEqual(cluster.submit(b"5", "2pc", timeout=0.1).result, b"5")
+
     def test_minority_cannot_read_until_the_partition_heals(self) -> None:
         cluster = MemoryCluster(Tally, 5)
         cluster.partition(1, 2)

@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
-from txvbcast.config import ProtocolConfig, QueueConfig
+from txvbcast.config import ProtocolConfig, QueueConfig, QuorumConfig
 from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.errors import Committed, Unsafe
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
@@ -38,7 +38,8 @@ class MemoryCluster(Generic[M]):
     nothing to clean up afterwards.
 
     :param make_manager: creates a resource manager, at every start of a node.
-    :param nodes: the number of nodes. Their IDs start at 1, and node 1 is the first master.
+    :param nodes: the number of nodes. Their IDs start at 1, and node 1 is the first master. Two nodes run with
+        ``quorum.planned_floor: 1``, so that one continues during the other's announced absence.
     :param seed: determines the delays of the network and the disks.
     :param snapshot_every: the approximate number of log entries between snapshots. A node that falls further behind
         receives a snapshot. By default, snapshots are as rare as in production.
@@ -56,7 +57,7 @@ class MemoryCluster(Generic[M]):
         snapshot_every: int | None = None,
         directory: Path | str | None = None,
     ) -> None:
-        config = ProtocolConfig(1, ())
+        config = ProtocolConfig(1, (), quorum=QuorumConfig(planned_floor=1) if nodes == 2 else QuorumConfig())
         if snapshot_every is not None:
             state_bytes = ENTRY_BYTES * _positive("snapshot_every", snapshot_every)
             config = attrs.evolve(config, state_bytes=state_bytes, queue=QueueConfig(max_bytes=1))
