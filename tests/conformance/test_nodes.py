@@ -24,13 +24,14 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER = {"LINK-20", "LINK-21", "ABS-32", "ELECT-19", "MEMB-12", "REVERT-17"}
+STRICTER = {"LINK-20", "LINK-21", "ABS-11", "ABS-32", "ELECT-19", "MEMB-12", "REVERT-17"}
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE = {
     "test_node_with_an_empty_log_rejects_a_peer_below_level_16",
     "test_old_log_rises_and_takes_transactions_only_once_all_members_are_linked",
     "test_follower_of_an_old_log_proposes_and_forwards_nothing_until_the_level_has_risen",
     "test_refusal_has_the_code_of_its_cause",
+    "test_no_vote_is_taken_without_a_floor",
 }
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")

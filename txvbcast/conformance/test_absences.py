@@ -62,6 +62,8 @@ from txvbcast.wire.messages import (
 
 #: An expected duration that never becomes overdue during a case.
 _LONG_MS: Final = 600_000
+#: The setting with which absences take votes.
+_FLOOR_OF_ONE: Final = {"quorum.planned_floor": 1}
 
 
 class AnnouncementTests(ConformanceCase):
@@ -423,7 +425,7 @@ class MasterTests(ConformanceCase):
 
     @checks("ABS-11", "REPL-9")
     def test_absent_members_lose_their_votes_only_when_the_others_would_be_no_quorum(self) -> None:
-        cluster = self.start_master()
+        cluster = self.start_master(config=_FLOOR_OF_ONE)
         second, first = cluster.followers
         first.announce(_LONG_MS)
         expect_standing(second, first.id, Standing.INACTIVE, voter=True)
@@ -608,7 +610,7 @@ class RemainingVoterTests(ConformanceCase):
 
     @checks("ABS-24")
     def test_no_vote_is_taken_while_the_remaining_voter_is_silent(self) -> None:
-        cluster = self.start_master(config=SHORT_TIMEOUT)
+        cluster = self.start_master(config={**SHORT_TIMEOUT, **_FLOOR_OF_ONE})
         remaining, absent = cluster.followers
         absent.announce(expected_ms=600_000)
         absent.expect(Confirmed)
@@ -620,11 +622,18 @@ class RemainingVoterTests(ConformanceCase):
         absent.expect_none(Order, standing__voter=False)
 
     @checks("ABS-26")
-    def test_no_vote_is_taken_while_an_absence_keeps_the_votes(self) -> None:
-        second, first = self.start_master().followers
+    def test_traits_of_an_announcement_are_recorded(self) -> None:
+        observer, absent = self.start_master().followers
         traits = AbsenceTraits(keeps_votes=True)
-        first.announce(_LONG_MS, traits=traits)
-        expect_standing(second, first.id, Standing.INACTIVE, voter=True, traits=traits)
+
+        absent.announce(_LONG_MS, traits=traits)
+
+        expect_standing(observer, absent.id, Standing.INACTIVE, voter=True, traits=traits)
+
+    @checks("ABS-11")
+    def test_no_vote_is_taken_without_a_floor(self) -> None:
+        second, first = self.start_master().followers
+        first.announce(_LONG_MS)
         first.expect(Confirmed)
 
         second.announce(_LONG_MS)
@@ -647,7 +656,7 @@ class VoteReturnTests(ConformanceCase):
 
     @checks("ABS-27")
     def test_vote_of_an_inactive_member_returns_when_the_overlap_ends(self) -> None:
-        cluster = self.start_master()
+        cluster = self.start_master(config=_FLOOR_OF_ONE)
         longer, shorter = cluster.followers
         self._end_overlap(longer, shorter)
         expect_standing(shorter, shorter.id, Standing.NORMAL, voter=True)
@@ -660,7 +669,7 @@ class VoteReturnTests(ConformanceCase):
 
     @checks("ABS-27", "ABS-28")
     def test_vote_that_enlarges_the_majority_returns_only_once_that_has_responded(self) -> None:
-        cluster = self.start_master(size=4)
+        cluster = self.start_master(size=4, config=_FLOOR_OF_ONE)
         remaining, longer, shorter = cluster.followers
         self._end_overlap(longer, shorter)
         remaining.auto.stored = remaining.auto.reads = False

@@ -49,6 +49,13 @@ WRONG = (
         new="return False",
     ),
     WrongNode(
+        name="takes_votes_without_a_floor",
+        case="test_no_vote_is_taken_without_a_floor",
+        module="txvbcast.core.base.membership_table",
+        old="removable if quorum.absences_take_votes else ()",
+        new="removable",
+    ),
+    WrongNode(
         name="keeps_the_vote_that_an_absence_took",
         case="test_vote_of_an_inactive_member_returns_when_the_overlap_ends",
         module="txvbcast.core.master.vote_return",
