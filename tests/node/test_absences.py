@@ -109,7 +109,7 @@ class AbsenceSlotTests(AbsencesCase):
         second = 5 - first
         self.assertEqual(go, Clearance(confirmed=True))
         self.assertEqual(self.standing(1, second), "normal")
-        self.assertIn(f"node {first} is inactive (migrate_out)", self.absences(second).refusal(policy=OPERATOR))
+        self.assertIn(f"node {first} is inactive", self.absences(second).refusal(policy=OPERATOR))
         changes[first].end("done")
         self.until(lambda: second in self.clearances, "the second answer")
         self.assertEqual(self.clearances[second], Clearance(confirmed=True))

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import attrs
 from twisted.internet.task import deferLater
 
 from tests.node.dump_cases import TwoManagersCase
 from tests.node.test_database_cluster import DatabaseCase
+from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.wire.messages import Mode, Standing
 
 #: Shorter than the lag at which a returning node announces another absence.
 WHILE_S = 0.7
+WITH_FLOOR = ProtocolConfig(1, (), quorum=QuorumConfig(planned_floor=1))
 
 
 class ReturnCase(DatabaseCase):
@@ -100,6 +103,8 @@ class ReturnTests(ReturnCase):
 
 
 class TakenVoteTests(ReturnCase):
+    config = WITH_FLOOR
+
     def test_members_with_lagging_databases_survive_a_crash_of_the_former_sole_voter(self):
         change_ids = {node: self.announce(node) for node in (2, 3)}
         for node in (2, 3):
@@ -107,6 +112,8 @@ class TakenVoteTests(ReturnCase):
             self.databases[node].held.add("commit")
         self.assertEqual(self.driver(1).view.table.voters, (1,))
         self.write(1, 3)
+        for driver in map(self.driver, (1, 2, 3)):  # with the floor, their databases' absences would take votes again
+            driver.reconfigure(attrs.evolve(driver.config, quorum=QuorumConfig()))
         for node, change_id in change_ids.items():
             self.world.thaw(node)
             self.driver(node).absences.end(change_id)
@@ -121,6 +128,7 @@ class TakenVoteTests(ReturnCase):
 
 
 class PairTests(ReturnCase):
+    config = WITH_FLOOR
     nodes = 2
 
     def test_member_waits_although_its_vote_was_taken(self):
@@ -130,6 +138,19 @@ class PairTests(ReturnCase):
 
     def test_master_hands_over_to_the_waiting_member(self):
         self.assert_confirmed_beside(2, 1)
+
+
+class DefaultPairTests(ReturnCase):
+    nodes = 2
+
+    def test_member_whose_database_is_down_keeps_its_vote_and_writes_continue(self):
+        for node in (1, 2):
+            self.setUp()
+            self.stop_databases(node)
+            self.submit(3 - node)
+            self.until(lambda node=node: self.standing(node, 3 - node) is Standing.INACTIVE)
+            self.write(3 - node, 3)
+            self.assertEqual(self.driver(1).view.table.voters, (1, 2))
 
 
 class WithoutDatabaseTests(ReturnCase, TwoManagersCase):

@@ -6,12 +6,15 @@ import attrs
 from twisted.logger import LogLevel, capturedLogs
 
 from tests.node.test_absences import AbsencesCase
+from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.core.base.membership_table import initial
 from txvbcast.node.sole_voter import SoleVoterWarning
 from txvbcast.wire.messages import Role
 
 
 class SoleVoterTests(AbsencesCase):
+    config = ProtocolConfig(1, (), quorum=QuorumConfig(planned_floor=1))
+
     def test_every_node_warns_once_each_time_that_two_of_three_give_up_their_votes(self) -> None:
         views = [node.driver.view for node in self.world.nodes.values()]
         for _ in range(2):

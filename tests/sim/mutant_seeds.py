@@ -53,6 +53,7 @@ MAIN = (
     "forwarded_below_the_minimum_level",
     # lasting faults
     "platform_takes_votes",
+    "absence_in_a_pair_takes_the_vote",
     "any_round_keeps_pace",
     "newer_snapshot_restarts_transfer",
     "handover_is_delayed",

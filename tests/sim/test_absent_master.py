@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.core.base.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR
@@ -12,9 +13,9 @@ from txvbcast.wire.messages import SELF, Inactive, Mode, ProbeReply
 
 
 class AbsentMasterCase(unittest.SynchronousTestCase):
-    def start(self, nodes: int = 3) -> World:
+    def start(self, nodes: int = 3, **quorum: int) -> World:
         """Start a cluster, and wait until it has settled under node 1."""
-        world = self.world = World(1, nodes)
+        world = self.world = World(1, nodes, config=ProtocolConfig(1, (), quorum=QuorumConfig(**quorum)))
         self.receipts: dict[int, Absence] = {}
         world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "node 1 is master")
         return world
@@ -43,7 +44,7 @@ class AbsentMasterCase(unittest.SynchronousTestCase):
 
 class InactiveMasterTests(AbsentMasterCase):
     def test_successor_that_has_just_become_inactive_hands_over_again(self) -> None:
-        world = self.start()
+        world = self.start(planned_floor=1)
         self.cross_handoff()
         self.assertTrue(self.receipt(1).confirmed)
         world.freeze(1)
@@ -51,7 +52,7 @@ class InactiveMasterTests(AbsentMasterCase):
         self.assertEqual(world.master(), 3)
 
     def test_inactive_successor_without_a_successor_reports_its_absence_as_unsafe(self) -> None:
-        self.start(nodes=2)
+        self.start(nodes=2, planned_floor=1)
         self.cross_handoff()
         self.assertIn("there is no other voter", self.receipt(2).unsafe)
 
@@ -63,7 +64,7 @@ class InactiveMasterTests(AbsentMasterCase):
         self.assert_commits(3)
 
     def test_inactive_master_hands_over_once_a_member_can_take_over(self) -> None:
-        world = self.start(nodes=2)
+        world = self.start(nodes=2, planned_floor=1)
         self.announce(2)
         change_id = self.receipt(2).change_id
         self.announce(1)
@@ -74,7 +75,7 @@ class InactiveMasterTests(AbsentMasterCase):
         self.assert_commits(2)
 
     def test_inactive_master_without_a_successor_confirms_no_other_absence(self) -> None:
-        self.start(nodes=2)
+        self.start(nodes=2, planned_floor=1)
         self.cross_handoff()
         self.assertIn("the master, node 2, is absent too", self.receipt(1).unsafe)
 
@@ -151,11 +152,11 @@ class QueueTests(AbsentMasterCase):
         self.assertEqual([len(node.driver.absences.documents()) for node in world.nodes.values()], [1] * 4)
 
     def test_both_nodes_of_two_get_their_turn_after_asking_at_the_same_moment(self) -> None:
-        self.start(nodes=2)
+        self.start(nodes=2, planned_floor=1)
         self.assertEqual(sorted(self.take_turns({1: 1, 2: 2})), [1, 2])
 
     def test_members_that_are_announced_for_each_other_at_the_same_moment_get_their_turn(self) -> None:
-        self.start(nodes=2)
+        self.start(nodes=2, planned_floor=1)
         self.assertEqual(sorted(self.take_turns({1: 2, 2: 1})), [1, 2])
 
     def test_member_learns_that_a_proxy_has_ended_its_absence_although_it_reset_its_links(self) -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
+from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 
 
 class DivergenceCase(unittest.SynchronousTestCase):
-    def start(self, nodes):
-        self.world = World(1, nodes, lossy=True)
+    def start(self, nodes, **quorum):
+        self.world = World(1, nodes, lossy=True, config=ProtocolConfig(1, (), quorum=QuorumConfig(**quorum)))
         self.world.run_until(self.world.quiet, 10, "the cluster has a master")
         self.write(1, "common")
         return self.world
@@ -95,7 +96,7 @@ class GivenUpDiskTests(DivergenceCase):
             self.world.nodes[asked].driver.replace_member(member)
 
     def test_sole_voter_that_was_given_up_stops_when_it_returns(self):
-        world = self.start(2)
+        world = self.start(2, planned_floor=1)
         absent = []
         world.nodes[2].driver.absences.begin("snapshot", 60.0).addCallback(absent.append)
         world.run_until(lambda: bool(absent), 5, "the absence is confirmed")

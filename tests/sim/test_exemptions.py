@@ -174,7 +174,7 @@ class RevertTests(unittest.SynchronousTestCase):
         world = World(1, 3, lossy=True)
         self.reverts = Reverts(FaultInjector(world, Random(1)), lambda: None)
         world.run_until(world.settled, 20, "the start", 0.05)
-        self.reverts._evidence.has_acted_unaware = True
+        self.reverts._evidence.has_acted_unaware = self.reverts._may_fork = True
 
     def excused(self):
         texts = [*(f"invariant {number}: x" for number in (1, 4, 16, 19, 25, 46)), "node 1 stopped: KeyError()"]
@@ -186,6 +186,37 @@ class RevertTests(unittest.SynchronousTestCase):
     def test_excuse_ends_when_the_cluster_has_recovered(self):
         self.assertIsNone(self.reverts._judge())
         self.assertEqual(self.excused(), [])
+
+
+class MinorityRevertTests(unittest.SynchronousTestCase):
+    def is_excused(self, nodes, victims, lagging=(), **quorum):
+        """Revert machines after a write that the lagging ones have missed. Return whether a loss would be excused."""
+        world = World(1, nodes, lossy=True, config=ProtocolConfig(1, (), quorum=QuorumConfig(**quorum)))
+        reverts = Reverts(FaultInjector(world, Random(1)), lambda: None)
+        world.run_until(lambda: world.settled() and world.master() == 1, 20, "the start", 0.05)
+        for node_id in victims:
+            reverts._snapshots[node_id] = VmSnapshot(world.clock.seconds(), world.disks[node_id].backup(), None)
+        for node_id in lagging:
+            world.disk_factor[node_id] = 1e6
+        world.submit(1, b"k=1")
+        world.run(0.1)
+        reverts._exchange_peers = reverts._resume = lambda *arguments: None
+        reverts._revert(has_generation=False)
+        reverts._evidence.has_acted_unaware = reverts._has_lost_all_copies = True
+        return reverts.exemption(Violation("invariant 1: x")) is not None
+
+    def test_one_revert_among_two_or_four_voters_excuses_nothing(self):
+        self.assertFalse(self.is_excused(2, [2]))
+        self.assertFalse(self.is_excused(4, [4], lagging=[3]))
+
+    def test_revert_of_a_minority_excuses_a_loss_only_if_a_majority_lacks_the_write(self):
+        self.assertFalse(self.is_excused(3, [3]))
+        self.assertFalse(self.is_excused(5, [5], lagging=[4]))
+        self.assertTrue(self.is_excused(3, [3], lagging=[2]))
+        self.assertTrue(self.is_excused(3, [2, 3]))
+
+    def test_revert_excuses_a_loss_if_absences_take_votes(self):
+        self.assertTrue(self.is_excused(2, [2], planned_floor=1))
 
 
 class OvertakenReadTests(unittest.SynchronousTestCase):

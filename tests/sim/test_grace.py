@@ -176,7 +176,7 @@ class NoOtherWaitTests(GraceCase):
         self.assertEqual((self.table.normal, self.table[3].standing), (frozenset(), Standing.INACTIVE))
 
     def test_taken_votes_return(self):
-        world = self.start()
+        world = self.start(quorum=QuorumConfig(planned_floor=1))
         absence = self.pause(policy=policy.OPERATOR)
         other = self.announce(2, policy=policy.OPERATOR)
         world.run(0.5)

@@ -52,7 +52,7 @@ LINK_SHARE = 0.3
 #: The fault that ends an absence before its member resumes, and the fraction of runs with passing faults that add it.
 WATCHED_FAULT = "watched"
 WATCHED_SHARE = 0.3
-#: The fraction of the runs with lasting faults that have the usual cluster sizes and quorum rules.
+#: The fraction of the runs with lasting faults that have at most five nodes and the default quorum rules.
 DEFAULTS_SHARE = 0.7
 #: The fraction of runs whose absences have traits, apart from those that always have them.
 TRAITS_SHARE = 0.4
@@ -111,6 +111,7 @@ class Options:
     :ivar vote_s: the maximum time that a vote takes.
     :ivar retries: the probability that a client gives a transaction a request ID and retries it on another node.
     :ivar reads: the number of linearizable reads per transaction.
+    :ivar planned_floor: ``quorum.planned_floor``, or None to leave it unset.
     :ivar programs: the number of clients that run the production client code over faulty connections. Together they
         double the load.
     :ivar upgraded: the feature level of the stored log on which the nodes start, or 0 if their disks are empty.
@@ -123,7 +124,7 @@ class Options:
     :ivar pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
     :ivar lasting: whether the faults of :mod:`.lasting_faults` take the place of ``faults``.
     :ivar platforms: whether those of :mod:`.platform_operations` do.
-    :ivar traits: whether announcements have random traits. A ``planned_floor`` of 1 then counts as unset.
+    :ivar traits: whether announcements have random traits.
     :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
     :ivar reverts: whether the run with lasting faults begins with those of :mod:`.reverts`.
     :ivar compactions: whether the clients of :mod:`.compactions` run too, unless disks lose entries.
@@ -166,7 +167,7 @@ class Options:
     flights: int
     flight_bytes: int
     pending: int
-    planned_floor: int
+    planned_floor: int | None
     last_man_standing: bool
     handback: bool
     inactive_s: float
@@ -287,7 +288,7 @@ class Options:
             flights=random.choice([1, 2, 8]),
             flight_bytes=random.choice([40, 1 << 20]),
             pending=random.choice([5, 10_000, 10_000, 10_000, 10_000]),
-            planned_floor=random.choice([1, 1, 2]),
+            planned_floor=random.choice([None, 1, 2]),
             last_man_standing=random.random() < 0.15,
             handback=random.random() < 0.85,
             inactive_s=random.choice([0.0, 0.0, 0.2]),
@@ -360,7 +361,7 @@ class Options:
 
     def _draw_lasting(self, random: Random, kind: str) -> Options:
         has_defaults = random.random() < DEFAULTS_SHARE
-        options = self.with_default_quorum(nodes=random.choice([3, 3, 3, 5])) if has_defaults else self
+        options = self.with_default_quorum(nodes=random.choice([2, 2, 3, 3, 3, 3, 4, 5])) if has_defaults else self
         options = options.with_lasting_faults() if kind == "lasting" else options.with_reverts()
         if random.random() < SHORT_HOLD_SHARE:
             options = attrs.evolve(options, hold_max_s=SHORT_HOLD_S)
@@ -394,7 +395,7 @@ class Options:
 
     def with_default_quorum(self, nodes: int = 3) -> Options:
         """Return a copy of these options with the default quorum rules, and with announcements from platforms."""
-        return attrs.evolve(self, nodes=nodes, planned_floor=1, last_man_standing=False, traits=True, upgraded=0)
+        return attrs.evolve(self, nodes=nodes, planned_floor=None, last_man_standing=False, traits=True, upgraded=0)
 
     def with_lasting_faults(self) -> Options:
         """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
@@ -465,7 +466,7 @@ class Options:
 
     def config(self) -> ProtocolConfig:
         """Return the protocol configuration that all nodes share."""
-        floor = QuorumConfig().planned_floor if self.traits and self.planned_floor == 1 else self.planned_floor
+        floor = self.planned_floor or QuorumConfig().planned_floor
         return ProtocolConfig(
             node_id=1,
             members=(),

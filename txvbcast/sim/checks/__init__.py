@@ -15,7 +15,7 @@ Some invariants are checked only in certain runs:
 
 * 24, as far as it concerns progress, in runs whose one fault is ``queued`` or ``evacuated``;
 * 25, 29, 30, 32 and 37 to 40 in ``lasting`` runs;
-* 26 to 28 in ``platforms`` runs;
+* 27 and 28 in ``platforms`` runs;
 * 41 to 44 in runs with ``kv_clients``, 59 with ``databases`` or ``copies``, and 61 with ``operators``;
 * 62 and 63 in booking runs with group commit;
 * 45 in random runs whose disks lose nothing;

@@ -1,4 +1,4 @@
-"""Invariants 12, 13, 14, 17 and 22: membership and status changes are safe, and returning members can catch up."""
+"""Invariants 12 to 14, 17, 22 and 26: membership and status changes are safe, and returning members can catch up."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ class StandingCheck(Check):
                 self._check_new_disk_vote(node, entry)
                 if entry.standing is not None:
                     self._check_vote(node, entry, entry.standing)
+                    self._check_vote_kept(node, entry, entry.standing)
                 elif entry.members and not entry.members.founding:
                     self._check_early_votes(node, entry)
                 if entry.flight is None:
@@ -101,6 +102,13 @@ class StandingCheck(Check):
                 f"disk holds (entries, epoch) {held}, and epoch {epochs.text(view.log_epoch)} began with {began} "
                 "entries"
             )
+
+    def _check_vote_kept(self, node: SimNode, entry: Entry, standing: StandingEntry) -> None:
+        """Check that a standing entry takes a vote only if the master's configuration asks for that."""
+        quorum, voters = node.driver.config.quorum, self.facts.views[node.node_id].members.voters
+        is_allowed = quorum.has_planned_floor or quorum.last_man_standing
+        if not standing.voter and standing.node_id in voters and not is_allowed:
+            raise Violation(f"invariant 26: node {node.node_id} takes a vote with the default settings: {entry}")
 
     def _holds_log(self, node: SimNode, member: int) -> bool:
         """Return whether a member's registered disk has this master's log, up to its registration at least."""

@@ -92,7 +92,7 @@ class Verdict:
     :ivar returning: the members that were absent, and have not been ready since.
     :ivar reverted: the members that were reverted, and have not been seen as voters of a working cluster since.
     :ivar learners: the members that are not meant to vote.
-    :ivar may_take_votes: whether the configuration or a caller has allowed the cluster to shrink its quorum.
+    :ivar may_take_votes: whether the configuration allows the cluster to shrink its quorum.
     :ivar silent: the members from which ``last_man_standing`` may have taken the vote.
     """
 
@@ -103,7 +103,7 @@ class Verdict:
         self.returning: set[int] = set()
         self.reverted: set[int] = set()
         self.learners: set[int] = set()
-        self.may_take_votes = quorum.has_planned_floor or quorum.last_man_standing or len(world.present) == 2
+        self.may_take_votes = quorum.has_planned_floor or quorum.last_man_standing
         self.allowances = Allowances(world, machines, scarcity or Scarcity())
         self.silent = SilentMembers(world)
         self._world = world
@@ -121,7 +121,6 @@ class Verdict:
         """Judge the cluster by its present members, after a membership change on healthy machines."""
         self.learners, self._majority = learners, set(self._world.present)
         self.returning.clear()
-        self.may_take_votes |= len(self._majority - learners) == 2
         self.allowances.reset()
 
     def note_slowness(self) -> None:

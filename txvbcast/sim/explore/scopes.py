@@ -120,6 +120,7 @@ class Scope:
     :ivar removed: the members that may be removed.
     :ivar disks: the possible replacements for a crashed node's disk: ``wiped``, ``reverted`` to its contents when the
         cluster settled, or the ``original`` again. A disk with the only copy of an applied entry is never replaced.
+    :ivar planned_floor: ``quorum.planned_floor``. By default it is unset, so absences take no votes.
     :ivar prompt: the message types that are delivered within the step that sends them.
     :ivar lost: the message types that are never delivered.
     :ivar cut: the (sender, receiver) pairs whose messages are never delivered.
@@ -359,7 +360,19 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "pair",
-        "two nodes, the master announces an absence and returns, two flights, a change of master",
+        "two nodes, the master gives up its vote for an absence and returns, two flights, a change of master",
+        nodes=2,
+        submissions=(_A, _B),
+        budgets={"submits": 2, "leaves": 1, "ends": 1, "claims": 1, "silences": 1},
+        claiming=(1, 2),
+        leaving=(1,),
+        silent=(2,),
+        planned_floor=1,
+        lost=_ABSENCE,
+    ),
+    Scope(
+        "pair-waits",
+        "like pair, but the master keeps its vote",
         nodes=2,
         submissions=(_A, _B),
         budgets={"submits": 2, "leaves": 1, "ends": 1, "claims": 1, "silences": 1},
@@ -375,6 +388,7 @@ SCOPES: Mapping[str, Scope] = _named(
         submissions=(ScopeSubmission(1, b"a", Mode.TWO_PHASE), ScopeSubmission(2, b"b", Mode.THREE_PHASE)),
         budgets={"submits": 2, "leaves": 2, "ends": 1},
         leaving=(1, 2),
+        planned_floor=1,
         prompt=PROMPT_ABSENCES,
     ),
     Scope(
@@ -385,7 +399,6 @@ SCOPES: Mapping[str, Scope] = _named(
         budgets={"submits": 1, "leaves": 3, "claims": 1},
         claiming=(2,),
         leaving=(1, 2, 3),
-        planned_floor=3,
         prompt=PROMPT_ABSENCES | {messages.Start, messages.Stored},
         lost=LOST | {messages.Committed},
     ),
@@ -407,6 +420,7 @@ SCOPES: Mapping[str, Scope] = _named(
         budgets={"submits": 1, "ends": 1, "claims": 1},
         claiming=(2, 3),
         absent=(2, 3),
+        planned_floor=1,
         prompt=PROMPT_ABSENCES,
         lost=LOST | {messages.Committed},
     ),
@@ -417,6 +431,7 @@ SCOPES: Mapping[str, Scope] = _named(
         budgets={"ends": 1, "claims": 1},
         claiming=(2, 4),
         absent=(4, 3),
+        planned_floor=1,
         prompt=PROMPT_ABSENCES | {messages.Start, messages.Stored, messages.QuorumCheck},
         lost=LOST | {messages.Committed},
     ),

@@ -264,7 +264,6 @@ class LastingFaults:
                 Notice("migrate_out", {}, "operator", holdable, 1.0, expected_s=ABSENCE_S, policy=OPERATOR),
             )
             self._ends[node_id] = partial(node.deliver, absences.end_from, None, "operator")
-            self._verdict.may_take_votes = True
         if not (copying and self._injector.has_traits):
             self._verdict.copied.discard(node_id)
         elif node_id not in self._verdict.returning:

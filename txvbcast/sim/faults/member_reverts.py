@@ -62,6 +62,9 @@ class MemberReverts(Reverts):
         self._bootstraps.has_missed_members = False
         self._obstacles = set(self._active_faults())
 
+    def _can_reverts_fork(self) -> bool:
+        return self._has_later_changes or super()._can_reverts_fork()
+
     def _may_miss_members(self) -> bool:
         """Return whether a fault can have delayed a later member's link, or a revert has left no wait for it."""
         return bool(self._obstacles or self._active_faults())

@@ -10,6 +10,8 @@ evidence reached it". That excuse is limited:
 * It covers the invariants that a lost or forked history violates.
 * It covers a node that stops, but only if the logs have forked.
 * It does not apply if the logs have forked before the VM snapshots.
+* With the default quorum settings, it needs two majorities that share only reverted nodes, and a majority that lacks
+  something. So it never covers one revert among two or four voters, or a minority's while the others are up to date.
 * It ends when a verdict finds that the cluster has recovered with one history.
 
 A reverted node may withdraw a committed flight. That excuses its managers' ``abort`` before ``commit``, but no failure
@@ -45,6 +47,8 @@ from txvbcast.wire.kv_operations import PutOp, encode_command
 HISTORY_INVARIANTS = frozenset({1, 3, 5, 16, 18, 21, 23})
 #: The fraction of reverts with a new VM generation. Without one, a revert of all machines is rarely noticed.
 GENERATION_SHARE, GENERATION_SHARE_OF_ALL = 0.5, 0.8
+#: The fraction of reverted machines that run for a while before their network does.
+OFFLINE_SHARE = 0.3
 _REPEATED_REQUEST = encode_command(PutOp(b"lock", b"local client"))
 
 
@@ -105,6 +109,7 @@ class Reverts(LastingFaults):
         self._evidence, self._generations = RevertEvidence(), Generations()
         self._repeated = RepeatedOutcomes()
         self._has_lost_all_copies = False
+        self._may_fork = False
         checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence, self._repeated)
         self._watch(*checks, self._generations, ForgottenAbsences())
 
@@ -130,7 +135,7 @@ class Reverts(LastingFaults):
         """
         is_consequence = violation.invariant in HISTORY_INVARIANTS or (not violation.invariant and self._has_forked())
         saved_seq = min((each.disk.committed for each in self._snapshots.values()), default=0)
-        if not is_consequence or self._has_forked(saved_seq):
+        if not is_consequence or not self._may_fork or self._has_forked(saved_seq):
             return None
         if self._has_lost_all_copies:
             return Exemption.ALL_COPIES_REVERTED
@@ -153,8 +158,21 @@ class Reverts(LastingFaults):
         return exemption
 
     def _end_excuses(self) -> None:
-        self._has_lost_all_copies = False
+        self._has_lost_all_copies = self._may_fork = False
         self._evidence.on_recovered()
+
+    def _can_reverts_fork(self) -> bool:
+        """Return whether the coming reverts could lose a write, even if every quorum is a majority of all voters."""
+        world = self._world
+        voters = world.present.keys() - self._verdict.learners
+        majority = len(voters) // 2 + 1
+        if len(voters & self._snapshots.keys()) < 2 * majority - len(voters):
+            return False
+        disks = {k: world.disks[k] for k in voters}
+        promised = max(disk.promised_epoch for disk in disks.values())
+        tail = max(len(world.applied), *(world.nodes[k].driver.view.tail for k in voters))
+        current = {k for k, disk in disks.items() if (disk.log_epoch, len(disk.entries)) >= (promised, tail)}
+        return len(voters - (current - self._snapshots.keys())) >= majority
 
     @property
     def _reverts_all_voters(self) -> bool:
@@ -178,7 +196,8 @@ class Reverts(LastingFaults):
         world.run_until(world.settled, 30.0, "the start of the cluster", every_s=0.05)
         victims = self._choose_victims()
         with_memory = random.random() < 0.7
-        for node_id in victims if random.random() < 0.4 else ():
+        others = [node_id for node_id in world.present if node_id not in victims]
+        for node_id in random.choice([[], [], victims, victims, others, others, others + victims]):
             self._announce(node_id)
         self._impair_for_a_while()
         for node_id in victims:
@@ -214,6 +233,7 @@ class Reverts(LastingFaults):
         if random.random() < 0.3:
             self._exchange_peers()
         world.run(random.choice([0.01, 0.3, 2.0, 6.0]))
+        self._may_fork |= self._verdict.may_take_votes or self._can_reverts_fork()
         for node_id in self._snapshots:
             self._restore(node_id, has_generation)
         self._note_losses(is_detected=has_generation)
@@ -223,11 +243,17 @@ class Reverts(LastingFaults):
         world, random = self._world, self._random
         for node_id in random.sample(list(self._snapshots), len(self._snapshots)):
             image = world.nodes[node_id]
+            is_offline = random.random() < OFFLINE_SHARE and self._machines.faults[node_id].links == "working"
+            if is_offline:
+                world.note(f"isolated at node {node_id}")
+                self._change(node_id, {"links": "isolated"})
             self._change(node_id, {"process": "running"})
             if has_generation and image.running:
                 image.clock.callLater(random.choice([0.0, 0.0, 0.1]), Generations.report, image)
             self._repeat_request(world.nodes[node_id])
-            world.run(random.choice([0.0, 0.02, 1.0]))
+            world.run(random.choice([1.0, 3.0] if is_offline else [0.0, 0.02, 1.0]))
+            if is_offline:
+                self._repair(node_id, "links")
 
     def _exchange_peers(self) -> None:
         """Stop one of the working machines and repair the others, so that those which know least remain."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.config.units import parse_duration
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.events import ChangeOutcome
@@ -77,9 +78,10 @@ class Player:
 
     # --- the cluster ----------------------------------------------------------------------
 
-    def do_cluster(self, nodes: str = "3", seed: str = "1") -> None:
-        """``cluster nodes=3``: start a new cluster."""
-        self.world = World(int(seed), int(nodes))
+    def do_cluster(self, nodes: str = "3", seed: str = "1", planned_floor: str = "") -> None:
+        """``cluster nodes=2 planned_floor=1``: start a new cluster. Without a floor, absences take no votes."""
+        quorum = QuorumConfig(int(planned_floor)) if planned_floor else QuorumConfig()
+        self.world = World(int(seed), int(nodes), config=ProtocolConfig(1, (), quorum=quorum))
 
     def do_run(self, duration: str) -> None:
         """``run 500ms``: advance virtual time."""
