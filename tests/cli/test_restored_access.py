@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.backups.backup_origin import BackupOrigin
 from txvbcast.cli.backups.etcd_accounts import ImportedAccounts
 from txvbcast.cli.backups.restored_access import backup_warnings, restored_port
+from txvbcast.cli.hosts import host as host_module
 from txvbcast.cli.hosts.host import Host, node_at
 from txvbcast.cli.main import root
 from txvbcast.config import EtcdConfig
@@ -122,6 +124,15 @@ class RestoreTests(SynchronousTestCase):
         self.assertIn("would bypass", error.message)
         self.restore(self.offer(authentication=False), *options, "--admit-certificates")
         self.assertTrue(self.host.config().etcd.admit_certificates)
+
+    def test_service_is_not_started_with_a_policy_that_may_be_outdated(self) -> None:
+        self.patch(Host, "has_service", True)
+        self.patch(host_module, "_systemctl", lambda verb, config, problem: None)
+        for offer, is_started in ((self.offer(), True), (None, False)):
+            self.host = Host(self.folder / f"home-{is_started}")
+            result = self.restore(offer, "--keep-access", "--from-etcd", self.etcd.file, "--json")
+            self.assertEqual(json.loads(result.stdout)["started"], is_started)
+            self.assertEqual("before you start the node" in result.stderr, not is_started)
 
     def test_earlier_backup_needs_the_file_and_gets_a_warning(self) -> None:
         self.assertRaises(click.UsageError, self.restore, None, "--keep-access")

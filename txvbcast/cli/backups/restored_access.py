@@ -72,6 +72,11 @@ def _overridden(takeover: Takeover, offer: EtcdOffer, host: Host, node: NodeSpec
     return JoiningPort(port, takeover.with_warnings(*warnings), authorities)
 
 
+def is_policy_in_doubt(origin: BackupOrigin, keep_access: bool) -> bool:
+    """Return whether a restore takes its access policy from etcd's file, which may admit clients that were shut out."""
+    return keep_access and origin.is_from_node and not origin.offer.settings
+
+
 def backup_warnings(origin: BackupOrigin) -> Iterator[str]:
     """Yield a warning if a new backup lacks its cluster's policy."""
     if origin.kept_access and not origin.offer.settings:
@@ -85,7 +90,7 @@ def restore_warnings(origin: BackupOrigin, config: Config, keep_access: bool, re
     """
     saved = origin.offer.settings
     if origin.is_from_node and not saved and (origin.kept_access or keep_access):
-        yield f"{_LACKS_POLICY}; check the section 'etcd' of {config.file}"
+        yield f"{_LACKS_POLICY}; check the section 'etcd' of {config.file} before you start the node"
     if origin.kept_access and not config.etcd.has_policy:
         urls = [f"https://{each}" for each in saved.get("tls_addresses", ())]
         urls += [f"http://{each}" for each in saved.get("plaintext_addresses", ())]
