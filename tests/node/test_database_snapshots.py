@@ -460,11 +460,12 @@ class ComparisonTests(DumpCase):
         self.world.clock.post(1.5, self.databases[3].release)
         self.assertEqual(self.check(), ("ok", []))
 
-    def test_difference_is_undecided_and_stops_nobody(self):
-        self.databases[3].rows.append(b"stray")
+    def test_difference_without_a_majority_is_undecided_and_stops_nobody(self):
+        for node in (2, 3):
+            self.databases[node].rows.append(b"stray%d" % node)
         self.assertEqual(self.check(), ("undecided", []))
         self.world.run(5.0)
-        self.write(3)
+        self.put(3)
 
     def test_database_with_other_columns_or_a_fault_is_named_and_changes_no_verdict(self):
         self.databases[3].rows.append(b"stray")

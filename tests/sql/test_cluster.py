@@ -82,18 +82,21 @@ class Cluster(ClusterCase):
         (finding,) = of_settings(self.nodes[0].status())
         self.assertEqual((finding.state, finding.about), ("warning", "database of seats"))
         self.assertRegex(finding.detail, "different rows.* on nodes 1, 2; empty on node 3$")
+        await self.assert_fails(self.send(1, b"a2 ann"), "began with other rows", error=Aborted)
         report = await self.nodes[0].driver.check_corruption(TIMEOUT_S)
-        self.assertEqual((report["result"], report["not_compared"], self.halts), ("undecided", [], []))
+        self.assertEqual((report["result"], report["not_compared"]), ("outvoted", []))
 
-    async def test_periodic_check_reports_a_stray_row_on_every_node(self):
+    async def test_periodic_check_stops_the_node_with_a_stray_row_and_keeps_its_rows(self):
         await self.form([self.seats() for _ in range(3)])
         await self.send(1, b"a2 ann")
         await deferToThread(self.databases[2].query, SOLD)
         for node in self.nodes:
             node.driver.reconfigure(attrs.evolve(node.driver.config, check_interval_s=0.1))
         reason = "seats differs from the others on node 3"
-        await until(lambda: all(reason in str(node.status()["corruption_check"]) for node in self.nodes))
-        self.assertEqual(((await self.send(3, b"a3 bob")).result, self.halts), (b"ok:sold a3", []))
+        await until(lambda: self.halts and all(reason in str(each.status()) for each in self.nodes[:2]))
+        await self.nodes[2].stopService()
+        self.assertEqual(((await self.send(1, b"a3 bob")).result, len(self.halts)), (b"ok:sold a3", 1))
+        self.assertEqual([row[0] for row in sorted(rows_of(self.databases[2]))], ["a1", "a2"])
 
     async def test_lock_on_the_coordinators_database_vetoes_nothing(self):
         await self.form([self.seats() for _ in range(3)])
@@ -121,10 +124,12 @@ class Cluster(ClusterCase):
 class Rebuild(ClusterCase):
     async def test_rebuilt_node_gets_the_others_rows_instead_of_its_own_dump(self):
         await self.form([self.seats(SOLD), self.seats(SOLD), self.seats("INSERT INTO seats VALUES ('z1', 'stray')")])
-        await self.send(1, b"a2 ann")
         report = await self.nodes[0].driver.check_corruption(TIMEOUT_S)
-        self.assertEqual([each["result"] for each in report["nodes"]], ["ok", "ok", "undecided"])
+        self.assertEqual([each["result"] for each in report["nodes"]], ["ok", "ok", "outvoted"])
+        await until(lambda: self.halts)
+        self.assertIn("keep them", str(self.halts.pop()))
         await self.nodes[2].stopService()
+        await self.send(1, b"a2 ann")
         config, database = load(self.paths[2]), self.databases[2]
         Path(config.data_dir).rename(self.mktemp())
         database.query("DELETE FROM seats", "DELETE FROM txvbcast_position")

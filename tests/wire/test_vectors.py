@@ -29,7 +29,10 @@ _LINE_BYTES = 32
 #: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
 LATER_FIELDS = {
     "ClientHello.wants_applied",
+    "DatabaseDifference.disks",
+    "DatabaseDifference.majority",
     "DatabaseDifference.many_contents",
+    "DatabaseDifference.outvoted",
     "DatabaseResult.incomplete",
     "DatabaseResult.scan_seqs",
     "EndChanges.owner",

@@ -152,6 +152,8 @@ class MetricsTests(unittest.SynchronousTestCase):
             {"name": ODD, "outage": "refused", "pending_call": None, "pending_ms": 0, "incidents": {"wal_removed": 2}},
             {"name": "slow", "outage": None, "pending_call": "commit", "pending_ms": 7500, "incidents": {}},
         ]
+        self.assertEqual(self.samples_with_refusal(None)["txvbcast_corruption_detected",], 0)
+        self.assertEqual(self.samples_with_refusal("other initial rows")["txvbcast_corruption_detected",], 1)
         found = self.samples()
         self.assertEqual([found[each] for each in flags], [1, 1, 1])
         self.assertEqual(found["txvbcast_member_fault", "disk", "2", "node2"], 0)
@@ -159,6 +161,11 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual([found["txvbcast_database_available", rm] for rm in (ODD, "slow")], [0, 1])
         self.assertEqual([found["txvbcast_database_pending_seconds", rm] for rm in (ODD, "slow")], [0, 7.5])
         self.assertEqual(found["txvbcast_database_incidents_total", "wal_removed", ODD], 2)
+
+    def samples_with_refusal(self, refusal: str | None) -> dict[tuple[str, ...], float]:
+        for database in self.node.document["databases"]:
+            database["refusal"] = refusal
+        return self.samples()
 
     def test_overdue_comparison_is_reported_with_its_cause(self) -> None:
         self.node.document["database_comparisons"] = [{"name": ODD, "overdue": ["schema", "absent"]}]

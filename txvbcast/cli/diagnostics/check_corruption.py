@@ -39,14 +39,14 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
     A node whose data differs from the majority's stops. Exits with 0 if all nodes agree, with 1 if some differ, and
     with 4 if no difference was found but not every node could be compared.
 
-    The databases of txvbcast.sql managers are compared too, and a difference there stops no node. Resource managers
-    that could not be compared are named on stderr, and do not change the result.
+    The databases of txvbcast.sql managers are compared too. If they differ without a majority, that manager refuses
+    transactions. Resource managers that could not be compared are named on stderr, and do not change the result.
     """
     query = {"timeout_ms": str(round(timeout * 1000))}
     response = session.nodes.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
     result = cast(CheckResult, response.field("result", str))
     lines = [_line(node) for node in response.objects("nodes")]
-    if result == "undecided":
+    if result in ("outvoted", "undecided"):
         lines.append(printable(response.field("reason", str)))
     session.emit(
         response.to_json(), "\n".join([*lines, f"check at seq {response.field('seq', int)}: {printable(result)}"])

@@ -7,6 +7,7 @@ from typing import Final
 
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.wire.status import (
+    DOUBT_REMEDY,
     ComparisonStatus,
     CorruptionCheckStatus,
     DatabaseStatus,
@@ -36,11 +37,15 @@ _OVERDUE_ADVICE: Final[dict[OverdueCause, str]] = {
 
 
 def of_data(status: NodeStatus) -> list[Finding]:
-    """Report the latest corruption check. The data is not ok while the comparison of a database is overdue."""
+    """Report the latest corruption check. The data is not ok while a database is in doubt or not compared."""
     findings = of_corruption_check(status["corruption_check"])
-    if overdue := [_overdue(each) for each in status["database_comparisons"] if each["overdue"]]:
-        return [each for each in findings if each.state != OK] + overdue
-    return findings
+    troubles = [_refusing(each["name"], each["refusal"]) for each in status["databases"] if each["refusal"]]
+    troubles += [_overdue(each) for each in status["database_comparisons"] if each["overdue"]]
+    return [each for each in findings if each.state != OK or not troubles] + troubles
+
+
+def _refusing(name: str, refusal: str) -> Finding:
+    return Finding(PROBLEM, f"resource manager {name}", refusal.removesuffix(f"; {DOUBT_REMEDY}"), DOUBT_REMEDY)
 
 
 def _overdue(comparison: ComparisonStatus) -> Finding:

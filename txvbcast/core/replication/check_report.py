@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import attrs
 from msgspec import UNSET, UnsetType
@@ -96,17 +96,17 @@ class CheckReport:
     @property
     def reason(self) -> str:
         """A description of the difference that was found, or an empty string."""
-        nodes = ", ".join(f"node {node}" for node in self.differing)
+        nodes = list_nodes(self.differing)
         found = f"the corruption check at seq {self.seq} found"
         if self.verdict is Verdict.OUTVOTED:
             return f"{found} data that differs from the majority's on {nodes}"
         if Verdict.UNDECIDED in self.enforced:
-            why = "there is no majority"
+            why = "there is no majority, so all keep running"
         elif Verdict.NOT_COMPARABLE in self.enforced:
-            why = "it may be confined to databases, or to tables that do not provide IScannableRows"
+            why = "it may be confined to databases, or to tables that lack IScannableRows and so stop no node"
         else:
-            why = "it is confined to databases, or to tables that do not provide IScannableRows"
-        return nodes and f"{found} different data on {nodes}; {why}, so all keep running"
+            why = "it is confined to databases, or to tables that lack IScannableRows and so stop no node"
+        return nodes and f"{found} different data on {nodes}; {why}"
 
     def to_json(self) -> CorruptionCheckStatus:
         """Return the report as the HTTP API shows it."""
@@ -140,21 +140,39 @@ class CheckReport:
         if self.reason and not self.is_explained_by(databases):
             reasons.insert(0, self.reason)
         document["reason"] = "; ".join(reasons)
+        outvoted = {node for each in databases.values() for node in each.outvoted or ()}
         if self.verdict is not Verdict.OUTVOTED:
-            document["result"] = "undecided"
+            document["result"] = "outvoted" if outvoted else "undecided"
         for node in document["nodes"]:
-            if node["result"] == "ok" and any(node["node_id"] in each.differing for each in databases.values()):
+            if node["node_id"] in outvoted:
+                node["result"] = "outvoted"
+            elif node["result"] == "ok" and any(node["node_id"] in each.differing for each in databases.values()):
                 node["result"] = "undecided"
         return document
 
 
+def list_nodes(nodes: Iterable[int]) -> str:
+    """Name nodes for a message."""
+    return ", ".join(f"node {node}" for node in nodes)
+
+
+def is_undecided(found: DatabaseDifference) -> bool:
+    """Return whether databases differ, and none of them is known to be right."""
+    return bool(found.differing) and found.differing == found.compared
+
+
 def database_reason(name: str, found: DatabaseDifference) -> str:
-    """Describe a difference in the database of resource manager ``name``."""
-    nodes = ", ".join(f"node {node}" for node in found.differing)
-    how = f"between {nodes}" if found.differing == found.compared else f"from the others on {nodes}"
+    """Describe a difference in the database of resource manager ``name``, and its consequence."""
+    nodes, refusing = list_nodes(found.differing), [k for k in found.differing if k not in (found.outvoted or ())]
+    if is_undecided(found):
+        how = f"between {nodes}; there is no majority, so that manager refuses transactions"
+    else:
+        effects = [f"that stops {list_nodes(found.outvoted)}"] if found.outvoted else []
+        effects += [f"that manager refuses transactions on {list_nodes(refusing)}"] if refusing else []
+        how = f"from the others on {nodes}; {', and '.join(effects)}"
     return (
         f"the corruption check at seq {found.seq} found that the database of resource manager {name} differs {how}; "
-        "that stops no node, and the nodes' logs have a checksum of each table"
+        "the nodes' logs have a checksum of each table"
     )
 
 

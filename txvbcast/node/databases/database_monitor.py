@@ -50,6 +50,9 @@ class DatabaseHost(Protocol):
     def applied(self) -> int:
         """The seq of the last entry that the resource managers have applied."""
 
+    def poll_differences(self) -> None:
+        """React to changes of the members that bear on a difference between their databases."""
+
 
 class DatabaseMonitor:
     """Announces, extends and ends the absence of one node.
@@ -108,6 +111,7 @@ class DatabaseMonitor:
         self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         for calls in self._databases.calls.values():
             calls.on_poll(self._clock.seconds())
+        self._driver.poll_differences()
         self._check_users()
         self._assess()
         if self._absence is None or self._absence.over:

@@ -64,6 +64,14 @@ class DatabaseScans:
         self.latest.cancel()
         self._cancel_timer()
 
+    def discard(self) -> None:
+        """End the scan and withdraw its checksums, because a snapshot is about to replace the rows."""
+        self.latest.cancel()
+        if self.latest.results:
+            self.latest.results.clear()
+            self._took_s = self._took_s if self._timer else 0.0  # a finished scan has had its rest
+            self._set_timer(0.0)
+
     def _cancel_timer(self) -> None:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()

@@ -124,6 +124,13 @@ class HeldDisk:
     def remember(self, record: PastAbsence) -> None:
         """Ignore a record of a past absence. Such records do not affect the protocol."""
 
+    def read_comparisons(self) -> bytes:
+        """Return nothing, because these nodes have no databases."""
+        return b""
+
+    def write_comparisons(self, data: bytes) -> None:
+        """Ignore the results of comparing databases."""
+
     def _enqueue(self, operation: Persist | ReadLog, complete: Callable[[], None]) -> None:
         self.pending.append((operation, complete))
         if not self._lazy:

@@ -37,7 +37,7 @@ function problemsOf({ name, level_wait, disk, adapters, actions, databases }) {
     ...(level_wait ? [`Cannot commit: ${level_wait}.`] : []),
     ...(disk?.standing_ms ? [`Disk on ${name} is stalled.`] : []),
     ...(disk?.shortage ? [`Disk on ${name} is low on space: ${disk.shortage}.`] : []),
-    ...databases.map((each) => `On ${name}, ${each.outage ?? `${each.pending_call}() of resource manager ${each.name} has been pending for ${duration(each.pending_ms)}`}.`),
+    ...databases.map((each) => `On ${name}, ${each.outage ?? each.refusal ?? `${each.pending_call}() of resource manager ${each.name} has been pending for ${duration(each.pending_ms)}`}.`),
     ...disconnected.map((each) => `Adapter ${each.adapter} on ${name} is disconnected: ${each.problem}.`),
     ...actions.flatMap((action) => action.hosts.flatMap((host) => actionProblems(action.name, host))),
   ];
