@@ -151,9 +151,12 @@ class OutvotedTests(DifferingCase):
         self.damage(3)
         self.check()
         self.stops.clear()
+
+        async def keep_rows(table, reader, seq):
+            """Do as an SQL manager does if its database is at the dump's position."""
+
+        self.patch(StreamingTable, "restore_stream", keep_rows)
         self.rebuild(3, keeps_database=True)
-        self.until(lambda: self.is_normal(3))
-        self.damage(3)  # a database at the dump's position would have kept them
         self.until(lambda: self.stops)
         self.assertEqual(list(self.stops), [3])
 
@@ -194,6 +197,7 @@ class OutvotedTests(DifferingCase):
         self.assertEqual(self.driver(1).applied, applied)
 
     def test_majority_clears_a_database_while_the_other_one_of_the_tie_is_down(self):
+        self.write(1)  # or a restart would reload the initial rows
         self.take_down(3)
         self.damage(2)
         self.check()
