@@ -91,6 +91,18 @@ class GuardTests(AnsibleCase):
         output = self.run_tasks("level", f"echo '{json.dumps({'level': LEVEL_MIN - 1})}'", 2)
         self.assertIn(f"The cluster is at feature level {LEVEL_MIN - 1}", output)
 
+    def test_restart_is_forced_only_in_a_pair_and_not_announced_for_a_single_node(self) -> None:
+        called = self.folder / "called"
+        for roles, ending in (
+            (["member", "learner"], ""),
+            (["member", "member", "learner"], "--wait 30s --force"),
+            (["member", "member", "witness"], "--wait 5m"),
+        ):
+            called.write_text("")
+            listed = json.dumps({"members": [{"role": role} for role in roles]})
+            self.run_tasks("announce", f"""[ $1 = members ] && echo '{listed}' || printf %s "$*" >{called}""", 0)
+            self.assertEqual(called.read_text().partition("--expect 5m ")[2], ending)
+
     def test_version_that_cannot_wait_stops_the_play(self) -> None:
         output = self.run_tasks("wait", """echo "No such command 'wait'." >&2; exit 2""", 2)
         self.assertIn("No such command", output)
@@ -167,8 +179,11 @@ class NewestCheckModeTests(CheckModeCase):
         self.assertNotIn("Compare the package", output)
 
 
-@thorough
-class LifeCycleTests(AnsibleCase):
+class HostsCase(AnsibleCase):
+    """Hosts with systemd, and the packages of the last release and of this tree."""
+
+    host_count = 3
+
     def setUp(self) -> None:
         super().setUp()
         if missing := test_debian.lack():
@@ -176,7 +191,7 @@ class LifeCycleTests(AnsibleCase):
         extract(self.folder / "released", LAST_RELEASE)
         self.old, self.new = self.build(self.folder / "released", "old"), self.build(ROOT, "new")
         self.variables: dict[str, Any] = {"txvbcast_package": str(self.old), "txvbcast_settings": CALM}
-        self.addresses = {f"host{k}": f"192.0.2.{k}" for k in (1, 2, 3)}
+        self.addresses = {f"host{k}": f"192.0.2.{k}" for k in range(1, self.host_count + 1)}
         self.hosts = {name: self.boot(name) for name in self.addresses}
         for name, host in self.hosts.items():
             host.plug_into(self.hosts["host1"], self.addresses[name])
@@ -232,6 +247,9 @@ class LifeCycleTests(AnsibleCase):
         self.assertEqual({(each["standing"], each["voter"]) for each in rows}, {("normal", True)})
         return {each["node_id"]: each["peer"].removesuffix(":8410") for each in rows}
 
+
+@thorough
+class LifeCycleTests(HostsCase):
     def admin_certificate(self) -> str:
         """Copy the administrator's credentials from the first host, and return the path of the certificate."""
         for name in ("ca.pem", "admin.pem", "admin-key.pem"):
@@ -355,6 +373,23 @@ class LifeCycleTests(AnsibleCase):
         self.play()
         self.assertEqual(self.incarnations(), [each + 1 for each in before])
         self.assertEqual([self.adapters(name) for name in self.hosts], [["logind"]] * 3)
+
+
+@thorough
+class PairTests(HostsCase):
+    host_count = 2
+
+    def test_role_upgrades_and_restarts_a_pair_that_needs_both_votes(self) -> None:
+        self.play()
+        self.hosts["host1"].run("vbcast kv put kept value")
+        before = self.incarnations()
+        self.variables["txvbcast_package"] = str(self.new)
+        self.play()
+        self.variables["txvbcast_settings"] = {**CALM, "snapshot_every": "32MiB"}
+        self.play()
+        self.assertEqual(self.incarnations(), [each + 2 for each in before])
+        self.assertEqual(self.members(), {1: "192.0.2.1", 2: "192.0.2.2"})
+        self.assertIn("value", self.hosts["host2"].run("vbcast kv get kept"))
 
 
 class NewestLifeCycleTests(LifeCycleTests):
