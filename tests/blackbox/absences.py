@@ -241,18 +241,17 @@ class Evacuation(SoleFault):
         lab.wait_healthy()
 
     def check(self, lab: Lab) -> None:
-        """Check the cluster while all nodes are absent."""
+        """Check that every node keeps its vote while all are absent."""
 
-
-class PlatformEvacuation(Evacuation):
-    """An evacuation that is announced as a platform's adapter would, so that every node keeps its vote."""
-
-    fields: ClassVar[Mapping[str, object]] = {"keep_vote": True, "wait_ms": 1}
-
-    def check(self, lab: Lab) -> None:
         def members() -> list[dict[str, Any]]:
             return lab[self.nodes[0]].api.get("/v1/status").objects("members")
 
         eventually(lab, "all nodes are inactive", lambda: all(each["standing"] == "inactive" for each in members()))
-        if len(self.nodes) > 2 and (lost := [each["node_id"] for each in members() if not each["voter"]]):
-            raise Violation(f"nodes {lost} lost their votes in absences that keep them")
+        if lost := [each["node_id"] for each in members() if not each["voter"]]:
+            raise Violation(f"nodes {lost} lost their votes in absences, although no floor is set")
+
+
+class PlatformEvacuation(Evacuation):
+    """An evacuation that is announced as a platform's adapter would, without any wait."""
+
+    fields: ClassVar[Mapping[str, object]] = {"keep_vote": True, "wait_ms": 1}
