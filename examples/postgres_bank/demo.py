@@ -40,7 +40,7 @@ def show_veto(nodes: list[Node]) -> None:
 def show_pause(nodes: list[Node]) -> None:
     print("\nNode 1 announces a pause, and is frozen.")
     paused = nodes[0]
-    vbcast(*paused.cli_options, "inactive", "begin", "--kind=freeze", "--expect=2m", "--wait=1m", "--keep-vote")
+    vbcast(*paused.cli_options, "inactive", "begin", "--kind=freeze", "--expect=2m", "--wait=1m")
     paused.signal(signal.SIGSTOP)
     transfer(nodes[1], "food", 20)
     wait_current(nodes[1:])

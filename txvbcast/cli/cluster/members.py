@@ -161,7 +161,7 @@ def replace(session: CommandSession, node_id: int, small_jump: bool | None) -> N
     as there is a master, just start a node that lost its disk with an empty data directory.
 
     Any data that only that disk held is lost. More can be lost if node ID had removed the contacted node from the
-    voters, as happens in a two-node cluster during an absence: node ID may then have continued alone, and everything
+    voters, as quorum.planned_floor allows during an absence: node ID may then have continued alone, and everything
     that it committed meanwhile is lost too.
 
     Run this against a node that still has the cluster's log.
