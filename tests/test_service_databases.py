@@ -131,11 +131,17 @@ class DatabaseServiceTests(unittest.TestCase):
         self.assertRaises(StoreError, self.start, second)
         self.assertEqual(second.calls, [])
 
-    def test_recovered_directory_refuses_a_database_that_is_not_empty(self) -> None:
-        self.config.data_dir.mkdir(parents=True, exist_ok=True)
-        recovery_mark.mark(self.config.data_dir)
-        self.start(Database(position=(8, 0)))
-        self.assertIn("table has applied_seq 7", str(self.halts[0]))
+    async def test_new_directory_refuses_a_database_that_is_not_empty_at_every_start(self) -> None:
+        for _ in range(2):
+            await self.start(Database(position=(8, 0))).stopService()
+            self.assertIn("table has applied_seq 7, but it has never run", str(self.halts.pop()))
+
+    async def test_directory_of_an_earlier_release_admits_its_database_and_gets_a_record(self) -> None:
+        database = Database()
+        await (await self.serve(database)).stopService()
+        (self.config.data_dir / recovery_mark.MARK_NAME).unlink()
+        await self.serve(Database(database.rows, database.position))
+        self.assertIn("table", recovery_mark.read(self.config.data_dir).managers)
 
     async def test_doctor_warns_until_a_snapshot_succeeds(self) -> None:
         def warnings() -> list[str]:

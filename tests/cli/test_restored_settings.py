@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 
@@ -15,9 +14,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.cli.test_takeover import EtcdFiles
 from tests.net.samples import free_port
 from txvbcast.cli.hosts.host import Host
-from txvbcast.cli.hosts.manager_databases import mark_if_local
 from txvbcast.cli.main import root
-from txvbcast.config.file import load, parse
+from txvbcast.config.file import parse
 from txvbcast.config.shared import DEFAULTS, MANAGERS, flattened, shared_settings
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
@@ -136,16 +134,3 @@ class RestoredSettingsTests(SynchronousTestCase):
         warnings = self.vbcast(components(CHANGED).with_settings(HEADER), self.folder)
         self.assertIn("heartbeat.timeout is 400ms instead of 5s", warnings)
         self.assertEqual(path.read_text(), before)
-
-    def test_data_directories_are_marked_unless_they_belong_to_another_host(self) -> None:
-        hosts = ["127.0.0.1", "127.0.0.1", "192.0.2.77"]
-        paths = write_cluster(self.folder, 3, hosts, self.port, "new", insecure=True, data=self.folder / "data")
-        self.vbcast(HEADER, self.folder)
-        self.assertEqual([(load(path).data_dir / "recovered").exists() for path in paths], [True, True, False])
-
-    def test_mark_of_a_joining_node_makes_only_its_data_directory_private(self) -> None:
-        self.addCleanup(os.umask, os.umask(0o022))
-        data = self.folder / "data"
-        (path,) = write_cluster(self.folder, 1, ["127.0.0.1"], self.port, "new", insecure=True, data=data)
-        mark_if_local(load(path))
-        self.assertEqual([each.stat().st_mode & 0o777 for each in (data, data / "node1")], [0o755, 0o700])

@@ -13,12 +13,6 @@ REFUSAL = r"\Aresource manager own has applied_seq \d+, but .* another cluster .
 
 @extended
 class NewClusterTests(AccountsCase):
-    async def assert_halts(self, host: AccountHost) -> None:
-        host.start()
-        await self.until(lambda: host.errors)
-        self.assertRegex(str(host.errors.pop()), REFUSAL)
-        await host.stop()
-
     async def assert_starts_only_when_empty(self, host: AccountHost) -> None:
         self.assertRegex(str(self.assertRaises(StoreError, host.start)), REFUSAL)
         host.empty("own", "external")
@@ -34,11 +28,8 @@ class NewClusterTests(AccountsCase):
         self.expected.clear()
         await self.set_up_first(self.one, "create")
         self.one.configure(SETTINGS)
-        await self.assert_halts(self.one)
         await self.assert_starts_only_when_empty(self.one)
         await self.join(self.two)
-        self.assertIn("from another cluster, empty it", self.stderr)
-        await self.assert_halts(self.two)
         await self.credit("new", old_seq // 2)
         await self.assert_starts_only_when_empty(self.two)
         await self.credit("joined", 1)

@@ -64,14 +64,27 @@ class RecoveryTests(AccountsCase):
             self.assertRegex(str(error), r"\Aresource manager own has applied_seq \d+, but .* own database away")
         host.empty("own")
 
+    async def refuse_instance_and_empty(self, host: AccountHost) -> None:
+        """Check that a running host's old instance is refused twice, and start an empty one."""
+        for _ in range(2):
+            await host.stop_serving()
+            host.errors.clear()
+            await host.serve(self.admin)
+            await self.until(lambda: host.errors)
+            self.assertIn("start it with applied_seq 0", str(host.errors.pop()))
+        await host.stop_serving()
+        host.empty("external")
+        await host.serve(self.admin)
+
     async def rejoin(self, *hosts: AccountHost) -> None:
         """Join old hosts: the first at once, and the others when the log has passed their databases."""
         for host in hosts:
             await self.reset(host)
             await self.join(host)
             self.refuse_and_empty(host)
-            host.empty("external")
             await self.start(host)
+            await self.until(lambda host=host: host.errors)
+            await self.refuse_instance_and_empty(host)
             await self.credit("grown", 12)
 
     async def copy(self, *hosts: AccountHost) -> None:
@@ -110,8 +123,20 @@ class RecoveryTests(AccountsCase):
         for host in hosts:
             overwrite(host.home / "copy", host.config.data_dir)
             await self.vbcast("new-disk", host.config.data_dir)
+        for host in self.one, self.two:
             host.empty("own", "external")
-        await self.start(*hosts)
+        for host in hosts:
+            host.start()
+        await self.until(lambda: self.three.errors)
+        self.assertIn("manager own has applied_seq", str(self.three.errors.pop()))
+        await self.three.stop()
+        for host in self.one, self.two:
+            await host.serve(self.admin)
+        await self.credit("grown", 15)
+        self.three.empty("own")
+        await self.start(self.three)
+        await self.until(lambda: self.three.errors)
+        await self.refuse_instance_and_empty(self.three)
 
     @procedure("A node reports that `the logs … have diverged`.")
     async def test_diverged_logs(self) -> None:
@@ -151,6 +176,7 @@ class RecoveryTests(AccountsCase):
     async def test_empty_data_directory(self) -> None:
         await self.three.stop()
         self.three.lose_data_directory()
+        self.refuse_and_empty(self.three)
         await self.start(self.three)
 
     @procedure("A host is lost, and the others have a quorum.")
@@ -160,6 +186,7 @@ class RecoveryTests(AccountsCase):
         await self.join(self.spare)
         for path in self.three.home.glob("*.db"):
             shutil.copy(path, self.spare.home)
+        self.refuse_and_empty(self.spare)
         await self.start(self.spare)
 
     @procedure("Too many disks are lost for a quorum, but their nodes can run again.")
@@ -171,8 +198,13 @@ class RecoveryTests(AccountsCase):
         for node_id, host in enumerate((self.one, self.two), 1):
             await self.vbcast("members", "replace", node_id)
             host.lose_data_directory()
-            host.empty("own", "external")
-        await self.start(self.one, self.two)
+        await self.three.serve(self.admin)
+        await self.credit("grown", 15)
+        for host in self.one, self.two:
+            self.refuse_and_empty(host)
+            await self.start(host)
+            await self.until(lambda host=host: host.errors)
+            await self.refuse_instance_and_empty(host)
 
     @procedure("Too many hosts are lost for a quorum.")
     async def test_force_quorum(self) -> None:

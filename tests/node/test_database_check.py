@@ -38,10 +38,21 @@ class Database(Ledger):
         self.applied_seq = seq
 
 
+class Copy(Database):
+    """A manager that claims to know its cluster, as an SQL manager does, so that a new directory admits it."""
+
+    txvbcast_last_seq = 0
+
+
+def repair(cluster: MemoryCluster[Any], node: int, disk_id: str = "new") -> None:
+    """Empty the store of a crashed node as an automatic repair does, which keeps the record of its managers."""
+    cluster.simulation.change_disk(node, Disk(disk_id, admitted=cluster.simulation.disks[node].admitted))
+
+
 class DatabasesCase(unittest.SynchronousTestCase):
-    def start(self, *applied: int, **options: Any) -> MemoryCluster[Database]:
+    def start(self, *applied: int, kind: type[Database] = Database, **options: Any) -> MemoryCluster[Database]:
         """Start a new cluster whose managers have these values of ``applied_seq``."""
-        databases = {f"node{node}": Database(applied_seq=seq) for node, seq in enumerate(applied, 1)}
+        databases = {f"node{node}": kind(applied_seq=seq) for node, seq in enumerate(applied, 1)}
         return MemoryCluster(lambda path: databases[path.name], len(applied), directory=self.mktemp(), **options)
 
 
@@ -49,17 +60,17 @@ class RefusalTests(DatabasesCase):
     def test_any_state_is_refused_at_a_bootstrap(self) -> None:
         for seq in 1, 2, 20:
             for applied in (seq,), (seq, 0, 0), (0, 0, seq):
-                error = self.assertRaises(ForeignDatabase, self.start, *applied)
+                error = self.assertRaises(ForeignDatabase, self.start, *applied, kind=Copy)
                 self.assertIn(f"ledger has applied_seq {seq}, but the cluster's log ended at seq 0", str(error))
 
     def test_database_that_is_ahead_is_refused_before_any_vote_or_acknowledgement(self) -> None:
-        for (nodes, is_wiped), mode in product(((1, False), (3, False), (3, True), (5, True)), ("broadcast", "2pc")):
+        for (nodes, is_repaired), mode in product(((1, False), (3, False), (3, True), (5, True)), ("broadcast", "2pc")):
             cluster = self.start(*[0] * nodes)
             database = cluster.manager(nodes)
             cluster.crash(nodes)
             database.applied_seq = 10
-            if is_wiped:
-                cluster.simulation.change_disk(nodes, Disk("new"))
+            if is_repaired:
+                repair(cluster, nodes)
             cluster.restart(nodes)
             write = cluster.submit_nowait(b"x", mode, node=nodes)
             self.assertEqual(self.assertRaises(ForeignDatabase, cluster.advance, 10).applied, {"ledger": 10})
@@ -77,7 +88,7 @@ class RefusalTests(DatabasesCase):
 
 
 class AcceptanceTests(DatabasesCase):
-    def test_wiped_node_that_first_meets_a_deposed_master_is_accepted(self) -> None:
+    def test_repaired_node_that_first_meets_a_deposed_master_is_accepted(self) -> None:
         cluster = self.start(*[0] * 5)
         cluster.pause(1)
         cluster.partition(1)
@@ -85,7 +96,7 @@ class AcceptanceTests(DatabasesCase):
         seq = cluster.submit(b"x", "3pc").seq
         self.assertEqual(cluster.read(5).applied_seq, seq)
         cluster.crash(5)
-        cluster.simulation.change_disk(5, Disk("new"))
+        repair(cluster, 5)
         cluster.heal()
         cluster.partition(1, 5)
         cluster.restart(5)
@@ -94,7 +105,7 @@ class AcceptanceTests(DatabasesCase):
         cluster.recover()
         self.assertEqual(cluster.submit(b"y", "2pc", node=5).result, b"did y")
 
-    def test_crashes_and_wiped_disks_refuse_nothing(self) -> None:
+    def test_crashes_and_repairs_refuse_nothing(self) -> None:
         ahead = 0
         for seed in range(SEEDS):
             random = Random(seed)
@@ -108,7 +119,7 @@ class AcceptanceTests(DatabasesCase):
                 for node in victims:
                     cluster.crash(node)
                 if len(nodes) > 2 and random.random() < 0.4:
-                    cluster.simulation.change_disk(victims[0], Disk(f"new{number}"))
+                    repair(cluster, victims[0], f"new{number}")
                 for node in victims:
                     cluster.restart(node)
                     ahead += cluster.manager(node).applied_seq > cluster.simulation.node(node).driver.applied

@@ -64,12 +64,12 @@ class JoinRequest:
         return NodeSpec(node_id, host, self.base_port, self.role == "witness", self.same_ports)
 
 
-def join(request: JoinRequest, on_recovered: Callable[[Path], None] = lambda path: None) -> Path:
+def join(request: JoinRequest, on_recovered: Callable[[], None] = lambda: None) -> Path:
     """Write the configuration of a new node, and add the node to the cluster.
 
     The node also gets a certificate if the cluster's CA key is in the same directory.
 
-    :param on_recovered: called with the path of the configuration file if the cluster was recovered.
+    :param on_recovered: called if the cluster was recovered.
     :return: the path of the configuration file.
     :raises ConfigError: if the files cannot be written.
     :raises CommandError: if the cluster does not accept the node. The written files are then removed.
@@ -96,7 +96,7 @@ def join(request: JoinRequest, on_recovered: Callable[[Path], None] = lambda pat
         _clear(request.directory, node)
         raise
     if added.to_json().get("recovered"):
-        on_recovered(path)
+        on_recovered()
     if has_ca:
         certify(request.directory, [node], cluster)
     return path

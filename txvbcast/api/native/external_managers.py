@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from txvbcast.api.interfaces import ExternalManagerView
+from txvbcast.node.managers.admissions import InstanceRefused
 from txvbcast.runtime.callbacks import call_all
 from txvbcast.wire import client_messages as m
 
@@ -75,12 +76,19 @@ class ExternalManagerQueries:
         """Return the next transactions or vote requests for a client's long poll, or None if the query has to wait.
 
         A waiting query is answered later, unless the client moves to another connection.
+
+        :raises InstanceRefused: the client's position may stem from another history.
         """
+        try:
+            history = served.manager.admit(query, applied)
+        except InstanceRefused:
+            self.forget(query.query)
+            raise
         registration = self._outstanding.get(query.query)
         if registration is None or registration.holder is None:  # a late poll of a dead connection may have taken it
-            registration = served.manager.register(query.life, self, query.guest)
+            registration = served.manager.register(query.life, self, query.guest, history)
             self._registered[registration] = served
-        work = served.manager.work(registration, query, applied) if registration.holder is self else None
+        work = served.manager.work(registration, query, applied, history) if registration.holder is self else None
         if work is None:
             self._outstanding[query.query] = registration
             self._waiting[query.query] = wake = partial(self._wake, query)

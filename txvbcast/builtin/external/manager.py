@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from txvbcast.builtin.external.outbox import ExternalOutbox
-from txvbcast.builtin.external.registration import Registration
+from txvbcast.builtin.external.registration import Registration, history_of
 from txvbcast.builtin.external.snapshot import ExternalSnapshot
 from txvbcast.builtin.external.votes import ExternalVotes
 from txvbcast.builtin.external.work import snapshot_for, starts_download, work_for
@@ -30,6 +30,7 @@ from txvbcast.interfaces import (
     Run,
     Tx,
 )
+from txvbcast.node.managers.admissions import Admissions
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.external_messages import ExternalTx
@@ -62,26 +63,39 @@ class ExternalManager:
         self.state = ExternalSnapshot(name, keep_bytes, self._outbox)
         self.votes = ExternalVotes(name, waits, self._notify, guests_vote)
         self._listeners: list[Callable[[], None]] = []
+        self._has_homes = not guests_vote  # voting guests may have no fixed node
+        self._admissions = Admissions({}, {}, tuple)
+
+    def use_admissions(self, admissions: Admissions) -> None:
+        """Check the clients' positions with the node's ``admissions`` from now on."""
+        self._admissions = admissions
+
+    def admit(self, query: AskWork, applied: int) -> int:
+        """Check a poll's position, and return the client's history; see :meth:`.Admissions.admit_instance`."""
+        is_home = self._has_homes and not query.guest
+        return self._admissions.admit_instance(self.name, query.applied, applied, history_of(query.life), is_home)
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call ``listener`` when there may be new work for a client. Return a function that unsubscribes."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
-    def register(self, registration_id: str, holder: object, is_guest: bool = False) -> Registration:
+    def register(self, registration_id: str, holder: object, is_guest: bool = False, history: int = 0) -> Registration:
         """Register a client that serves this manager; see :meth:`ExternalVotes.register`."""
-        return self.votes.register(registration_id, holder, is_guest)
+        return self.votes.register(registration_id, holder, is_guest, history)
 
     def leave(self, registration: Registration, holder: object) -> None:
         """Record that a client has disconnected; see :meth:`ExternalVotes.leave`."""
         self.votes.leave(registration, holder)
 
-    def work(self, registration: Registration, query: AskWork, applied: int) -> Work | None:
+    def work(self, registration: Registration, query: AskWork, applied: int, history: int = 0) -> Work | None:
         """Return the next vote requests, decisions or snapshot chunks for a client, or None if there are none yet.
 
         :param applied: the seq of the last log entry that this node has applied.
+        :param history: the result of :meth:`admit`.
         """
-        if registration.needs_renewal:
+        if registration.needs_renewal or registration.history != history:
+            registration.history = history
             self.votes.renew(registration)
         if query.applied >= self.state.seq or self._outbox.reaches(query.applied):
             if query.life == registration.life and not registration.acknowledged <= query.heard <= registration.sent:

@@ -56,13 +56,14 @@ class ExternalVotes:
         """The registrations of the clients that are currently connected."""
         return [registration for registration in self._registrations.values() if registration.holder is not None]
 
-    def register(self, life: str, holder: object, is_guest: bool = False) -> Registration:
+    def register(self, life: str, holder: object, is_guest: bool = False, history: int = 0) -> Registration:
         """Register a client, or resume its earlier registration.
 
         :param holder: the client's connection.
         :param life: the ID of the registration to resume. If it is unknown, a new registration is created.
+        :param history: the history of a new registration.
         """
-        registration = self._registrations.pop(life, None) or Registration()
+        registration = self._registrations.pop(life, None) or Registration(history)
         self._registrations[registration.life] = registration
         if is_guest != registration.is_guest:
             self.leave(registration, registration.holder)

@@ -69,6 +69,14 @@ class CopiedLedger(StreamingLedger):
         rows = self.database.rows
         return msgspec.msgpack.encode(self._observer.dump_of(self._node, rows) if self._observer else Dump(rows))
 
+    @property
+    def txvbcast_last_seq(self) -> int:
+        """The seq of the last row. Like an SQL database, this one may stay in place if its data directory is lost."""
+        return self.database.rows[-1][0] if self.database.rows else 0
+
+    def txvbcast_distrust_position(self) -> None:
+        """Do nothing, because every restore replaces the rows."""
+
     async def open_checksum(self, is_periodic: bool = False) -> LedgerView:
         await self._work("snapshot")
         self.views.append(LedgerView(self, msgspec.msgpack.encode(self.database.rows), 0, is_dump=False))

@@ -1,0 +1,251 @@
+"""Keep out the resource managers whose ``applied_seq`` may stem from another history.
+
+A *recovery* is a bootstrap that may have discarded entries, so its seq and the later ones can have two meanings. The
+data directory records the latest recovery through which it has led each manager. A position at or beyond any later
+recovery may have been reached in the discarded history, and is refused. A cluster's first entry counts as a recovery
+too, so a manager that is new to the directory must be empty.
+
+The length of the node's own log plays no part, because a crash or a repair can leave it shorter than a valid position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Final, Protocol, runtime_checkable
+
+import msgspec
+from msgspec.structs import replace
+from twisted.logger import Logger
+
+from txvbcast.core.base.journal import BOOTSTRAP_SEQ
+from txvbcast.errors import StoreError
+from txvbcast.node.databases.database_dumps import has_dump
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.manager_kinds import AdaptedManager
+from txvbcast.node.managers.manager_calls import CALLS_PART, CallsRow, jump_seqs
+from txvbcast.wire.messages import Entry
+
+log = Logger("txvbcast.node.admissions")
+
+#: The number of recoveries that a directory remembers.
+RECOVERIES_MAX: Final = 1000
+#: The number of refused positions that a directory remembers for each external manager.
+AHEAD_MAX: Final = 16
+#: Stands for every recovery, until a directory of an earlier release has seen its first instance.
+_ANY: Final = 1 << 62
+
+
+class Admitted(msgspec.Struct, frozen=True):
+    """What a data directory knows of its resource managers' histories.
+
+    :ivar managers: for each manager in the node, the seq up to which it has been led through all recoveries.
+    :ivar instances: the same for the instances of each external manager whose home is this node.
+    :ivar recoveries: the seqs of the known recoveries, in order. Snapshots list only those with a revision jump.
+    :ivar ahead: for each external manager, the positions that were refused as beyond the end of the log.
+    """
+
+    managers: dict[str, int]
+    instances: dict[str, int] = {}
+    recoveries: tuple[int, ...] = ()
+    ahead: dict[str, tuple[int, ...]] = {}
+
+
+class OtherHistory(StoreError):
+    """The state of resource managers in the node may stem from another history.
+
+    :ivar applied: the position of each of them, by name.
+    """
+
+    def __init__(self, applied: Mapping[str, int], why: str) -> None:
+        found = " and ".join(f"resource manager {name} has applied_seq {seq}" for name, seq in applied.items())
+        super().__init__(
+            f"{found}, but {why}, so that state may belong to another cluster or contain discarded entries",
+            remedy="move the manager's own database away, keep the data directory, and restart the node, which "
+            "rebuilds the manager from an empty state",
+        )
+        self.applied = applied
+
+
+class InstanceRefused(Exception):
+    """The state of an external manager's instance may stem from another history."""
+
+    def __init__(self, seq: int, why: str) -> None:
+        super().__init__(
+            f"the application has applied the log up to seq {seq}, but {why}, so its state may belong to another "
+            "cluster or contain discarded entries; move its database away and start it with applied_seq 0, which "
+            "rebuilds its state"
+        )
+
+
+@runtime_checkable
+class HasInstances(Protocol):
+    """The node's side of an external manager."""
+
+    def use_admissions(self, admissions: Admissions, /) -> None:
+        """Check the manager's instances with ``admissions`` from now on."""
+
+
+class Admissions:
+    """Checks the positions of one node's resource managers against the recoveries in its log.
+
+    :param held_at_start: the ``applied_seq`` of each manager. It is reset for a database that a dump must replace.
+    :param jumps: returns the seqs of the applied revision jumps.
+    """
+
+    def __init__(
+        self,
+        managers: Mapping[str, AdaptedManager],
+        held_at_start: dict[str, int],
+        jumps: Callable[[], Collection[int]],
+    ) -> None:
+        self._managers = managers
+        self._held = held_at_start
+        self._jumps = jumps
+        self._positions: dict[str, int] = {}
+        self._record = Admitted({})
+        self._save: Callable[[Admitted], None] = lambda record: None
+        self._is_provisional = False
+
+    def start(self, record: Admitted | None, save: Callable[[Admitted], None]) -> None:
+        """Admit the managers to a data directory. Call this after their databases have started, before the replay.
+
+        :param record: the directory's record, or None if it was last used by a release that keeps none.
+        :param save: stores a changed record durably before it returns.
+        :raises OtherHistory: a manager is new to the directory, and is not empty. The record is unchanged then.
+        """
+        managers, self._save = self._managers, save
+        external = {name: each.original for name, each in managers.items() if isinstance(each.original, HasInstances)}
+        positions = {name: max(self._held[name], each.last_seq or 0) for name, each in managers.items()}
+        if record is None:
+            trusted = {name: max(seq, BOOTSTRAP_SEQ) for name, seq in positions.items()}
+            wanted = Admitted(trusted, dict.fromkeys(external, _ANY))
+        else:
+            new = {name: seq for name, seq in positions.items() if name not in record.managers}
+            if unknown := {name: seq for name, seq in new.items() if seq and managers[name].last_seq is None}:
+                raise OtherHistory(unknown, "it has never run with this data directory")
+            wanted = replace(record, managers=record.managers | dict.fromkeys(new, BOOTSTRAP_SEQ))
+        self._positions, self._record = positions, wanted
+        self._is_provisional = record is None
+        if record is not None and wanted != record:
+            save(wanted)
+        for manager in external.values():
+            manager.use_admissions(self)
+
+    def on_started(self) -> None:
+        """Store the first record of an earlier release's directory. A start that fails may have omitted a manager."""
+        if self._is_provisional:
+            self._is_provisional = False
+            self._save(self._record)
+
+    def _update(self, record: Admitted) -> None:
+        if record != self._record:
+            self._record = record
+            if not self._is_provisional:
+                self._save(record)
+
+    # --- managers in the node ---
+
+    def on_members(self, entry: Entry, disk_id: str) -> None:
+        """Examine a membership entry that was just applied.
+
+        A bootstrap without a revision jump counts only on the disks that took part. Other nodes may have skipped it
+        with a snapshot, and would refuse their managers if they met it after a repair.
+
+        :raises OtherHistory: the entry is a recovery, and a manager has started at or beyond it.
+        """
+        members = entry.members
+        took_part = members and members.founding and any(row.disk_id == disk_id for row in members.rows)
+        if entry.seq > BOOTSTRAP_SEQ and (took_part or entry.seq in self._jumps()):
+            self._lead_through([entry.seq])
+
+    def before_restore(self, loaded: Loaded) -> list[str]:
+        """Examine the recoveries that a snapshot covers. Call :meth:`after_restore` once the databases are restored.
+
+        An SQL database may be a valid copy of another member's. It is therefore replaced instead of being refused.
+
+        :returns: the databases that must load the snapshot's dump, whatever their position.
+        :raises OtherHistory: any other manager has started at or beyond a recovery that it was not led through.
+        """
+        recoveries = self._recoveries_in(loaded)
+        doubtful = self._doubtful(recoveries)
+        replaced = [name for name in doubtful if self._managers[name].last_seq is not None and has_dump(loaded, name)]
+        self._refuse({name: seq for name, seq in doubtful.items() if name not in replaced})
+        for name in replaced:
+            log.warn(
+                "replacing the rows of resource manager {rm} with the dump at seq {seq}: its position {position} may "
+                "stem from before the recovery at seq {recovery}",
+                rm=name, seq=loaded.prefix.seq, position=self._positions[name], recovery=doubtful[name],
+            )  # fmt: skip
+            self._managers[name].distrust_position()
+            self._held[name] = self._positions[name] = 0
+        self._lead_through(recoveries, excepted=replaced)  # a crash may yet leave their rows in place
+        return replaced
+
+    def after_restore(self, loaded: Loaded) -> None:
+        """Record that the databases have been restored from a snapshot."""
+        self._lead_through(self._recoveries_in(loaded))
+
+    def _recoveries_in(self, loaded: Loaded) -> list[int]:
+        jumps = jump_seqs(loaded.parts.get(CALLS_PART, {}).get("", CallsRow()).calls)
+        return sorted({*jumps, *(seq for seq in self._record.recoveries if seq <= loaded.prefix.seq)})
+
+    def _doubtful(self, recoveries: Collection[int]) -> dict[str, int]:
+        """Return the first recovery that makes each manager's position doubtful, for the managers that have one."""
+        led = self._record.managers
+        found = {name: _first_between(recoveries, led[name], seq) for name, seq in self._positions.items()}
+        return {name: seq for name, seq in found.items() if seq}
+
+    def _refuse(self, doubtful: Mapping[str, int]) -> None:
+        if doubtful:
+            raise OtherHistory({name: self._positions[name] for name in doubtful}, _recovered(min(doubtful.values())))
+
+    def _lead_through(self, recoveries: Collection[int], excepted: Collection[str] = ()) -> None:
+        self._refuse(self._doubtful(recoveries))
+        record, latest = self._record, max(recoveries, default=0)
+        led = {name: max(record.managers[name], latest) for name in self._positions if name not in excepted}
+        known = tuple(sorted({*record.recoveries, *recoveries})[-RECOVERIES_MAX:])
+        self._update(replace(record, managers=record.managers | led, recoveries=known))
+
+    # --- instances of external managers ---
+
+    def admit_instance(self, name: str, seq: int, applied: int, history: int, is_home: bool) -> int:
+        """Check the position of an instance that asks for work.
+
+        A running instance proves its history with the result of its previous check. After a start, only its home knows.
+
+        :param seq: the instance's position.
+        :param applied: the node's position. If it is below ``seq``, it must reflect a linearizable read.
+        :param history: the result of the instance's previous check at any node, or 0.
+        :returns: the latest recovery through which the instance is known to be led, or 0 if this node cannot tell.
+        :raises InstanceRefused: the position may stem from another history.
+        """
+        record = self._record
+        ahead, led = record.ahead.get(name, ()), record.instances.get(name, BOOTSTRAP_SEQ)
+        if seq > applied:
+            if seq not in ahead and len(ahead) < AHEAD_MAX:
+                self._update(replace(record, ahead=record.ahead | {name: (*ahead, seq)}))
+            raise InstanceRefused(seq, f"the log ends at {applied}")
+        if seq in ahead and not history:
+            raise InstanceRefused(seq, "the log ended before that seq when the application first connected")
+        # Only the recoveries with a jump are known to every node that may have served the instance.
+        recovery = _first_between(self._jumps(), history, seq) if history else 0
+        if is_home:
+            recovery = recovery or _first_between(record.recoveries, max(history, led), seq)
+        if recovery:
+            raise InstanceRefused(seq, _recovered(recovery))
+        if not (history or is_home) and _first_between(record.recoveries, BOOTSTRAP_SEQ, seq):
+            return 0
+        history = max(history, BOOTSTRAP_SEQ, *record.recoveries[-1:])
+        if is_home and (led == _ANY or led < history or any(seq < each for each in ahead)):
+            instances = record.instances | {name: history if led == _ANY else max(led, history)}
+            passed = tuple(each for each in ahead if each <= seq)  # this instance may stop at any later position
+            self._update(replace(record, instances=instances, ahead=record.ahead | {name: passed}))
+        return history
+
+
+def _first_between(recoveries: Iterable[int], led: int, position: int) -> int:
+    return min((seq for seq in recoveries if led < seq <= position), default=0)
+
+
+def _recovered(seq: int) -> str:
+    return f"the cluster was recovered at seq {seq}, and this node has not served it since"
