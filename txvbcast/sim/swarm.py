@@ -24,6 +24,7 @@ from txvbcast.sim.checks.restarts import Recovery
 from txvbcast.sim.checks.retention import LogSizes
 from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.copies.options import Difference
 from txvbcast.sim.copies.run import CopyRun
 from txvbcast.sim.faults.bad_reads import BadReads
 from txvbcast.sim.faults.chosen_masters import REINSTATEMENT, ChosenMasters
@@ -38,6 +39,7 @@ from txvbcast.sim.faults.unhealthy_members import OCCASIONS, UnhealthyMembers
 from txvbcast.sim.machines.capacities import shrunk
 from txvbcast.sim.machines.client_links import ClientConditions
 from txvbcast.sim.machines.databases import Databases
+from txvbcast.sim.machines.differences import Differences
 from txvbcast.sim.machines.scarcity import Resources
 from txvbcast.sim.machines.short_timers import ShortTimers
 from txvbcast.sim.machines.slices import SlowApplies
@@ -175,6 +177,9 @@ class Swarm:
         bookings = self.bookings.watchers if self.bookings else ()
         self.copies = CopyRun(seed, options.copies) if options.copies else None
         watchers = (*watchers, *self.copies.watchers) if self.copies else watchers
+        if self._databases or options.copies:
+            may_differ = options.copies is not None and options.copies.difference is not Difference.NONE
+            watchers = (*watchers, Differences(may_differ))
         self._log_sizes = LogSizes()
         self._leaks = Leaks(self._kv_clients.services)
         clients = (self._log_sizes, self._clients, *remote, *compactions, *kv_clients, self._leaks, *bookings, *reads)

@@ -95,6 +95,12 @@ class SimDatabase:
     is_flaky: bool = True
 
 
+def is_known_to_differ(node: SimNode) -> bool:
+    """Return whether a node knows of a check that has blamed its ledger's database, or has found none right."""
+    found = node.driver.view.database_results.differences([Ledger.name]).get(Ledger.name)
+    return found is not None and (node.node_id in found.differing or found.differing == found.compared)
+
+
 @implementer(IDatabaseResourceManager)
 class Ledger:
     """A resource manager that adds a row for each transaction. :meth:`attach` must precede its start."""
@@ -142,6 +148,9 @@ class Ledger:
 
     async def prepare(self, tx: Tx) -> bool:
         """Vote yes."""
+        if is_known_to_differ(self._node):
+            what = f"node {self._node.node_id} asks its database for a vote, but knows that it differs"
+            self._node.world.violated(Violation(f"invariant 59: {what}"))
         await self._work("prepare")
         return True
 
