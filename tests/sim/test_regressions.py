@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
 from tests.tiers import extended, thorough
-from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
+from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig, QuorumConfig
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.journal import INCARNATION_BITS
 from txvbcast.core.base.states import MastershipRole, OwnState
@@ -46,9 +46,9 @@ SOON_BACK = ProtocolConfig(1, (), master=MasterConfig(handback_delay_s=0.1))
 LOSSES = attrs.evolve(QUIET, nodes=5, seconds=12.0, faults=("wiped", "isolated", "one_way"), fault_every_s=0.2)
 
 
-def settled(seed: int, nodes: int) -> World:
+def settled(seed: int, nodes: int, **quorum: int) -> World:
     """Return a settled cluster."""
-    world = World(seed, nodes)
+    world = World(seed, nodes, config=ProtocolConfig(1, (), quorum=QuorumConfig(**quorum)))
     world.run_until(world.quiet, 30.0, "everything is settled")
     return world
 
@@ -129,7 +129,7 @@ class RegressionTests(unittest.SynchronousTestCase):
 
     def test_vote_removed_by_an_absence_is_restored_only_with_normal_standing(self) -> None:
         """The master must not restore the vote from a stale table when it handles both changes in one pass."""
-        world = settled(11, 5)
+        world = settled(11, 5, planned_floor=1)
         for node_id in (5, 4):
             world.nodes[node_id].driver.absences.begin("migrate_out", 20.0)
             world.run(0.2)

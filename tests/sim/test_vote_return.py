@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.tiers import extended
-from txvbcast.config import ProtocolConfig
+from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.world import World
@@ -16,7 +16,8 @@ OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, 
 class VoteReturnTests(unittest.SynchronousTestCase):
     def start(self, nodes, *absent, **settings):
         """Start a cluster in which these members have announced absences, in this order."""
-        world = self.world = World(1, nodes, config=ProtocolConfig(1, (), **settings))
+        config = ProtocolConfig(1, (), quorum=QuorumConfig(planned_floor=1), **settings)
+        world = self.world = World(1, nodes, config=config)
         world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "node 1 is master", 0.05)
         self.absences = {}
         for node_id in absent:
