@@ -32,6 +32,13 @@ class RulesCase(InitialRowsCase):
         self.until(wait.is_over, 5.0)
         return wait.warning()
 
+    def refused(self, node):
+        """Wait until a node has been refused a copy by all others, and return the reasons that its status gives."""
+        self.until(lambda: node in self.world.nodes)
+        driver = self.driver(node)
+        self.until(lambda: driver.refused_copy.count("gives no copy") == len(driver.view.links) > 0)
+        return driver.admin.status()["state_on_disk"]["refused"]
+
     def load_by_hand(self):
         for database in self.databases.values():
             database.rows.append(b"loaded")
@@ -48,6 +55,7 @@ class TwoManagersCase(RulesCase):
 
     has_second = True
     without_table = ()  # the nodes that start without the first manager
+    declares = True  # whether a node lists the managers that it lacks as removed
 
     def setUp(self):
         self.second, case = defaultdict(Database), self
@@ -60,7 +68,8 @@ class TwoManagersCase(RulesCase):
                 if case.has_second:
                     managers.append(case.make_second(self.node_id))
                     managers[-1].name = "second"
-                return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None)
+                removed = {"table", "second"} - {each.name for each in managers} if case.declares else ()
+                return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None, removed=removed)
 
         self.patch(WorldWithStores, "node_class", Node)
         super().setUp()

@@ -426,7 +426,8 @@ class UnsupportedSnapshotTests(InitialRowsCase):
     table = Table
     failing = frozenset({"snapshot"})
 
-    def test_nobody_waits_for_a_manager_without_streams_whose_snapshot_always_fails(self):
+    def test_nobody_waits_for_a_manager_without_streams_that_provides_no_snapshots(self):
+        self.patch(Table, "snapshot", lambda table: succeed(b""))
         self.write(1)
         self.join()
         self.until(lambda: self.databases[4].rows == [b"0"])

@@ -1,30 +1,29 @@
-"""Every doubtful condition of a source, crossed with every kind of copy, in simulated clusters."""
+"""No backup and no member gets a doubtful snapshot, in simulated clusters."""
 
 from __future__ import annotations
 
 import attrs
 
-from tests.node.database import Database
+from tests.node.database import Database, Table
 from tests.node.dump_cases import RulesCase, TwoManagersCase
 from tests.node.test_database_cluster import WorldWithStores
-from tests.node.test_database_snapshots import NodeOrWitness
+from tests.node.test_database_snapshots import DumpCase, NodeOrWitness
 from tests.node.test_snapshotter import Sum
 from txvbcast.cli.diagnostics.cluster_checks import of_cluster
-from txvbcast.cli.diagnostics.dump_checks import of_initial_rows
+from txvbcast.cli.diagnostics.dump_checks import of_copies, of_initial_rows
 from txvbcast.core.base.membership_table import NEW_DISK
-from txvbcast.node.databases.new_disks import JOIN_STALL_S
+from txvbcast.errors import StoreError
+from txvbcast.node.snapshots.snapshot_monitor import POLL_INTERVAL_S
 from txvbcast.store.memory import Disk
 from txvbcast.testing.simulation import Simulation
+from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 
 #: The copy has the majority's rows, and nobody is warned. Any other cell has the words of the warning.
 QUIET = ""
-OMITTED = "removal of resource manager second"
 COPIES = ("backup", "join", "lost_disk", "self_repair")
 TABLE = {
-    "difference": ("table differs", QUIET, QUIET, QUIET),
     "outage": ("connection refused", QUIET, QUIET, QUIET),
-    "forgotten_manager": (OMITTED, OMITTED, OMITTED, OMITTED),
     "changed_schema": (QUIET, QUIET, QUIET, QUIET),
     "neighbour": (QUIET, QUIET, QUIET, QUIET),
 }
@@ -45,9 +44,17 @@ class CopyCase(TwoManagersCase):
         self.restart(1)
         self.until(lambda: self.driver(2).view.master == 1)
 
-    def difference(self):
-        self.databases[1].rows[0] = b"wrong"
-        self.assertEqual(self.check(), "undecided")
+    def remove(self, node):
+        self.world.crash(node)
+        self.assertIsNone(self.outcome(self.world.change_member(1, ChangeMember(MemberChange.REMOVE, node))))
+
+    def damage_memory(self, node):
+        """Commit a key to which one node gives another value."""
+        manager = self.world.nodes[node].kv_managers[0]
+        commit, wrong = manager.commit_in_slices, [put_payload("key", b"wrong")]
+        patch = self.patch(manager, "commit_in_slices", lambda run: commit(attrs.evolve(run, payloads=wrong)))
+        self.outcome(self.driver(node).submit("kv", put_payload("key", b"right")))
+        patch.restore()
 
     def outage(self):
         self.stop_databases(1)
@@ -56,15 +63,9 @@ class CopyCase(TwoManagersCase):
         for node in (2, 3):
             self.world.clock.post(20.0, self.databases[node].release)
 
-    def forgotten_manager(self):
-        self.has_second = False
-        self.write_second()
-        self.restart_master()
-        self.has_second = True
-
     def changed_schema(self):
         for database in self.databases.values():
-            database.rows[:] = [row.upper() for row in database.rows]
+            database.rows[:] = [row + b"!" for row in database.rows] + [b"initial"]
 
     def neighbour(self):
         self.write_second()
@@ -100,7 +101,7 @@ class CopyCase(TwoManagersCase):
     def served(self, node):
         """Wait until a node has caught up, and return the warnings of its sources."""
         self.until(lambda: node in self.world.nodes and self.driver(node).view.is_normal)
-        self.until(lambda: self.driver(node).applied == self.driver(2).applied)
+        self.until(lambda: self.driver(node).applied == max(self.driver(k).applied for k in (1, 2)))
         return "".join(line for line in self.logged().splitlines() if line.startswith("serving the new disk"))
 
 
@@ -126,155 +127,217 @@ for _condition, _row in TABLE.items():
         setattr(TableTests, f"test_{_copy}_after_{_condition}", _cell(_condition, _copy, _expected))
 
 
-class DifferenceTests(CopyCase):
+class TieCase(CopyCase):
+    """Node 3 is down, so nothing decides between node 1 and the damaged node 2."""
+
+    has_second = False
+    config = DumpCase.config
+    words = "table differs between"
+
+    def setUp(self):
+        super().setUp()
+        self.write(1)
+        self.settle()
+        self.world.crash(3)
+        self.damage()
+        self.assertEqual(self.check(), "undecided")
+
+    def damage(self):
+        self.databases[2].rows.append(b"stray")
+
+    def save_damage(self):
+        for node in (1, 2):
+            self.assertIsNone(self.outcome(self.driver(node).rewrite_snapshot()))
+
+    def data(self, node):
+        return self.databases[node].rows
+
+    def return_behind_the_log(self):
+        applied = self.driver(3).applied
+        self.grow_log(4)
+        self.until(lambda: min(self.driver(node).view.log_begin for node in (1, 2)) > applied)
+        self.world.restart(3)
+
+
+class TieTests(TieCase):
+    def test_backups_are_refused_without_a_new_dump(self):
+        for node in (1, 2):
+            self.assertIn(self.words, self.back_up(node))
+            self.assertEqual((self.dumps(node), self.driver(node).copy_gate.is_healthy()), (1, False))
+        self.assertIn(self.words, next(of_copies(self.snapshot(1))).detail)
+
+    def test_new_member_waits_and_says_why(self):
+        self.join()
+        self.assertRegex(self.refused(4), f"^node 1 gives no copy: .*{self.words}.*see docs.*; node 2 gives no copy")
+        self.world.run(2 * POLL_INTERVAL_S)
+        self.assertEqual(self.logged().count("waiting for a copy of the data: node 1 gives no copy"), 1)
+        self.assertIn("waits for a copy", self.advice(4))
+        self.assertEqual(self.databases[4].calls, ["start"])
+
+    def test_member_that_is_behind_waits_until_the_wrong_member_has_a_new_disk(self):
+        self.return_behind_the_log()
+        self.assertIn(self.words, self.refused(3))
+        self.assertIn(self.words, next(of_copies(self.driver(3).admin.status()["state_on_disk"])).detail)
+        self.assertLess(self.driver(3).applied, self.driver(1).view.log_begin)
+        self.replace_disk(2)
+        self.settle()
+        self.assertEqual([self.data(2), self.data(3), self.check()], [self.data(1), self.data(1), "ok"])
+        self.assertEqual([self.back_up(node) for node in (1, 2, 3)], [""] * 3)
+
+    def test_doubt_outlasts_a_restart_of_either_node(self):
+        self.save_damage()
+        for node in (2, 1):
+            self.world.crash(node)
+            self.world.restart(node)
+            self.world.run(3.0)
+            self.assertIn(self.words, self.back_up(node))
+
+
+class MemoryTieTests(TieTests):
+    words = "different data in memory"
+
+    def damage(self):
+        self.damage_memory(2)
+
+    def data(self, node):
+        return list(self.world.nodes[node].kv_managers[0].items())
+
+
+class RepairByHandTests(TieCase):
+    def test_dump_from_before_the_repair_is_replaced_before_a_member_gets_it(self):
+        applied = self.driver(3).applied
+        self.grow_log(4)
+        self.until(lambda: self.driver(2).view.log_begin > applied)
+        self.world.run(POLL_INTERVAL_S)
+        self.databases[2].rows.remove(b"stray")
+        self.check()
+        self.patch(self.driver(1).copy_gate, "withheld", lambda: "it is not asked in this test")
+        self.world.restart(3)
+        self.settle()
+        self.assertGreater(self.snapshot(3)["seq"], applied)
+
+
+class ThreeContentsTests(CopyCase):
     has_second = False
 
-    def test_new_dump_serves_with_a_warning_if_all_three_databases_differ(self):
+    def test_no_node_dumps_or_serves_while_two_contents_are_left(self):
         self.databases[2].rows.append(b"stray")
-        self.difference()
-        self.assertRegex(self.back_up(1), "^the database of resource manager table differs on node 1[^;]*$")
-        self.assertEqual(self.dumps(1), 2)
+        self.databases[3].rows.append(b"wrong")
+        self.assertEqual(self.check(), "undecided")
         self.join()
-        self.until(lambda: self.databases[4].rows == [b"wrong"], 3.0)
-        self.assertIn("table differs", self.served(4))
-
-    def test_last_snapshot_serves_after_a_tie_of_two_contents(self):
-        self.join()
-        self.settle()
-        self.databases[2].rows[0] = b"wrong"
-        self.difference()
-        dumps = self.dumps(1)
-        self.assertIn("takes no dump while its database differs", self.back_up(1))
-        self.assertEqual(self.dumps(1), dumps)
-
-    def test_one_corrupt_database_overwrites_none_if_an_outage_leaves_no_majority(self):
-        self.join()
-        self.settle()
-        self.world.crash(3)
-        self.difference()
-        self.assertIn("takes no dump while its database differs", self.back_up(1))
-        self.copy_by_self_repair()
-        self.assertEqual(self.databases[3].rows, self.databases[2].rows)
-
-    def test_new_dump_serves_if_all_databases_differ_and_a_later_check_misses_one(self):
-        self.databases[2].rows.append(b"stray")
-        self.difference()
-        self.world.crash(3)
-        self.check()
-        self.assertNotIn("takes no dump", self.back_up(1))
-        self.assertEqual(self.dumps(1), 2)
-
-    def test_last_snapshot_serves_if_only_two_databases_were_compared(self):
-        self.world.crash(3)
-        self.difference()
-        self.assertIn("takes no dump while its database differs", self.back_up(1))
-        self.assertEqual(self.dumps(1), 1)
-
-    def test_check_during_an_outage_leaves_the_intact_node_as_the_source(self):
-        self.difference()
-        self.world.crash(3)
-        self.check()
-        self.outcome(self.driver(1).rewrite_snapshot())
-        self.assertEqual(self.copy_by_self_repair(), (3, ""))
-        self.assertEqual(self.databases[3].rows, self.databases[2].rows)
-
-    def test_differing_node_serves_once_no_healthy_member_is_left(self):
-        self.difference()
-        for node in (2, 3):
-            self.databases[node].held.add("read")
-        self.join()
-        self.world.run(20.0)
-        self.assertEqual((self.databases[4].rows, self.logged().count("leaving the new disk of node 4")), ([], 1))
-        self.assertRegex(self.logged(), "unanswered: .*repair this node")
-        self.assertIn("waits for a copy", self.advice(4))
-        self.stop_databases(2, 3)
-        self.until(lambda: self.databases[4].rows == [b"initial"], 3.0)
-
-    def test_member_without_the_database_is_no_better_source(self):
-        self.difference()
-        self.without_table = {2, 3}
-        for node in (2, 3):
-            self.restart(node)
-        self.join()
-        self.until(lambda: self.databases[4].rows == [b"initial"], 3.0)
-
-    def test_dumps_resume_after_a_check_has_found_the_database_equal(self):
-        self.difference()
-        self.assertEqual([self.driver(k).source_health.is_healthy() for k in (1, 2)], [False, True])
-        self.databases[1].rows[0] = b"initial"
-        self.assertEqual((self.check(), self.back_up(1), self.dumps(1)), ("ok", "", 2))
-
-    def test_difference_outlasts_a_restart_but_not_the_other_compared_members(self):
-        self.difference()
-        self.restart_master()
-        for node in (3, 2):
-            self.assertIn("table differs", self.back_up(1))
-            self.assertIsNone(self.outcome(self.world.change_member(1, ChangeMember(MemberChange.REMOVE, node))))
-            self.world.run(1.0)
-        self.assertEqual((self.back_up(1), self.dumps(1)), ("", 2))
+        self.refused(4)
+        self.assertIn("table differs", self.back_up(1))
+        self.remove(3)
+        self.refused(4)
+        self.assertEqual([self.dumps(node) for node in (1, 2, 3)], [1] * 3)
 
     def test_backup_warns_of_a_difference_that_is_found_during_its_dump(self):
         self.databases[1].held.add("read")
         wait = self.request(1)
         self.until(lambda: wait.is_over() or self.databases[1].waiting)
-        self.difference()
+        self.databases[2].rows.append(b"stray")
+        self.databases[3].rows.append(b"wrong")
+        self.check()
         self.databases[1].release()
         self.until(wait.is_over)
         self.assertIn("table differs", wait.warning())
 
 
-class OmittedManagerTests(CopyCase):
+class SnapshotChecksumTests(CopyCase):
     has_second = False
+    config = DumpCase.config
 
-    def add_and_forget(self, *nodes):
-        """Use a manager that no snapshot has, and restart some nodes without it."""
-        self.has_second, self.make_second = True, lambda node: Sum()
-        for node in (1, 2, 3):
-            self.restart(node)
-        self.outcome(self.driver(3).submit("second", b"1"))
-        self.has_second = False
+    def test_snapshot_checksums_without_a_majority_put_every_node_in_doubt(self):
+        self.world.crash(3)
+        self.until(lambda: 3 not in self.driver(1).view.table.normal)
+        self.damage_memory(2)
+        self.grow_log()
+        self.until(lambda: all("different data in memory" in self.driver(k).copy_gate.doubt() for k in (1, 2)), 5.0)
+
+
+class OmittedManagerTests(CopyCase):
+    """The manager ``second`` keeps its state in memory."""
+
+    has_second = declares = False
+    config = DumpCase.config
+
+    def make_second(self, node):
+        return Sum()
+
+    def restart_with(self, *nodes, has_second=False, declares=False):
+        self.has_second, self.declares = has_second, declares
         for node in nodes:
             self.restart(node)
 
-    def test_manager_that_only_the_log_has_prevents_a_dump(self):
-        self.add_and_forget(3)
-        self.assertIn(OMITTED, self.back_up())
-        self.assertEqual((self.dumps(), self.driver(3).source_health.is_healthy()), (1, False))
+    def add(self, *nodes):
+        self.restart_with(*nodes, has_second=True)
+        self.outcome(self.driver(nodes[0]).submit("second", b"1"))
+        self.until(self.world.quiet)
 
-    def test_manager_that_every_node_omits_causes_a_warning_only_while_a_member_is_not_linked(self):
-        self.add_and_forget(1, 2, 3)
-        self.databases[3].columns = "more"
-        self.restart()
+    def assert_start_is_refused(self, node=3):
+        self.has_second, files = False, set(self.world.disks[node].files)
+        self.world.crash(node)
+        with self.assertRaises(StoreError) as raised:
+            self.world.restart(node)
+            self.world.run(1.0)
+        self.assertRegex(str(raised.exception), r"has data of resource manager second.*\{name: second, plugin: removed")
+        self.assertEqual(set(self.world.disks[node].files), files)
+
+    def test_start_is_refused_if_the_log_has_the_data_and_the_manager_can_return(self):
+        self.add(3, 2, 1)
+        self.assert_start_is_refused()
+        self.restart_with(3, has_second=True)
         self.assertEqual(self.back_up(), "")
-        self.world.crash(2)
-        self.until(lambda: 2 not in self.driver(3).view.links)
+
+    def test_start_is_refused_if_only_the_snapshot_has_the_data(self):
+        self.add(3, 2, 1)
+        self.grow_log(4)
+        self.assert_start_is_refused()
+
+    def test_start_is_refused_if_only_entries_of_unknown_outcome_have_the_data(self):
+        self.add(3, 2, 1)
+        self.world.disks[3].committed = self.driver(3).applied - 1
+        self.assert_start_is_refused()
+
+    def test_unknown_name_is_rejected_before_it_reaches_the_log(self):
+        self.assertRaises(ValueError, self.driver(1).submit, "tabel", b"1")
+        self.restart(1)
+
+    def test_declared_removal_allows_backups_at_once_and_is_final_after_a_snapshot(self):
+        self.add(3, 2, 1)
+        self.grow_log()
+        self.put(1)
+        self.restart_with(3, declares=True)
+        self.assertEqual((self.driver(3).resource_managers.ignored, self.back_up()), ((), ""))
+        self.restart_with(2, 1, declares=True)
+        self.restart_with(3)
+        self.assertEqual(self.back_up(), "")
+
+    def test_running_node_that_meets_the_data_gives_no_copy_and_takes_no_extra_snapshot(self):
+        self.add(3)
+        self.assertRegex(self.back_up(1), "^node 1 has met data of resource manager second.*plugin: removed")
+        self.join()
+        self.assertEqual((self.served(4), self.snapshot(1)["made"], self.snapshot(2)["made"]), ("", 1, 1))
+        self.assertIn("refusing a copy to the new disk of node 4: node 1 has met", self.logged())
+        self.assert_start_is_refused(2)
+        self.restart_with(2, has_second=True)
+        self.assertEqual(self.back_up(2), "")
+
+    def test_own_regular_snapshot_does_not_make_such_a_node_a_source(self):
+        self.add(3)
+        self.grow_log()
+        self.world.crash(3)
+        self.assertIn("has met data of resource manager second", self.back_up(1))
+
+    def test_backup_is_refused_during_a_rolling_addition_but_a_restart_is_not(self):
+        self.restart_with(2, has_second=True)
+        self.restart_with(3)
         self.assertIn("lacks resource manager second", self.back_up())
-
-    def test_backup_warns_of_a_manager_that_only_other_members_have_ever_run(self):
-        self.has_second = True
-        self.restart(2)
-        self.assertIn("lacks resource manager second", self.back_up())
-        self.restart(3)
+        self.restart_with(3, has_second=True)
         self.assertEqual(self.back_up(), "")
 
-    def test_backup_that_still_has_an_omitted_manager_does_not_warn(self):
-        self.without_table = {3}
-        self.restart()
-        self.assertEqual(self.back_up(), "")
-        self.outcome(self.driver(3).rewrite_snapshot())
-        self.assertIn("lacks resource manager table", self.back_up())
-
-    def test_backup_that_still_has_an_omitted_manager_warns_if_its_database_differs(self):
-        self.difference()
-        self.without_table = {1}
-        self.restart_master()
-        self.world.run(1.0)
-        self.assertIn("table differs", self.back_up(1))
-        self.outcome(self.driver(1).rewrite_snapshot())
-        self.assertNotIn("table differs", self.back_up(1))
-
-    def test_master_without_the_database_leaves_an_empty_one_to_another_member(self):
-        self.without_table = {1}
+    def test_master_that_has_removed_the_database_leaves_an_empty_one_to_another_member(self):
+        self.without_table, self.declares = {1}, True
         self.restart_master()
         self.join()
         self.assertEqual((self.served(4), self.databases[4].rows), ("", [b"initial"]))
@@ -303,7 +366,7 @@ class WitnessTests(RulesCase):
         self.assertIn("lacks the initial rows of resource manager table", self.back_up(3))
 
     def test_backup_prefers_a_data_node(self):
-        self.assertEqual([self.driver(k).source_health.is_healthy() for k in (1, 3)], [True, False])
+        self.assertEqual([self.driver(k).copy_gate.is_healthy() for k in (1, 3)], [True, False])
 
     def test_backup_of_a_copied_snapshot_does_not_warn(self):
         self.write(1)
@@ -319,65 +382,40 @@ class WitnessTests(RulesCase):
         self.assertEqual(self.back_up(3), "")
 
 
-class ReplacedManagerTests(CopyCase):
-    """One restart removes ``second`` and adds the database, which no snapshot can therefore have."""
+class WithoutSnapshots(Table):
+    async def snapshot(self):
+        return b""
+
+
+class NeighbourWithoutSnapshotsTests(CopyCase):
+    """No snapshot can have the database, because the manager ``second`` provides none."""
 
     without_table = frozenset({1, 2, 3})
 
-    def replace(self):
-        self.has_second, self.without_table = False, ()
-        for node in (3, 2):
+    def make_second(self, node):
+        return WithoutSnapshots(self.second[node])
+
+    def test_empty_member_waits_until_it_has_the_rows_and_the_operator_is_told(self):
+        self.write_second()
+        self.without_table = ()
+        for node in (3, 2, 1):
             self.restart(node)
-        self.restart_master()
-        self.write(1)
-
-    def findings(self, node=1):
-        return [attrs.astuple(each) for each in of_initial_rows(self.driver(node).admin.status()["databases"])]
-
-    def join_and_wait(self, wait_s=15.0):
-        self.replace()
         self.join()
-        self.world.run(wait_s)
-        self.write(1)
-        self.assertEqual((self.databases[4].calls, self.driver(4).view.is_normal), (["start"], False))
-
-    def test_empty_member_waits_for_a_snapshot_and_the_operator_is_told(self):
-        self.join_and_wait(JOIN_STALL_S + 10)
-        self.assertRegex(self.logged(), "new disk of node 4 .*initial rows of resource manager table.*load the same")
-        self.assertRegex(str(self.findings()), "warning.*new member.*load the same")
-        self.outcome(self.driver(3).rewrite_snapshot())
-        self.settle()
-        self.assertEqual(self.findings(3), [])
-
-    def test_doctor_of_the_waiting_member_blames_the_network_only_if_it_is_alone(self):
-        self.join_and_wait()
-        self.assertIn("waits for a copy", self.advice(4))
-        self.assertNotIn("firewall", self.advice(4))
-        for node in (1, 2, 3):
-            self.world.crash(node)
-        self.until(lambda: "firewall" in self.advice(4))
-
-    def test_member_proceeds_once_it_has_the_rows(self):
-        self.join_and_wait()
+        self.assertRegex(self.refused(4), "initial rows of resource manager table.*load the same")
+        self.assertRegex(str(list(of_initial_rows(self.driver(1).admin.status()["databases"]))), "load the same")
         self.databases[4].rows.append(b"initial")
         self.restart(4)
         self.settle()
 
-    def test_member_proceeds_once_the_removed_manager_is_back(self):
-        self.join_and_wait()
-        self.has_second = True
-        self.restart(3)
-        self.settle()
 
-    def test_member_with_a_position_does_not_wait(self):
-        self.replace()
-        self.copy_by_self_repair()
-        self.settle()
+class ReplacedManagerTests(CopyCase):
+    without_table = frozenset({1, 2, 3})
 
-    def test_nobody_waits_if_the_database_began_empty(self):
-        for database in self.databases.values():
-            database.rows.clear()
-        self.replace()
-        self.join()
+    def test_one_restart_can_remove_a_manager_and_add_a_database_with_initial_rows(self):
+        self.write_second()
+        self.has_second, self.without_table = False, ()
+        for node in (3, 2, 1):
+            self.restart(node)
+        self.write(1)
+        self.assertEqual(self.copy_by_join(), (4, ""))
         self.settle()
-        self.assertEqual(self.findings(), [])

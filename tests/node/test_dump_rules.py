@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from tests.node.database import Database, Table
 from tests.node.dump_cases import RulesCase, TwoManagersCase
-from tests.node.test_database_snapshots import DumpCase
 from tests.node.test_snapshotter import Sum
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.errors import CorruptStore, NoQuorum
-from txvbcast.node.databases import new_disks
+from txvbcast.node.databases import dump_waits
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
 from txvbcast.node.snapshots.free_space import FreeSpace
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
@@ -102,19 +101,32 @@ class NewMemberTests(RulesCase):
         self.settle()
         self.assertEqual((self.databases[4].rows, self.dumps(1)), ([b"initial", b"loaded", b"0", b"loaded"], 3))
 
-    def test_last_snapshot_serves_if_the_dump_fails(self):
+    def test_another_member_serves_if_the_dump_fails(self):
+        self.load_by_hand()
         self.databases[1].failing.add("read")
         self.join()
         self.settle()
-        self.assertEqual(self.dumps(1), 2)
-        self.assertRegex(self.logged(), "serving the new disk of node 4, but .*read failed")
+        self.assertRegex(self.logged(), "refusing a copy to the new disk of node 4: .*read failed")
 
-    def test_last_snapshot_serves_if_the_dump_stalls(self):
-        self.patch(new_disks, "JOIN_STALL_S", 3.0)
+    def test_failing_dumps_are_repeated_with_a_back_off_until_one_succeeds(self):
+        self.load_by_hand()
+        for database in self.databases.values():
+            database.failing.add("read")
+        self.join()
+        self.assertRegex(self.refused(4), "^node 1 gives no copy: .*read failed")
+        self.world.run(10.0)
+        self.assertEqual((self.databases[4].calls, self.dumps(1)), (["start"], 1 + 4))
+        self.databases[2].failing.clear()
+        self.settle()
+        self.assertIsNone(self.snapshot(4)["refused"])
+
+    def test_member_is_told_of_a_stalled_dump_and_keeps_waiting(self):
+        self.patch(dump_waits, "JOIN_STALL_S", 0.5)
         self.hold_dumps()
         self.join()
-        self.until(lambda: self.databases[4].rows)
-        self.assertRegex(self.logged(), "serving the new disk of node 4, but .*has not ended in time")
+        self.assertIn("has not ended in time", self.refused(4))
+        self.databases[3].release()
+        self.settle()
 
 
 class WithoutStreamsTests(RulesCase):
@@ -169,9 +181,10 @@ class WithoutStreamsTests(RulesCase):
             self.databases[node].failing.add("snapshot")
             self.restart(node)
         self.join()
-        self.until(self.world.quiet)
+        self.assertIn("the initial rows of resource manager table may be missing", self.refused(4))
         self.assertNotIn("restore", self.databases[4].calls)
-        self.assertRegex(self.logged(), "node 4, but the initial rows of resource manager table may be missing")
+        self.databases[2].failing.clear()
+        self.until(lambda: self.databases[4].rows == [b"initial", b"loaded"])
 
     def test_emptied_database_is_reloaded_after_a_transaction_that_the_snapshot_covers(self):
         self.write(3)
@@ -229,44 +242,3 @@ class ManagerInMemoryTests(TwoManagersCase):
         calls = []
         self.patch(Sum, "snapshot", lambda manager: calls.append(manager) or b"0")
         self.assertEqual((self.back_up(), len(calls), self.dumps()), ("", 1, 2))
-
-
-class ForgottenManagerTests(TwoManagersCase):
-    config = DumpCase.config
-
-    def forget(self):
-        self.grow_log(4)
-        self.write_second()
-        self.assertTrue(self.driver(3).view.log_begin)
-        self.has_second, self.databases[3].columns = False, "more"
-        self.restart()
-
-    def test_nothing_is_dumped_or_awaited_so_the_manager_can_return(self):
-        self.forget()
-        self.assertTrue(self.request().is_over())
-        self.assertIn("removal of resource manager second", self.back_up())
-        self.assertEqual((self.dumps(), self.snapshot()["made"]), (1, 0))
-        self.has_second, self.second[3] = True, Database()
-        self.restart()
-        self.assertEqual(self.second[3].rows, [b"row"])
-
-    def test_new_member_does_not_wait(self):
-        self.forget()
-        for node in (2, 1):
-            self.restart(node)
-        self.join()
-        self.settle()
-        self.assertEqual([self.dumps(node) for node in (1, 2, 3)], [1] * 3)
-
-    def test_regular_snapshot_makes_the_removal_final_and_dumps_resume(self):
-        self.forget()
-        self.grow_log()
-        self.assertEqual(self.back_up(), "the snapshot lacks resource manager second, which this node omits")
-        for node in (2, 1):
-            self.restart(node)
-        self.assertEqual(self.back_up(), "")
-        self.restart()
-        self.assertEqual(self.back_up(), "")
-        self.world.crash(2)
-        self.until(lambda: 2 not in self.driver(3).view.links)
-        self.assertEqual(self.back_up(), "")

@@ -70,7 +70,7 @@ class InitialStateTests(InitialStateCase):
         self.assertFalse(self.driver(3).identity().has_database)
 
     def test_backup_prefers_the_node_to_a_witness(self):
-        self.assertIs(self.driver(3).source_health.is_healthy(), True)
+        self.assertIs(self.driver(3).copy_gate.is_healthy(), True)
 
 
 class IncrementalInitialStateTests(InitialStateTests):

@@ -17,6 +17,8 @@ CLUSTER_WIDE: Final = tuple(entry for entry in CONFIG.leaves() if entry.setting.
 
 #: The cluster-wide section that backups omit, because its options may be secret or specific to a host.
 MANAGERS: Final = "resource_managers"
+#: The plugin of a resource manager that no longer runs, and whose data may be discarded.
+REMOVED: Final = "removed"
 
 #: The sections whose items :func:`compared_settings` lists one by one, as ``SECTION.NAME``.
 NAMED_SECTIONS: Final = (MANAGERS, "actions")
@@ -79,6 +81,11 @@ def flattened(settings: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
+def removed_managers(config: Config) -> list[str]:
+    """Return the names of the resource managers that a configuration declares as removed."""
+    return [each.name for each in config.resource_managers if each.plugin == REMOVED]
+
+
 def described_managers(config: Config, names: Iterable[str]) -> dict[str, str]:
     """Return the kind and the required mode of resource managers, by name.
 
@@ -86,9 +93,10 @@ def described_managers(config: Config, names: Iterable[str]) -> dict[str, str]:
     """
     modes = {each.name: each.required_mode for each in config.resource_managers}
     kinds = {each.name: "key-value store" for each in config.resource_managers if each.plugin == "kv"}
-    return {
+    described = {
         name: f"{kinds.get(name, 'application')} with required_mode {modes.get(name, 'broadcast')}" for name in names
     }
+    return described | {name: f"plugin: {REMOVED}" for name in removed_managers(config) if name in described}
 
 
 def compared_settings(config: Config, managers: Iterable[str]) -> dict[str, str]:

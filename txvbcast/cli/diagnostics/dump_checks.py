@@ -1,11 +1,21 @@
-"""The doctor's check of whether a node can pass its databases on."""
+"""The doctor's checks of whether a node can pass its data on, and can get a copy."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from txvbcast.cli.diagnostics.finding import WARNING, Finding
-from txvbcast.wire.status import INITIAL_ROWS_REMEDY, DatabaseStatus
+from txvbcast.cli.diagnostics.finding import PROBLEM, WARNING, Finding
+from txvbcast.wire.status import INITIAL_ROWS_REMEDY, DatabaseStatus, SnapshotStatus
+
+
+def of_copies(snapshot: SnapshotStatus) -> Iterator[Finding]:
+    """Report a node that withholds its data, or from which the others withhold theirs."""
+    if withheld := snapshot["withheld"]:
+        cause, _, advice = withheld.rpartition("; ")
+        yield Finding(WARNING, "copies", f"this node gives no backup, and no snapshot to a member: {cause}", advice)
+    if refused := snapshot["refused"]:
+        advice = "remove the cause on one of those nodes; this node keeps asking, and then catches up by itself"
+        yield Finding(PROBLEM, "catch-up", f"this node waits for a copy of the data: {refused}", advice)
 
 
 def of_initial_rows(databases: list[DatabaseStatus]) -> Iterator[Finding]:

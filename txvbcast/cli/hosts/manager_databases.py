@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from txvbcast.config import Config
+from txvbcast.config.shared import REMOVED
 
 _ADVICE: Final = "If a resource manager keeps its own database, empty it {when}; the node rebuilds it."
 
@@ -16,4 +17,4 @@ AFTER_FORCED_QUORUM: Final = _ADVICE.format(when="on every other host before tha
 
 def may_have_databases(config: Config) -> bool:
     """Return whether a node is configured with a resource manager that may keep its own database."""
-    return not config.protocol.witness and any(each.plugin != "kv" for each in config.resource_managers)
+    return not config.protocol.witness and any(each.plugin not in ("kv", REMOVED) for each in config.resource_managers)

@@ -43,7 +43,10 @@ def new_disk_advice(status: NodeStatus) -> str:
     """Return the advice for a node that has heard from a master and waits for its databases; otherwise "".
 
     It has applied at most the bootstrap entry. It may name no master, but has the master's watermark ``everywhere``.
+    A node that is only behind waits too if its requests for a snapshot are refused.
     """
+    if status["state_on_disk"]["refused"]:
+        return "this node waits for a copy of the data; remove the cause that the other nodes give for refusing it"
     if status["databases"] and status["applied"] <= 1 < status["everywhere"]:
         return "this node waits for a copy of the databases; if that lasts, run vbcast doctor on the other nodes"
     return ""

@@ -7,7 +7,7 @@ import attrs
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.inputs import SnapshotChunkStored
 from txvbcast.core.base.journal import BOOTSTRAP_SEQ, Journal
-from txvbcast.core.queue.catchup import WINDOW_ENTRIES, Transfer
+from txvbcast.core.queue.catchup import REASON_CHARS_MAX, WINDOW_ENTRIES, Transfer
 from txvbcast.errors import StoreError
 from txvbcast.wire.messages import Lag
 
@@ -31,6 +31,7 @@ class FetchSources:
     :ivar lags: the members' lags from the latest heartbeat that had them.
     :ivar avoided: members that have rejected a request or sent a corrupt snapshot since the last complete transfer.
     :ivar unusable: members that have sent a snapshot that this node cannot use, since the last complete transfer.
+    :ivar refusals: why members have no usable data for this node, since it last received any.
     :ivar latest: the member that has served this catch-up so far, and therefore retains the following entries, or 0.
     :ivar was_master: whether that member has served it as master.
     :ivar spent_s: the time that its snapshot has taken, rounded down to heartbeat timeouts.
@@ -41,6 +42,7 @@ class FetchSources:
     lags: tuple[Lag, ...] | None = None
     avoided: set[int] = attrs.field(factory=set)
     unusable: set[int] = attrs.field(factory=set)
+    refusals: dict[int, str] = attrs.field(factory=dict)
     latest: int = 0
     was_master: bool = False
     spent_s: float = 0.0
@@ -73,9 +75,13 @@ class FetchSources:
         If no other member is left, all members become eligible again and False is returned.
         """
         self.avoided.add(source)
-        if self.context.links.keys() <= self.avoided:
+        if self.context.links.keys() - self.unsuitable <= self.avoided:
             self.avoided.clear()
         return bool(self.avoided)
+
+    def on_refused(self, source: int, reason: str) -> None:
+        """Record why member ``source`` has the log, but does not send the requested data."""
+        self.refusals[source] = reason[:REASON_CHARS_MAX]
 
     def check_usable(self, source: int, event: SnapshotChunkStored) -> None:
         """Record if member ``source`` has sent an intact snapshot that this node cannot use.
@@ -92,6 +98,7 @@ class FetchSources:
 
         :param snapshot_s: for a chunk, the time that its snapshot has taken so far.
         """
+        self.refusals.clear()
         if source != self.latest:
             self.latest, self.was_master, self.spent_s = source, False, 0.0
         self.was_master |= source == master

@@ -292,6 +292,7 @@ class Follower:
         if peer != transfer.source:
             return  # an earlier source rejects each request that was still on its way
         if refused.corrupt:
+            self.sources.on_refused(peer, refused.reason)
             self.on_source_lost(peer)
         transfer.was_refused = True
         if self.sources.is_awaited(transfer, self.context.config.heartbeat.timeout_s):
@@ -382,6 +383,7 @@ class Follower:
         self.transit.cancel()
         self.sources.avoided.clear()
         self.sources.unusable.clear()
+        self.sources.refusals.clear()
         if transfer.adopting:
             found = self._bootstrap_entry() if transfer.next_seq == transfer.last + 1 else None  # or in the snapshot
             self.journal.adopt(transfer.match, transfer.received, transfer.adopting, found, transfer.snapshot)

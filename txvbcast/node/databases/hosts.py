@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Protocol
 
 from txvbcast.errors import CorruptStore
@@ -17,22 +16,19 @@ class NodeManagers(Protocol):
     databases: Databases
     dumps: DatabaseDumps
     held_at_start: dict[str, int]
+    removed: frozenset[str]
 
     @property
     def names(self) -> tuple[str, ...]:
         """The managers that this node runs."""
 
     @property
-    def lacking(self) -> tuple[str, ...]:
-        """The managers that appear in the log, but are missing on this node."""
-
-    @property
     def ignored(self) -> tuple[str, ...]:
-        """The managers that appear in the log or the snapshot, but are missing on this node."""
+        """The managers that appear in the log or the snapshot, but are missing on this node without a declaration."""
 
     @property
-    def ignored_data(self) -> Mapping[str, int]:
-        """The missing managers whose data the snapshot holds, each with the seq of that data."""
+    def omitted(self) -> list[str]:
+        """Those of them whose removal is not final."""
 
     @property
     def with_initial_state(self) -> list[str]:

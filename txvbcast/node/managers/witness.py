@@ -66,6 +66,9 @@ class Witness(ResourceManagers):
         self._forwards.restore_rows(loaded.parts.get(FORWARDS_PART, {}))
         self._applier.calls.restore_rows(loaded.parts.get(CALLS_PART, {}), loaded.prefix.seq)
 
+    def require_all(self, unapplied: Iterable[Entry]) -> None:
+        """Do nothing, because a witness keeps the data of every manager without running it."""
+
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
         """Vote yes on every transaction."""
         done(())

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from twisted.logger import Logger
+
 from txvbcast.core.view import ReplicaView
+from txvbcast.node.databases.copy_gate import CopyGate
 from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.runtime.clock import Clock, Timer
+
+log = Logger("txvbcast.node.snapshotter")
 
 POLL_INTERVAL_S: Final = 5.0
 
@@ -17,6 +22,11 @@ class SnapshotHost(Protocol):
     view: ReplicaView
     halted: bool
     snapshotter: Snapshotter
+    copy_gate: CopyGate
+
+    @property
+    def refused_copy(self) -> str:
+        """Why the other members send this node no copy, or an empty string."""
 
     @property
     def applied(self) -> int:
@@ -31,6 +41,7 @@ class SnapshotMonitor:
         self._clock = clock
         self._timer: Timer | None = None
         self._polled_seq = 0
+        self._refused = ""
 
     def start(self) -> None:
         """Start polling."""
@@ -45,6 +56,10 @@ class SnapshotMonitor:
         if self._host.halted:
             return
         self.start()
+        self._host.copy_gate.poll()
+        logged, self._refused = self._refused, self._host.refused_copy
+        if self._refused not in ("", logged):
+            log.warn("waiting for a copy of the data: {refusals}", refusals=self._refused)
         if self._host.view.config.witness:  # it only copies the snapshots of others
             self._host.snapshotter.delete_unused_files()
             return
