@@ -146,6 +146,11 @@ class SwarmTests(unittest.SynchronousTestCase):
         self.assertEqual({option.comings for option in options}, {False, True})
         self.assertEqual({option.nodes for option in options}, {2, 3, 4, 5, 6, 7, 8, 9})
 
+    def test_seeds_cover_pairs_and_reverts_with_and_without_taken_votes(self) -> None:
+        options = [Options.draw(seed) for seed in range(FEW_SEEDS)]
+        for subset in ([each for each in options if each.nodes == 2], [each for each in options if each.reverts]):
+            self.assertEqual({each.config().quorum.has_planned_floor for each in subset}, {False, True})
+
 
 def say(text: str) -> None:
     """Print a progress line, since these tests take minutes."""
