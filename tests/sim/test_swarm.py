@@ -147,7 +147,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         self.assertEqual({option.nodes for option in options}, {2, 3, 4, 5, 6, 7, 8, 9})
 
     def test_seeds_cover_pairs_and_reverts_with_and_without_taken_votes(self) -> None:
-        options = [Options.draw(seed) for seed in range(FEW_SEEDS)]
+        options = [Options.draw(seed) for seed in range(400)]
         for subset in ([each for each in options if each.nodes == 2], [each for each in options if each.reverts]):
             self.assertEqual({each.config().quorum.has_planned_floor for each in subset}, {False, True})
 
