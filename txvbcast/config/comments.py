@@ -64,7 +64,7 @@ def _section(key: str, section: Section[Any], default: object, values: object) -
 
 def _unset(key: str, each: Setting) -> list[str]:
     default = f" Default: {_plain(each.default_doc)}." if each.default_doc else ""
-    if each.default is not None:
+    if each.default is not None and not default:
         default = f" Default: {each.type.to_yaml(each.default)}."
     return _wrapped(f"{key} ({each.type.describe()}) is not set. {_doc(each)}{default}")
 
