@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 import attrs
 
 from tests.sim.mutants import QUIET, mutant, replaced
-from txvbcast.core.replication import database_results
+from txvbcast.node.databases.copy_gate import CopyGate
 from txvbcast.node.databases.dump_waits import DumpWait
-from txvbcast.node.databases.source_health import SourceHealth
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.sim.copies.options import CopyOptions, Difference, NewDisk, Omission
 from txvbcast.sim.options import Options
 
@@ -23,48 +23,48 @@ def copies(**options: object) -> Options:
 
 #: The fault profiles of these mutants, by name.
 COPY_PROFILES: Mapping[str, Options] = {
-    "a differing database": copies(new_disks=(NewDisk.KEPT,) * 2),
-    "a differing database and snapshots": attrs.evolve(copies(new_disks=(NewDisk.KEPT,) * 2), state_bytes=5_000),
-    "a difference during an outage": attrs.evolve(copies(during_outage=True), nodes=5),
+    "a difference during an outage": copies(during_outage=True),
+    "three contents": attrs.evolve(copies(difference=Difference.ALL, new_disks=(NewDisk.JOINED,)), state_bytes=5_000),
+    "a difference and a short log": attrs.evolve(
+        copies(difference=Difference.ALL, new_disks=()),
+        state_bytes=5_000,
+        queue_bytes=3000,
+        faults=("crashed",),
+        fault_every_s=3.0,
+    ),
     "an omitted manager": copies(difference=Difference.NONE, omission=Omission.FROM_THE_START, new_disks=()),
 }
 
 
-@mutant(59, profile="a differing database and snapshots")
-def tie_replaces_a_verdict() -> Iterator[None]:
-    """A check that misses a compared member also blames the databases that an earlier check found intact."""
-    with replaced(database_results, "_still_intact", lambda earlier, sums: set()):
+@mutant(59, profile="three contents")
+def differing_node_serves_a_new_disk() -> Iterator[None]:
+    """A node dumps its database for a new disk and sends it, although a check has blamed it. Backups are refused."""
+    warning, doubt = DumpWait.warning, CopyGate.doubt
+
+    def with_doubt(self: DumpWait) -> str:
+        with replaced(CopyGate, "doubt", doubt):
+            return warning(self)
+
+    with replaced(CopyGate, "doubt", lambda self: ""), replaced(DumpWait, "warning", with_doubt):
+        yield
+
+
+@mutant(59, profile="a difference and a short log")
+def doubtful_snapshot_is_not_withheld() -> Iterator[None]:
+    """A node in doubt refuses new disks and backups, but sends its snapshot to a member that is behind."""
+    with replaced(CopyGate, "withheld", lambda self: ""):
         yield
 
 
 @mutant(59, profile="a difference during an outage")
-def two_contents_are_dumped() -> Iterator[None]:
-    """A node dumps its database whenever all are blamed, although one fault can explain that."""
-    with replaced(database_results, "MANY_CONTENTS_MIN", 2):
-        yield
-
-
-@mutant(59, profile="a differing database")
-def differing_node_serves_a_new_disk() -> Iterator[None]:
-    """A node dumps its database for a new disk and sends it, although a check has blamed it."""
-    with replaced(SourceHealth, "undumped", lambda self: []), replaced(SourceHealth, "fault", lambda self: ""):
-        yield
-
-
-@mutant(59, profile="a differing database")
 def backup_of_a_differing_node_is_silent() -> Iterator[None]:
-    """A node dumps its database for a backup without a warning, although a check has blamed it."""
-    difference = SourceHealth.difference
-    with (
-        replaced(SourceHealth, "undumped", lambda self: []),
-        replaced(SourceHealth, "difference", lambda self, omitted=(): ""),
-        replaced(SourceHealth, "fault", difference),  # new disks still avoid this node
-    ):
+    """A backup has no warning, although a check has blamed its node's database."""
+    with replaced(DumpWait, "warning", lambda self: ""):
         yield
 
 
 @mutant(59, profile="an omitted manager")
 def backup_without_a_manager_is_silent() -> Iterator[None]:
     """A backup has no warning although it lacks a manager that other members run."""
-    with replaced(DumpWait, "_missing_managers", lambda self: []):
+    with replaced(ResourceManagers, "omitted", []), replaced(DumpWait, "_missing_managers", lambda self: []):
         yield

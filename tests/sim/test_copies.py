@@ -12,13 +12,15 @@ from tests.sim import mutant_seeds
 from tests.sim.copy_mutants import COPY_PROFILES, copies
 from tests.sim.mutants import MUTANTS
 from tests.tiers import FIRST_SEED, extended, thorough
-from txvbcast.core.replication import database_results
-from txvbcast.core.replication.database_results import DatabaseResults
-from txvbcast.node.databases.source_health import SourceHealth
+from txvbcast.core.replication.database_results import DatabaseOutvoted, DatabaseResults
+from txvbcast.node.databases.copy_gate import CopyGate
+from txvbcast.node.databases.doubts import DatabaseDoubts
+from txvbcast.node.databases.dump_waits import DumpWait
 from txvbcast.sim import __main__ as command
 from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.copies.backups import QUORUM_S, Backups
+from txvbcast.sim.copies import run
+from txvbcast.sim.copies.backups import Backups
 from txvbcast.sim.copies.hosts import DatabaseHosts
 from txvbcast.sim.copies.ledgers import stray_row
 from txvbcast.sim.copies.limits import CopyLimit
@@ -58,6 +60,7 @@ class ScriptedCase(unittest.SynchronousTestCase):
             self.world.run(0.1)
 
     def differ(self, *node_ids):
+        self.world.note("stray_row")
         for node_id in node_ids:
             self.hosts.databases[node_id].rows.insert(1, stray_row(node_id))
 
@@ -75,13 +78,21 @@ class ScriptedCase(unittest.SynchronousTestCase):
         self.settle()
 
     def rebuild(self, node_id):
-        self.world.crash(node_id)
+        if self.world.nodes[node_id].running:
+            self.world.crash(node_id)
         self.world.change_disk(node_id, disk := Disk(f"{NEW_DISK}again"))
         self.hosts.databases[node_id] = SimDatabase(disk, is_flaky=False)
-        self.hosts.reports.forget(node_id)
         self.world.restart(node_id)
         self.settle()
         self.hosts.check_members()
+
+    def tie(self, **config):
+        """Let a check find that nodes 1 and 2 differ, while node 3 is down."""
+        self.start(**config)
+        self.differ(2)
+        self.world.crash(3)
+        self.world.run(1.0)
+        self.check()
 
     def back_up(self, node_id):
         Backups(self.hosts).begin(self.world.nodes[node_id])
@@ -101,61 +112,33 @@ class TransferTests(ScriptedCase):
         self.rebuild(3)
         self.assert_excused(CopyLimit.NOT_REPORTED)
 
-    def test_new_disk_that_avoids_the_reported_node_needs_no_excuse(self):
+    def test_outvoted_node_stops_and_its_new_disk_needs_no_excuse(self):
         self.start()
         self.differ(1)
         self.check()
-        self.rebuild(3)
+        self.assertFalse(self.world.nodes[1].running)
+        self.rebuild(1)
         self.assert_excused()
-        self.assertEqual(self.world.checks_due["copied rows"], 1)
+        self.assertEqual([self.world.checks_due[name] for name in ("outvoted database", "copied rows")], [1, 1])
 
-    def test_regular_snapshot_of_a_reported_node_is_found_if_another_is_healthy(self):
-        self.patch(SourceHealth, "healthy_members", lambda *arguments: set())
-        self.start(state_bytes=5000)
+    def test_snapshot_of_a_node_in_doubt_is_found(self):
+        self.patch(CopyGate, "doubt", lambda gate: "")
+        self.tie()
+        self.assert_found(r"sends its snapshot, although the check .* has blamed nodes \[1, 2\]", self.rebuild, 3)
+
+
+class RefusalTests(ScriptedCase):
+    def test_refusal_without_a_planted_fault_is_found(self):
+        self.start()
+        self.patch(DatabaseDoubts, "doubt", lambda doubts, name: "the database of resource manager ledger differs")
+        self.assert_found("refuses a copy without a planted fault", self.back_up, 2)
+        self.assert_found("refuses a copy without a planted fault", self.rebuild, 3)
+
+    def test_stop_of_an_intact_node_is_found(self):
+        self.start()
         self.differ(1)
-        self.check()
-        self.write(6, size_bytes=1000)
-        self.assert_found(r"empty database of node 3 takes the stray rows of node 1.*\[2\] were", self.rebuild, 3)
-
-    def report_two_without_a_majority(self, **config):
-        self.start(**config)
-        self.differ(1, 2)
-        self.world.freeze(3)
-        self.world.run(1.0)
-        self.check()
-
-    def test_regular_snapshot_may_spread_a_difference_if_no_member_is_healthy(self):
-        self.report_two_without_a_majority(state_bytes=5000)
-        self.write(6, size_bytes=1000)
-        self.rebuild(3)
-        self.assert_excused(CopyLimit.NO_HEALTHY_MEMBER)
-
-    def test_requested_dump_of_a_reported_node_is_found_even_if_no_member_is_healthy(self):
-        self.patch(SourceHealth, "undumped", lambda health: [])
-        self.report_two_without_a_majority()
-        self.assert_found("it dumped them on request", self.rebuild, 3)
-
-    def test_requested_dump_may_spread_a_difference_if_all_are_reported_with_three_contents(self):
-        for is_missed_later in (False, True):
-            self.start()
-            self.differ(1, 2, 3)
-            self.check()
-            if is_missed_later:
-                self.world.crash(3)
-                self.world.run(1.0)
-                self.check()
-                self.world.restart(3)
-            self.rebuild(3)
-            self.assert_excused(CopyLimit.ALL_REPORTED)
-
-    def test_requested_dump_is_found_if_all_are_reported_with_two_contents(self):
-        self.patch(database_results, "MANY_CONTENTS_MIN", 2)
-        self.start(nodes=4)
-        self.differ(1)
-        self.world.freeze(4)
-        self.world.run(1.0)
-        self.check()
-        self.assert_found("it dumped them on request", self.rebuild, 4)
+        self.world.nodes[2].on_halt(DatabaseOutvoted(Ledger.name, 2))
+        self.assert_found("node 2 stops, although its database is intact", self.world.run, 0.1)
 
 
 class MemberTests(ScriptedCase):
@@ -166,26 +149,19 @@ class MemberTests(ScriptedCase):
             del self.hosts.databases[2].rows[index]
             self.assert_found("node 2 is normal .* lacks 1 of 3 rows", self.hosts.check_members)
 
-    def test_source_that_omits_the_manager_is_excused_if_no_member_is_healthy(self):
-        self.start()
-        self.restart(1, 2, omits=True)
-        self.rebuild(3)
-        self.assert_excused(CopyLimit.SOURCE_OMITS)
-
-    def test_source_that_omits_the_manager_is_found_if_another_is_healthy(self):
-        self.patch(SourceHealth, "healthy_members", lambda *arguments: set())
+    def test_source_that_has_removed_the_manager_leaves_the_copy_to_another(self):
         self.start()
         self.restart(1, omits=True)
         self.world.run_until(lambda: self.world.master() == 1, 60, "the handback", 0.05)
-        self.assert_found("node 3 is normal .* b'initial'", self.rebuild, 3)
+        self.rebuild(3)
+        self.assertGreater(self.world.checks_due["refused copy"], 0)
 
     def test_comparison_that_blames_nobody_is_found_at_the_end(self):
         self.start()
-        self.differ(2)
-        self.copies.check_last_report()
         self.patch(DatabaseResults, "compare", lambda *arguments: None)
+        self.patch(run, "REPAIR_S", 5.0)
         self.differ(3)
-        self.assert_found(r"the last check blames \[2\], not \[1, 2, 3\]", self.copies.check_last_report)
+        self.assert_found(r"the last check leads to no repair of .*3: \[3\]", self.copies.check_last_report)
 
 
 class BackupTests(ScriptedCase):
@@ -207,53 +183,27 @@ class BackupTests(ScriptedCase):
         self.assertIn("twice", self.hosts.mismatch([*rows, later, later], seq, may_be_ahead=True))
         self.assertIn("twice", self.hosts.mismatch([*rows, later], seq))
 
-    def test_stray_row_is_excused_only_until_it_is_reported(self):
+    def test_stray_row_is_excused_until_it_is_reported(self):
         self.start()
         self.differ(2)
         self.back_up(2)
         self.assert_excused(CopyLimit.NOT_REPORTED)
-        self.check()
-        self.patch(SourceHealth, "_differing_on", lambda health, node, names: [])
-        self.assert_found("has no warning, but the restored database has the stray row", self.back_up, 2)
 
-    def report_and_restart(self, *node_ids):
-        """Let a snapshot cover the check, which a restart would otherwise repeat."""
-        self.start(state_bytes=5000)
-        self.differ(2)
-        self.check()
-        self.write(6, size_bytes=1000)
-        self.restart(*node_ids)
-
-    def test_report_may_be_forgotten_if_all_nodes_restart_at_once(self):
-        self.report_and_restart(1, 2, 3)
+    def test_backup_of_a_node_in_doubt_without_a_warning_is_found(self):
+        self.tie()
         self.back_up(2)
-        self.assert_excused(CopyLimit.FORGOTTEN)
+        self.patch(DatabaseDoubts, "doubt", lambda doubts, name: "")
+        self.patch(DumpWait, "shortfall", lambda wait: "")
+        self.assert_found("node 2 has no warning, although the check", self.back_up, 2)
 
-    def test_report_may_be_unknown_to_a_node_that_has_had_no_master_since_its_restart(self):
-        self.report_and_restart()
-        self.write(2)  # a new dump needs entries after the snapshot
-        self.world.freeze(1)
-        self.world.freeze(3)
-        self.world.crash(2)
-        self.world.restart(2)
-        self.world.run(1.0)
-        self.back_up(2)
-        self.world.run(QUORUM_S)
-        self.assert_excused(CopyLimit.NO_MASTER_YET)
-
-    def test_report_that_one_restarted_node_forgets_is_found(self):
-        self.report_and_restart(2)
-        self.patch(SourceHealth, "_differing_on", lambda health, node, names: [])
-        self.assert_found("has the stray row", self.back_up, 2)
-
-    def test_manager_that_every_node_omits_may_be_missing(self):
+    def test_manager_that_is_listed_as_removed_may_be_missing(self):
         self.start(state_bytes=5000)
         self.restart(1, 2, 3, omits=True)
         for _ in range(6):
             self.world.submit(1, b"%d=" % len(self.world.outcomes) + bytes(1000))
             self.world.run(0.1)
         self.back_up(2)
-        self.assert_excused(CopyLimit.OMITTED_EVERYWHERE)
+        self.assert_excused(CopyLimit.REMOVED)
 
 
 class OptionsTests(unittest.SynchronousTestCase):
@@ -276,10 +226,12 @@ class RandomRunTests(unittest.SynchronousTestCase):
     def assert_pass_and_reach_everything(self, done):
         self.assertEqual([f"{command.command(each)}: {each.violation}" for each in done.failing], [])
         faults = {"stray_row", "check", "reported", "outage", "hang", "kept_database", "emptied_database", "joined"}
-        faults |= {"backup", "warned_backup", "omitted", "announced", "punctual"}
+        faults |= {"backup", "warned_backup", "omitted", "announced", "punctual", "outvoted", "rebuilt"}
         self.assertEqual(faults - done.total(lambda result: result.faults).keys(), set())
         made = done.total(lambda result: result.checks_due) - done.total(lambda result: result.checks_skipped)
-        self.assertEqual({"copied rows", "restored backup", "group of commits", "last report"} - made.keys(), set())
+        checks = {"copied rows", "restored backup", "group of commits", "refused copy", "outvoted database"}
+        checks.add("last report")
+        self.assertEqual(checks - made.keys(), set())
 
     def test_few_seeds_pass_and_reach_every_situation(self):
         self.assert_pass_and_reach_everything(campaign.run(FEW_SEEDS, jobs=1, task=campaign.run_copies))
@@ -291,11 +243,10 @@ class RandomRunTests(unittest.SynchronousTestCase):
 
     def test_recorded_seeds_fail_only_with_their_mutants(self):
         expected = {
-            "tie_replaces_a_verdict": "intact database of node . takes the stray rows",
-            "two_contents_are_dumped": "intact database of node . takes the stray rows",
-            "differing_node_serves_a_new_disk": "intact database of node . takes the stray rows",
-            "backup_of_a_differing_node_is_silent": "no warning, but the restored database has the stray row",
-            "backup_without_a_manager_is_silent": "no warning, but the restored database (lacks|stays empty)",
+            "differing_node_serves_a_new_disk": "sends its snapshot, although the check",
+            "doubtful_snapshot_is_not_withheld": "sends its snapshot, although the check",
+            "backup_of_a_differing_node_is_silent": "has no warning, although the check",
+            "backup_without_a_manager_is_silent": "has no warning, (although it ignores|but the restored database)",
         }
         for name, mutant in MUTANTS.items():
             if mutant.profile in COPY_PROFILES:

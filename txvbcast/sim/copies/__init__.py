@@ -1,10 +1,12 @@
 """Copy runs: databases differ, outlive their data directories, and are copied to new members and backups.
 
-These runs check three properties of invariant 59:
+These runs check five properties of invariant 59:
 
-* No intact or empty database takes rows that are reported as differing (:mod:`.transfers`).
+* No node sends its snapshot while it knows that its data is in doubt (:mod:`.transfers`).
 * A normal member has all rows (:mod:`.hosts`).
 * A backup restores to the majority's rows, or has a warning (:mod:`.backups`).
+* No node refuses a copy or stops without a planted fault (:mod:`.refusals`).
+* The documented repair ends every difference (:mod:`.repairs`).
 
 Only the limits in :mod:`.limits` excuse a violation.
 """

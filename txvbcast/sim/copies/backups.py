@@ -63,6 +63,9 @@ class Backups:
             await deferLater(clock, POLL_INTERVAL_S)
         if warning := wait.warning():
             world.note(f"warned_backup of node {node.node_id}: {warning}")
+            self._hosts.refusals.check(node, warning)
+        elif doubt := self._hosts.reports.doubt(node):
+            raise Violation(f"invariant 59: a backup of node {node.node_id} has no warning, although {doubt}")
         else:
             world.note(f"backup of node {node.node_id}")
             self._check(node, *read_backup(node))
@@ -78,12 +81,12 @@ class Backups:
             rows, problem = [], f"stays empty, because its node does not start: {stopped.__cause__}"
         if problem:
             is_omitted = hosts.ledgers.keys().isdisjoint({node.node_id, *node.driver.view.links})
-            limit = CopyLimit.OMITTED_EVERYWHERE if is_omitted else None
+            is_removed = is_omitted if node.node_id in hosts.world.witnesses else node.driver.resource_managers.removed
+            limit = CopyLimit.REMOVED if is_removed else None
         elif strays := strays_in(rows):
             holders = [each for each in hosts.databases.values() if strays_in(each.rows) == strays]
             if 2 * len(holders) <= len(hosts.databases):
-                problem = f"has the stray row {min(strays)}"
-                limit = hosts.reports.limit_of_backup(node.node_id)
+                limit = CopyLimit.NOT_REPORTED
         hosts.world.count_check("restored backup", is_skipped=limit is not None)
         if limit is not None:
             hosts.world.exemptions[limit.value] += 1

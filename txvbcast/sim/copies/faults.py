@@ -113,8 +113,6 @@ class CopyFaults:
         world.configure(node_id, self._injector.newest.node_id)
         world.crash(node_id)
         world.change_disk(node_id, disk)
-        hosts.reports.forget(node_id)
-        hosts.transfers.forget(node_id)
         if kind is NewDisk.EMPTIED:
             hosts.databases[node_id] = SimDatabase(disk)
         if self._differing_later:

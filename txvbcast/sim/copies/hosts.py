@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import Final
 
-from txvbcast.core.base.effects import Effect, ReadSnapshot
-from txvbcast.core.base.inputs import Input, NewDiskReady
 from txvbcast.core.base.journal import BOOTSTRAP_SEQ
+from txvbcast.core.replication.database_results import DatabaseOutvoted
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.copies.ledgers import CopiedLedger, Dump, GroupedLedger, strays_in
-from txvbcast.sim.copies.limits import CopyLimit
+from txvbcast.sim.copies.ledgers import CopiedLedger, GroupedLedger, strays_in
 from txvbcast.sim.copies.options import CopyOptions, Omission
+from txvbcast.sim.copies.refusals import Refusals
 from txvbcast.sim.copies.reports import Reports
 from txvbcast.sim.copies.transfers import Transfers
 from txvbcast.sim.machines.databases import INITIAL_ROW, Ledger, Row, SimDatabase
@@ -25,33 +24,56 @@ CALL_S: Final = 0.01
 GROUPED_CALL_S: Final = 0.05
 
 
+class CopyNode(SimNode):
+    """A node that may stop if its database is outvoted."""
+
+    on_outvoted: Callable[[SimNode], None]
+
+    def on_halt(self, error: BaseException) -> None:
+        if isinstance(error, DatabaseOutvoted):
+            self.on_outvoted(self)
+        else:
+            super().on_halt(error)
+
+
 class DatabaseHosts(Watcher):
     """The databases of a run. Each outlives its node's process and data directory.
 
     :ivar databases: the database of each node, by its ID. Those of the bootstrap members begin with a row.
     :ivar ledgers: the latest resource manager of each node, unless that process omits it.
+    :ivar on_outvoted: called with the ID of a node that has stopped because its database was outvoted.
     """
 
     def __init__(self, options: CopyOptions, random: Random) -> None:
         self.databases: dict[int, SimDatabase] = {}
         self.ledgers: dict[int, CopiedLedger] = {}
-        self.reports = Reports(self.databases)
+        self.reports = Reports()
+        self.refusals = Refusals()
+        self.on_outvoted: Callable[[int], None] = lambda node_id: None
         self.transfers = Transfers(self.reports)
         self._options = options
         self._random = random
         self._committed: set[Row] = set()
         self._are_flaky = True
+        self._has_spread = False
+        self._undeclared = 0  # the node that has yet to learn of the manager, as in a rolling addition
 
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
+        world.node_class = CopyNode
         others, kind = world.further_managers, GroupedLedger if self._options.group_commit else CopiedLedger
         world.further_managers = lambda: [*others(), kind(self)]
         members = [node_id for node_id in world.disks if node_id not in world.witnesses]
         self.databases |= {node_id: SimDatabase(world.disks[node_id], [INITIAL_ROW]) for node_id in members}
         if self._options.omission is Omission.FROM_THE_START:
-            world.omitted_managers[self._random.choice(members)] = {Ledger.name}
+            self._undeclared = self._random.choice(members)
+            world.omitted_managers[self._undeclared] = {Ledger.name}
 
     def on_life(self, node: SimNode) -> None:
+        assert isinstance(node, CopyNode)
+        node.on_outvoted = self._on_outvoted
+        if node.node_id == self._undeclared:  # its next start needs the declaration
+            node.driver.resource_managers.removed, self._undeclared = frozenset(), 0
         self.ledgers.pop(node.node_id, None)
         for ledger in node.managers:
             if isinstance(ledger, CopiedLedger):
@@ -60,14 +82,15 @@ class DatabaseHosts(Watcher):
                 ledger.attach(node, database, self._random, GROUPED_CALL_S if self._options.group_commit else CALL_S)
                 self.ledgers[node.node_id] = ledger
 
-    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Load the initial row by hand, as the manual asks, if only a node without the manager can serve a new disk."""
-        if type(event) is not NewDiskReady or node.node_id in self.ledgers or event.peer not in self.ledgers:
-            return
-        rows, sends_snapshot = self.databases[event.peer].rows, ReadSnapshot in map(type, effects)
-        if not (rows or sends_snapshot or self.reports.healthy_members(node, event.peer)):
-            self.world.exemptions[CopyLimit.SOURCE_OMITS.value] += 1
-            rows.append(INITIAL_ROW)
+    def _on_outvoted(self, node: SimNode) -> None:
+        """Require that a node stops only for its own stray rows, or for those that were copied before any check."""
+        node_id = node.node_id
+        self.world.count_check("outvoted database", is_skipped=False)
+        if not (strays_in(self.databases[node_id].rows) or self._has_spread):
+            self.world.violated(Violation(f"invariant 59: node {node_id} stops, although its database is intact"))
+        self.world.note(f"outvoted node {node_id}")
+        self.world.crash(node_id)
+        self.on_outvoted(node_id)
 
     def set_fault(self, node_id: int, fault: str) -> None:
         """Begin a ``hang`` or an ``outage`` of a node's database, or end it with an empty string."""
@@ -94,13 +117,10 @@ class DatabaseHosts(Watcher):
         """Record the row of a committed transaction."""
         self._committed.add(row)
 
-    def dump_of(self, node: SimNode, rows: list[Row]) -> Dump:
-        """Label the rows that a node dumps now."""
-        return self.transfers.dump_of(node, rows)
-
-    def on_load(self, node: SimNode, before: list[Row], dump: Dump) -> None:
-        """Check a dump that replaces the rows ``before`` in a node's database."""
-        self.transfers.on_load(node, before, dump)
+    def on_load(self, before: list[Row], rows: list[Row]) -> None:
+        """Record a dump that replaces the rows ``before`` in a node's database."""
+        self._has_spread |= bool(strays_in(rows) - strays_in(before))
+        self.transfers.on_load(before, rows)
 
     # --- the rows ---
 

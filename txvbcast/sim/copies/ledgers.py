@@ -7,23 +7,8 @@ from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
 from typing import Protocol
 
-import msgspec
-
 from txvbcast.interfaces import Tx
-from txvbcast.sim.machines.databases import LedgerView, Row, StreamingLedger
-from txvbcast.sim.node import SimNode
-
-
-class Dump(msgspec.Struct, frozen=True):
-    """The rows of a database.
-
-    :ivar is_requested: whether it was taken for a backup or a new disk, by a node that was reported as differing.
-    :ivar are_all_reported: whether the same report blamed all databases, with three or more contents.
-    """
-
-    rows: list[Row]
-    is_requested: bool = False
-    are_all_reported: bool = False
+from txvbcast.sim.machines.databases import Row, StreamingLedger
 
 
 def stray_row(node_id: int) -> Row:
@@ -42,15 +27,12 @@ class LedgerObserver(Protocol):
     def on_commit(self, row: Row) -> None:
         """Record the row of a committed transaction."""
 
-    def dump_of(self, node: SimNode, rows: list[Row]) -> Dump:
-        """Label the rows that a node dumps now."""
-
-    def on_load(self, node: SimNode, before: list[Row], dump: Dump) -> None:
-        """Check a dump that replaces the rows ``before`` in a node's database."""
+    def on_load(self, before: list[Row], rows: list[Row]) -> None:
+        """Record a dump that replaces the rows ``before`` in a node's database."""
 
 
 class CopiedLedger(StreamingLedger):
-    """A streaming ledger whose dumps say why they were taken.
+    """A streaming ledger that reports its commits and restores.
 
     :param observer: None for a ledger that only restores a backup.
     """
@@ -64,11 +46,6 @@ class CopiedLedger(StreamingLedger):
             self._observer.on_commit((tx.seq, tx.index, tx.payload))
         return await super().commit(tx)
 
-    async def snapshot(self) -> bytes:
-        await self._work("snapshot")
-        rows = self.database.rows
-        return msgspec.msgpack.encode(self._observer.dump_of(self._node, rows) if self._observer else Dump(rows))
-
     @property
     def txvbcast_last_seq(self) -> int:
         """The seq of the last row. Like an SQL database, this one may stay in place if its data directory is lost."""
@@ -77,17 +54,11 @@ class CopiedLedger(StreamingLedger):
     def txvbcast_distrust_position(self) -> None:
         """Do nothing, because every restore replaces the rows."""
 
-    async def open_checksum(self, is_periodic: bool = False) -> LedgerView:
-        await self._work("snapshot")
-        self.views.append(LedgerView(self, msgspec.msgpack.encode(self.database.rows), 0, is_dump=False))
-        return self.views[-1]
-
     async def restore(self, state: bytes, seq: int) -> None:
-        await self._work("restore")
-        dump = msgspec.msgpack.decode(state, type=Dump)
+        before = self.database.rows
+        await super().restore(state, seq)
         if self._observer:
-            self._observer.on_load(self._node, self.database.rows, dump)
-        self.database.rows = dump.rows
+            self._observer.on_load(before, self.database.rows)
 
 
 class GroupedLedger(CopiedLedger):

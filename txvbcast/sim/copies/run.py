@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import count
 from random import Random
@@ -18,17 +17,19 @@ from txvbcast.sim.copies.faults import CopyFaults
 from txvbcast.sim.copies.hosts import DatabaseHosts
 from txvbcast.sim.copies.ledgers import strays_in
 from txvbcast.sim.copies.options import CopyOptions
+from txvbcast.sim.copies.repairs import Repairs
 from txvbcast.sim.faults.injection import FaultInjector
-from txvbcast.sim.machines.databases import Ledger
+from txvbcast.sim.machines.databases import Ledger, Row
 from txvbcast.sim.node import SimNode
 from txvbcast.wire.messages import Mode
-from txvbcast.wire.status import CorruptionCheckStatus
 
 #: The mean time between two writes of the ledger's client, and between two backups.
 WRITE_EVERY_S: Final = 0.25
 BACKUP_EVERY_S: Final = 3.0
 #: The time for which a corruption check waits for the checksums.
 CHECK_S: Final = 2.0
+#: The time within which a check and the repair must make the databases equal.
+REPAIR_S: Final = 60.0
 
 
 class CopyRun:
@@ -39,23 +40,27 @@ class CopyRun:
 
     def __init__(self, seed: int, options: CopyOptions) -> None:
         self.hosts = hosts = DatabaseHosts(options, Random(f"copied databases {seed}"))
-        self.watchers = (hosts, hosts.reports, hosts.transfers)
+        self.watchers = (hosts, hosts.reports, hosts.transfers, hosts.refusals)
         self._seed = seed
         self._options = options
         self._random = Random(f"copy clients {seed}")
         self._backups = Backups(hosts)
         self._numbers = count()
         self._is_stopped = False
+        self._repairs: Repairs | None = None
 
     def begin(self, injector: FaultInjector) -> None:
         """Schedule the workload and the faults."""
+        self._repairs = Repairs(injector, self.hosts)
         CopyFaults(self._options, Random(f"copy faults {self._seed}"), injector, self.hosts).begin()
         injector.later(1.0, self._repeat, self._write, WRITE_EVERY_S)
         injector.later(1.0, self._repeat, self._backups.begin, BACKUP_EVERY_S)
         injector.later(1.5, self._repeat, self._check_corruption, self._options.check_every_s)
 
     def stop_faults(self) -> None:
-        """End the workload and the faults of the databases. Stray rows and omissions remain."""
+        """End the workload and the faults of the databases. Omissions remain, and so do unreported stray rows."""
+        if self._repairs:
+            self._repairs.watch()
         self._is_stopped = True
         self.hosts.stop_faults()
 
@@ -65,25 +70,30 @@ class CopyRun:
         yield from self.hosts.unfinished()
 
     def check_last_report(self) -> None:
-        """Require that a check of the recovered cluster blames the databases that differ from the majority's, or all.
+        """Require that a check of the recovered cluster finds every difference, and that the repair ends it.
 
         A copy of unreported stray rows is excused, so this keeps a blind comparison from excusing every run.
         """
-        world, reports = self.hosts.world, list[CorruptionCheckStatus]()
-        strays = {node_id: strays_in(ledger.database.rows) for node_id, ledger in self.hosts.ledgers.items()}
-        if len(counts := Counter(strays.values())) < 2:
-            return
-        master = world.nodes[world.master()]
-        master.driver.check_corruption(CHECK_S).addCallback(reports.append)
-        world.run(2 * CHECK_S)
-        found = master.driver.view.database_results.differences([Ledger.name]).get(Ledger.name)
-        blamed = set(found.differing if found else ()).intersection(strays)
-        outvoted = {node_id for node_id, each in strays.items() if 2 * counts[each] <= len(world.serving)}
-        if len(strays) < len(world.serving):  # an earlier verdict may stand
-            blamed |= {node_id for node_id in outvoted if not strays[node_id]}
+        world, hosts = self.hosts.world, self.hosts
+
+        def strays() -> dict[int, frozenset[Row]]:
+            return {node_id: strays_in(hosts.databases[node_id].rows) for node_id in hosts.ledgers}
+
+        def is_repaired() -> bool:
+            doubts = (node.driver.copy_gate.withheld() for node in world.alive if node.node_id in hosts.ledgers)
+            return world.quiet() and len(set(strays().values())) < 2 and not any(doubts)
+
         world.count_check("last report", is_skipped=False)
-        if blamed != outvoted:
-            raise Violation(f"invariant 59: the last check blames {sorted(blamed)}, not {sorted(outvoted)}: {reports}")
+        if len(set(strays().values())) > 1:
+            self._check_corruption(world.nodes[world.master()])
+        until_s = world.clock.seconds() + REPAIR_S
+        while not is_repaired():
+            if world.clock.seconds() > until_s:
+                found = {node_id: sorted(row[1] for row in rows) for node_id, rows in strays().items()}
+                raise Violation(f"invariant 59: the last check leads to no repair of {found}; {world.describe()}")
+            world.run(CHECK_S / 4)
+        if self._repairs:
+            self._repairs.stop()
 
     def _repeat(self, action: Callable[[SimNode], None], every_s: float) -> None:
         if self._is_stopped:
