@@ -155,7 +155,7 @@ class OutvotedTests(DifferingCase):
         async def keep_rows(table, reader, seq):
             """Do as an SQL manager does if its database is at the dump's position."""
 
-        self.patch(StreamingTable, "restore_stream", keep_rows)
+        self.table = type("SqlLike", (StreamingTable,), {"restore_stream": keep_rows, "txvbcast_last_seq": 0})
         self.rebuild(3, keeps_database=True)
         self.until(lambda: self.stops)
         self.assertEqual(list(self.stops), [3])
