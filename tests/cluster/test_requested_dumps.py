@@ -1,4 +1,4 @@
-"""Backups and new members wait for a new dump, or fall back to the last snapshot, with real processes."""
+"""Backups and new members wait for a new dump, with real processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tests.cluster.test_backups import BackupsCase
 from tests.released.trees import run_vbcast
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
-from txvbcast.node.databases.new_disks import JOIN_STALL_S
 
 EARLIER_DUMP = "the last snapshot has an earlier dump of resource manager notes"
 
@@ -103,11 +102,14 @@ class RequestedDumpTests(BackupsCase):
         self.assert_restores(2)
 
     @thorough
-    def test_new_disk_falls_back_or_waits_and_a_survivor_dumps_without_a_quorum(self):
+    def test_new_disk_waits_and_a_survivor_dumps_without_a_quorum(self):
         self.start(3)
         self.gate.write_text("fail")
         self.rebuild(self.old[3])
-        self.old.wait("it falls back", lambda: any(EARLIER_DUMP in self.old[k].log.read_text() for k in (1, 2)))
+        self.old.wait("it says why it waits", lambda: "the gate is closed" in self.old[3].log.read_text())
+        for command in ("status", "doctor"):
+            self.assertIn("gives no copy", run_vbcast(ROOT, "--node", self.old[3].api.url, command).stdout)
+        self.gate.write_text("")
         self.old.wait_settled()
         self.gate.write_text("hang")
         master = self.old[self.old.master()]
@@ -146,16 +148,7 @@ class RequestedDumpTests(BackupsCase):
         self.assertRegex(self.back_up("--force")[1], f"{EARLIER_DUMP}.*has not ended in time")
 
     @thorough
-    def test_new_disk_falls_back_from_a_dump_that_hangs(self):
-        self.start(3)
-        self.old[1].api.send("POST", "/v1/tx", body={"rm": "notes", "payload": "logged"}, wait_s=20.0)
-        self.gate.write_text("hang")
-        self.rebuild(self.old[3])
-        self.old.wait("it falls back", lambda: notes(self.old[3]) == ["logged"], JOIN_STALL_S + 2 * TIMEOUT_S, 1.0)
-        self.assertIn("has not ended in time", "".join(self.old[k].log.read_text() for k in (1, 2)))
-
-    @thorough
-    def test_backup_has_a_new_dump_beside_a_manager_without_streams_until_that_is_forgotten(self):
+    def test_backup_has_a_new_dump_beside_a_manager_without_streams_and_after_its_removal(self):
         self.start(1, has_table=True)
         self.old[1].api.send("POST", "/v1/tx", body={"rm": "table", "payload": "row"}, wait_s=20.0)
         is_new, stderr = self.back_up()
@@ -163,8 +156,14 @@ class RequestedDumpTests(BackupsCase):
         self.old[1].api.send("POST", "/v1/tx", body={"rm": "table", "payload": "later"}, wait_s=20.0)
         self.old.stop_nodes()
         (self.old.directory / "table").unlink()
+        self.old[1].start()
+        self.old.wait("it refuses", lambda: "{name: table, plugin: removed}" in self.old[1].log.read_text())
+        self.old[1].kill()
+        with self.old[1].config.open("a") as file:
+            file.write("resource_managers: [{name: kv, plugin: kv}, {name: table, plugin: removed}]\n")
         self.old.start()
-        self.assert_refused(f"{EARLIER_DUMP}.*removal of resource manager table final")
+        is_new, stderr = self.back_up()
+        self.assertEqual((is_new, "Warning" in stderr), (True, False))
 
     @thorough
     def test_survivor_that_restarts_without_a_quorum_gives_a_new_dump_or_a_warning(self):

@@ -343,7 +343,7 @@ class OmittedManagerTests(CopyCase):
         self.assertEqual((self.served(4), self.databases[4].rows), ("", [b"initial"]))
 
 
-class WitnessTests(RulesCase):
+class WitnessCase(RulesCase):
     """Node 3 has been a witness from the start, so it has only the log until its first snapshot falls due."""
 
     rows = (b"initial",)
@@ -361,6 +361,8 @@ class WitnessTests(RulesCase):
     def make_database(self, node):
         return attrs.evolve(super().make_database(node), rows=list(self.rows))
 
+
+class WitnessTests(WitnessCase):
     def test_backup_of_only_the_log_warns_of_the_initial_rows(self):
         self.write(1)
         self.assertIn("lacks the initial rows of resource manager table", self.back_up(3))
@@ -380,6 +382,25 @@ class WitnessTests(RulesCase):
         self.setUp()
         self.write(1)
         self.assertEqual(self.back_up(3), "")
+
+
+class WitnessInDoubtTests(WitnessCase):
+    config = DumpCase.config
+
+    def test_witness_withholds_its_snapshot_until_it_has_one_from_after_the_repair(self):
+        self.databases[2].rows.append(b"stray")
+        self.write(1)
+        self.grow_log(2)
+        self.until(lambda: self.world.disks[3].state)
+        gate, held = self.driver(3).copy_gate, self.world.disks[3].state
+        self.outcome(self.driver(1).check_corruption(5.0))
+        self.until(gate.withheld)
+        self.assertIn("databases of resource manager table differ", self.back_up(3))
+        self.replace_disk(2)
+        self.until(lambda: "has yet to replace" in gate.withheld())
+        self.until(lambda: not gate.withheld())
+        self.assertNotEqual(self.world.disks[3].state, held)
+        self.settle()
 
 
 class WithoutSnapshots(Table):

@@ -120,7 +120,13 @@ class MissingManagerTests(SnapshotCase):
             self.restart(world, 3, wiped=True)
             self.assertEqual(world.nodes[3].managers[1].get("key")[0], b"value")
 
-    def test_node_stops_if_no_member_has_the_manager(self) -> None:
-        error = self.assertRaises(Violation, self.restart, self.use_store_on(3), 3, wiped=True)
+    def test_node_stops_if_the_removal_is_final_on_all_other_members(self) -> None:
+        world = self.use_store_on(3)
+        world.further_managers = lambda: [KeyValueManager()]
+        for node_id in (1, 2):
+            world.crash(node_id)
+            world.restart(node_id)
+            world.run_until(world.quiet, 8, "the node is back")
+        error = self.assertRaises(Violation, self.restart, world, 3, wiped=True)
         self.assertIn("taken without resource manager second, which this node has now; no other member", str(error))
         self.assertEqual(len(self.flushLoggedErrors(StoreError)), 1)
