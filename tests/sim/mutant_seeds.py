@@ -16,6 +16,7 @@ import attrs
 
 from tests.sim import mutants
 from tests.sim.copy_mutants import COPY_PROFILES
+from tests.sim.difference_mutants import DIFFERENCE_PROFILES
 from tests.sim.group_mutants import GROUP_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
 from txvbcast.sim import campaign
@@ -24,7 +25,7 @@ from txvbcast.sim.base.violations import Violation
 COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
-PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **GROUP_PROFILES}
+PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES}
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -71,6 +72,7 @@ MAIN = (
     "reachable_voter_confirms",
     # copies of databases
     *(name for name, each in MUTANTS.items() if each.profile in COPY_PROFILES),
+    *(name for name, each in MUTANTS.items() if each.profile in DIFFERENCE_PROFILES),
     # the choice of the master, and the key-value store
     *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SUBTLE),
     *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),
