@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
+from txvbcast.sql.screen import Screen
 from txvbcast.sql.session import Session
 
 #: The start of a statement that cannot end the transaction, after any parentheses and plain comments.
@@ -14,12 +15,6 @@ _ALLOWED: Final = re.compile(
     r"(?:[\s(]|--[^\r\n]*\r?\n|/\*(?!M?!)(?:(?!/\*|\*/).)*\*/)*"
     r"(?:SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH|VALUES)\b",
     re.IGNORECASE | re.DOTALL,
-)
-#: The table that a statement writes, in the usual forms of a statement. The name is group 1, 2 or 3.
-_TARGET: Final = re.compile(
-    r"\s*(?:(?:INSERT|REPLACE|MERGE)(?:\s+IGNORE|\s+OR\s+\w+)?\s+INTO|DELETE\s+FROM|UPDATE)\s+"
-    r'(?:(\w+)|"([^"]+)"|`([^`]+)`)(?:\s*\(|\s*;?\s*$|\s+(?:SET|VALUES|SELECT|WHERE|AS)\b)',
-    re.IGNORECASE,
 )
 
 
@@ -34,11 +29,11 @@ class Cursor:
         It is None if the statement returns no rows.
     """
 
-    def __init__(self, session: Session, writable: Collection[str] | None = None) -> None:
-        """:param writable: the tables that statements may write, or None for all."""
+    def __init__(self, session: Session, screen: Screen | None = None) -> None:
+        """:param screen: checks the statements of a vote."""
         self.rowcount = -1
         self.description: Sequence[Sequence[Any]] | None = None
-        self._session, self._writable = session, writable
+        self._session, self._screen = session, screen
         self._rows: Iterator[tuple[Any, ...]] = iter(())
         self._error: Exception | None = None
 
@@ -56,22 +51,16 @@ class Cursor:
                     f"apply() cannot run {sql.strip()[:40]!r}; "
                     "use only SELECT, INSERT, UPDATE, DELETE, REPLACE, MERGE, WITH and VALUES"
                 )
-            self._check_target(sql)
             if parameters is not None and not isinstance(parameters, tuple | list):
                 raise TypeError(f"the parameters are a {type(parameters).__name__}; pass a tuple or a list")
+            if self._screen is not None:
+                self._screen.check_text(self._session.dialect, sql, parameters)
             reply = self._session.execute(sql, parameters)
         except Exception as error:
             self._error = error
             raise
         self._rows, self.rowcount, self.description = iter(reply.rows), reply.rowcount, reply.description
         return self
-
-    def _check_target(self, sql: str) -> None:
-        if self._writable is None or not (match := _TARGET.match(sql)):
-            return
-        table = match[1] or match[2] or match[3]
-        if table.lower() not in map(str.lower, self._writable):
-            raise ValueError(f"apply() writes table {table!r}, which backups would lack; add it to 'tables'")
 
     def executemany(self, sql: str, rows: Iterable[Sequence[object]]) -> Cursor:
         """Run a statement once for each sequence of parameters, and set ``rowcount`` to the total."""

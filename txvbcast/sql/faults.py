@@ -15,6 +15,8 @@ class Kind(Enum):
     LOCK = "lock"
     #: The server is down, read-only, full or otherwise unusable.
     SERVER = "server"
+    #: A vote has used a clock, a sequence or random numbers. No driver reports this, and no commit has it.
+    VOLATILE = "the transaction would differ between nodes"
     #: Anything else, such as an unknown column. The cause may be the application's code, or this node's schema.
     STATEMENT = "statement"
 

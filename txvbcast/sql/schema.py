@@ -21,14 +21,28 @@ Layout = dict[str, list[str]]
 
 @attrs.frozen
 class Column:
-    """A stored column. Generated columns are never described, because each database computes them.
-
-    :ivar default: the SQL that gives the column a value if a statement does not.
-    """
+    """A stored column. Generated columns are never described, because each database computes them."""
 
     name: str
     type: str
+
+
+@attrs.frozen
+class Input:
+    """A column as a statement can set it. The values are those of :meth:`txvbcast.sql.writes.Write.values`.
+
+    :ivar default: the SQL that gives the column a value if a statement does not.
+    :ivar counter: the name of the feature that numbers the rows in which the column gets one of ``counted_values``.
+    :ivar clock_values: the values that the column replaces with the current time.
+    :ivar on_update: the clause that sets the column to the current time in each update that omits it.
+    """
+
+    name: str
     default: str = ""
+    counter: str = ""
+    counted_values: tuple[str, ...] = ()
+    clock_values: tuple[str, ...] = ()
+    on_update: str = ""
 
 
 def _by_name(columns: Iterable[Column]) -> tuple[Column, ...]:

@@ -1,0 +1,39 @@
+"""The analysis of SQL accepts any text, and its cache does not depend on a statement's values."""
+
+from __future__ import annotations
+
+from random import Random
+
+from twisted.trial import unittest
+
+from tests.sql.servers import DIALECTS
+from txvbcast.sql.tokens import outline, tokenize
+from txvbcast.sql.triggers import effects_of, read_trigger
+from txvbcast.sql.volatile import compared_words, volatile_source
+from txvbcast.sql.writes import writes_in
+
+WORDS = """insert into t values update set delete from using merge when then else end if case with as select ( ) ( )
+() , , ; ; = := :: new.a old.a tg_op 'now' 1 0 null default is not and or do key on begin return raise for loop date
+coalesce join returning overriding * . ' " ` [ ] $$ /* -- < : %s distinct tablesample of execute"""
+
+
+class OutlineTests(unittest.SynchronousTestCase):
+    def test_values_and_the_number_of_rows_do_not_change_an_outline(self):
+        def insert(*numbers):
+            return "INSERT INTO t1 VALUES " + ", ".join(f"({n}, lower('it''s ({n}'), {n}.5)" for n in numbers)
+
+        for dialect in DIALECTS:
+            self.assertEqual(outline(dialect, insert(7, 8)), outline(dialect, insert(*range(1, 1000))))
+            self.assertEqual(outline(dialect, "SELECT %s, %s", (5, "a")), outline(dialect, "SELECT %s, %s", (b"", [])))
+
+    def test_any_text_is_analysed_without_an_error(self):
+        random, words = Random(0), WORDS.split()
+        for _ in range(3000):
+            dialect, verb = random.choice(DIALECTS), random.choice(words[:11])
+            sql = " ".join([verb, *random.choices(words, k=random.randrange(12))])
+            tokens = tokenize(outline(dialect, sql, [None]))
+            self.assertIsInstance(volatile_source(dialect, tokens), str)
+            self.assertTrue(all(name for name, _ in compared_words(tokens)))
+            self.assertTrue(all(write.values(["a"]) is not None for write in writes_in(dialect, tokens)))
+            trigger = read_trigger(dialect, "g", f"BEFORE UPDATE ON t WHEN {sql}", sql.partition(" ")[2])
+            self.assertIsInstance(effects_of(dialect, trigger, "update", {}, ["t"]).source, str)
