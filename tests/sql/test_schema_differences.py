@@ -1,4 +1,4 @@
-"""Restores of a dump that has a column or a table which the database lacks."""
+"""Restores of a dump that has a column or a table which the database lacks, or a column of another type."""
 
 from __future__ import annotations
 
@@ -138,3 +138,47 @@ class Restart(SchemaCase):
         await self.restore(dump, database, "b")
         self.assertEqual(database.query("SELECT n FROM a"), [(1,)])
         self.assert_logged("not loading table 'a'")
+
+
+@for_dialects(globals())
+class OtherType(SchemaCase):
+    def table(self, kind, *values):
+        rows = [f"INSERT INTO t VALUES ({number}, {value})" for number, value in enumerate(values)]
+        return self.server.create_database(f"CREATE TABLE t (id INT, v {kind})", *rows)
+
+    def lossy(self):
+        """Return pairs of types, with a value that the second one accepts and changes."""
+        rounded = [] if self.dialect == "sqlite" else [("DECIMAL(9, 3)", "DECIMAL(9, 1)", "1.255")]
+        return [("VARCHAR(9)", "INT", "'007'"), *rounded]
+
+    async def assert_changes_are_refused(self, rewrite):
+        for old, new, value in self.lossy():
+            dump = rewrite(await self.dump(self.table(old, "NULL", value), "t"))
+            manager = await self.start(target := self.table(new), replicating("t"))
+            message = await self.assert_fails(manager.restore(dump, 50), "column 'v' of table 't'", "nothing was")
+            await manager.stop()
+            self.assertNotIn("'id'", message)
+            self.assertEqual(
+                target.query("SELECT * FROM t") + target.query("SELECT applied_seq FROM txvbcast_position"), [(0,)]
+            )
+            await self.restore(dump, self.table(old), "t")
+        return message
+
+    async def test_type_that_changes_a_value_is_refused(self):
+        message = await self.assert_changes_are_refused(lambda dump: dump)
+        self.assertIn(self.pick(sqlite="VARCHAR(9)", postgresql="numeric(9,3)", mariadb="decimal(9,3)"), message)
+
+    async def test_dump_without_types_is_checked_too(self):
+        await self.assert_changes_are_refused(lambda dump: dump.replace(b'"types"', b'"other"'))
+
+    async def test_type_that_keeps_all_values_is_accepted(self):
+        for old, new, value in (("VARCHAR(3)", "VARCHAR(9)", "007"), ("SMALLINT", "BIGINT", 7)):
+            dump = await self.dump(self.table(old, repr(value), "NULL"), "t")
+            await self.restore(dump, target := self.table(new), "t")
+            self.assertEqual(target.query("SELECT v FROM t ORDER BY id"), [(value,), (None,)])
+
+    async def test_restart_after_a_change_of_type_is_accepted(self):
+        dump = await self.dump(database := self.table("VARCHAR(9)", "'007'"), "t")
+        database.query("DROP TABLE t", "CREATE TABLE t (id INT, v INT)", "INSERT INTO t VALUES (0, 7)")
+        await self.restore(dump, database, "t")
+        self.assertEqual(database.query("SELECT v FROM t"), [(7,)])

@@ -25,16 +25,21 @@ _NO_TABLE: Final = 0
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The first frame of a dump."""
+    """The first frame of a dump.
+
+    :ivar types: the type of each column, by the names of its table and itself. Dumps of version 0.12.0 have none.
+    """
 
     dialect: str
     position: Position
     tables: Layout
+    types: dict[str, dict[str, str]] = {}
 
 
 def write(session: Session, position: Position, tables: Sequence[Table]) -> Generator[bytes, None, None]:
     """Yield the dump of a session's view in chunks."""
-    header = Header(session.dialect, position, layout_of(tables))
+    types = {table.name: {column.name: column.type for column in table.columns} for table in tables}
+    header = Header(session.dialect, position, layout_of(tables), types)
     yield _START.pack(MAGIC, VERSION) + _frame(_NO_TABLE, msgspec.json.encode(header))
     for number, table in enumerate(tables, 1):
         for block in session.dump(table):
