@@ -25,7 +25,8 @@ _STRINGS: Final = {each[1:-1]: each for each in _KEPT} | {"0": "0"}
 _STRING_CHARS_MAX: Final = max(map(len, _STRINGS))
 
 _LETTER: Final = r"[\w$@\x80-\U0010ffff]"
-_NUMBER: Final = rf"[0-9](?<!{_LETTER}.)[0-9]*+(?:\.[0-9]*+)?+(?!{_LETTER})"
+#: Numbers except 0. A search is much faster if each alternative begins with one fixed character.
+_NUMBER: Final = "|".join(rf"{digit}(?<!{_LETTER}.)[0-9]*+(?:\.[0-9]*+)?+(?!{_LETTER})" for digit in "123456789")
 _STRING: Final = r"'[^']*+(?:''[^']*+)*+'"
 _ESCAPED: Final = r"[^'\\]*+(?:(?:\\.|'')[^'\\]*+)*+'"
 _QUOTED: Final = r'"[^"]*+(?:""[^"]*+)*+"'
@@ -56,7 +57,7 @@ def outline(dialect: str, sql: str, parameters: Sequence[object] | None = None) 
             return LITERAL
         if first == "'" or (first == '"' and dialect == "mariadb"):
             return f" {_literal(text[1:-1])} "
-        if first in '"0':
+        if first == '"':
             return text
         if first in "`[":
             return '"' + text[1:-1].replace("``", "`").replace('"', '""') + '"'
