@@ -36,4 +36,6 @@ class OutlineTests(unittest.SynchronousTestCase):
             self.assertTrue(all(name for name, _ in compared_words(tokens)))
             self.assertTrue(all(write.values(["a"]) is not None for write in writes_in(dialect, tokens)))
             trigger = read_trigger(dialect, "g", f"BEFORE UPDATE ON t WHEN {sql}", sql.partition(" ")[2])
-            self.assertIsInstance(effects_of(dialect, trigger, "update", {}, ["t"]).source, str)
+            self.assertIsInstance(
+                effects_of(dialect, trigger, "update", {}, lambda write: write.table == "t").source, str
+            )

@@ -325,7 +325,7 @@ class Trigger(ScreenCase):
     async def test_trigger_that_reads_back_what_it_stores_in_an_unlisted_table_is_refused(self):
         body = "UPDATE audit SET id = id + 1; INSERT INTO u (id) SELECT id FROM audit;"
         await self.launch_with(*TABLES, self.trigger("AFTER INSERT", body), tables=("t", "u"))
-        await self.refuses(INSERT, "trigger 'g'", "unlisted table 'audit'")
+        await self.refuses(INSERT, "trigger 'g'", "table 'audit'", "'tables' lacks")
         await self.launch_with(*TABLES, self.trigger("AFTER INSERT", body), tables=("t", "u", "audit"))
         await self.commits(INSERT)
 
@@ -383,6 +383,15 @@ class Procedure(ScreenCase):
         audit = f"IF v > {DAY} THEN INSERT INTO audit VALUES (1, v); END IF; {self.assign('NEW.n', '1')}"
         await self.launch_with(*TABLES, self.trigger("BEFORE INSERT", self.declared(audit)))
         await self.commits(INSERT)
+
+    async def test_table_of_the_same_name_in_another_schema_is_not_listed(self):
+        other = ("CREATE SCHEMA history", "CREATE TABLE history.t (id INT, at TIMESTAMP NULL)")
+        await self.launch_with(
+            *TABLES, *other, self.trigger("AFTER INSERT", "INSERT INTO history.t VALUES (1, now());")
+        )
+        own = self.pick(postgresql="public", mariadb=self.database.name)
+        await self.commits(f"INSERT INTO {own}.t (id) VALUES (2)")
+        await self.refuses("DELETE FROM history.t", "table 'history.t'", "backups")
 
     async def test_trigger_that_replaces_a_volatile_default_commits(self):
         await self.launch_with(STAMPED, self.stamp("INSERT", DAY))
@@ -470,7 +479,7 @@ class UnlistedTable(ScreenCase):
             ),
         ]:
             vote = self.manager.prepare(self.tx(payload(statement)))
-            await self.assert_fails(vote, "table 'audit'", "add it to 'tables'", error=ValueError)
+            await self.assert_fails(vote, "audit', which backups", "add it to 'tables'", error=ValueError)
 
     async def test_read_commits(self):
         await self.launch_with(*TABLES)

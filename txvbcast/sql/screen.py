@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from txvbcast.sql.faults import Fault, Kind
@@ -43,6 +43,7 @@ class _Statement(NamedTuple):
 
 
 class _Rules(NamedTuple):
+    schema: str
     inputs: dict[str, Input]
     triggers: list[Trigger]
 
@@ -83,7 +84,7 @@ class Screen:
         statement = (_analyse_cached if len(text) <= CACHED_CHARS_MAX else _analyse)(dialect, text)
         for write in statement.writes:
             if write.table not in self._tables:
-                raise ValueError(f"apply() writes table {write.table!r}, which backups would lack; add it to 'tables'")
+                raise ValueError(_unlisted(write))
         if statement.source:
             excerpt = " ".join(sql[:200].split())[:60]
             raise Fault(Kind.VOLATILE, f"the statement {excerpt!r} uses {statement.source}; {_ADVICE}")
@@ -115,10 +116,15 @@ class Screen:
             began_s, name = time.monotonic(), self._tables[table]
             inputs = {each.name.lower(): each for each in session.inputs(name)}
             triggers = [read_trigger(session.dialect, *row) for row in session.triggers(name)]
-            self._rules[table] = _Rules(inputs, triggers)
+            self._rules[table] = _Rules(session.schema_of(name).lower(), inputs, triggers)
             lifetime_s = self._lifetime_s + SCHEMA_LIFETIME_FACTOR * (time.monotonic() - began_s)
             self._lifetime_s = min(lifetime_s, SCHEMA_LIFETIME_MAX_S)
         return self._rules[table]
+
+    def _is_listed(self, session: Session, write: Write) -> bool:
+        if write.table not in self._tables:
+            return False
+        return len(write.name) == 1 or self._rules_of(session, write.table).schema in ("", write.name[-2])
 
     def _cause(self, session: Session) -> str:
         for statement in self._pending:
@@ -132,12 +138,13 @@ class Screen:
         return ""
 
     def _causes(self, session: Session, statement: _Statement) -> Iterator[str]:
-        writes = list(statement.writes)
+        writes, is_listed = list(statement.writes), partial(self._is_listed, session)
+        yield from (_unlisted(write) for write in writes if not is_listed(write))  # a namesake in another schema
         for write in writes:  # it grows by the writes of triggers
             rules, table = self._rules_of(session, write.table), self._tables[write.table]
             values = write.values(list(rules.inputs))
             for trigger in rules.triggers:
-                effects = effects_of(session.dialect, trigger, write.operation, values, self._tables)
+                effects = effects_of(session.dialect, trigger, write.operation, values, is_listed)
                 if effects.source:
                     yield (
                         f"trigger {trigger.name!r} of table {table!r} uses {effects.source}; "
@@ -157,6 +164,10 @@ class Screen:
                 word in column.clock_values for column in columns
             ):
                 yield f"a statement compares column {columns[0].name!r} with the time {word}; {_ADVICE}"
+
+
+def _unlisted(write: Write) -> str:
+    return f"apply() writes table {'.'.join(write.name)!r}, which backups would lack; add it to 'tables'"
 
 
 def _column_source(dialect: str, write: Write, column: Input, values: dict[str, set[str]]) -> str:

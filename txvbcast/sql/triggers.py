@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from txvbcast.sql.tokens import Tokens, at, find, levels_of, name_of, name_parts, outline, split, tokenize
@@ -97,12 +97,16 @@ def _steps(code: Tokens, always: list[_Condition]) -> Iterator[_Step]:
 
 
 def effects_of(
-    dialect: str, trigger: Trigger, operation: Operation, values: Mapping[str, set[str]], tables: Collection[str]
+    dialect: str,
+    trigger: Trigger,
+    operation: Operation,
+    values: Mapping[str, set[str]],
+    is_listed: Callable[[Write], bool],
 ) -> Effects:
     """Return what a trigger does for a write. A condition on the rows' contents may be true, and so counts as true.
 
     :param values: see :meth:`txvbcast.sql.writes.Write.values`.
-    :param tables: the replicated tables, in lower case.
+    :param is_listed: returns whether a write is to a replicated table.
     """
     effects = Effects("", {}, [])
     is_other_column = operation == "update" and trigger.columns and trigger.columns.isdisjoint(values)
@@ -110,23 +114,22 @@ def effects_of(
         return effects
     row = _Row(operation, values)
     steps = [(step, writes_in(dialect, step.tokens)) for step in row.reached(trigger.steps)]
+    has_scratch_table = any(at(step.tokens, 0) == "create" for step in trigger.steps)
+    unlisted = [each for _, writes in steps for each in writes if not (has_scratch_table or is_listed(each))]
     derived = {
-        f"from {write.table}": f"the unlisted table {write.table!r} as a store"
-        for _, writes in steps
-        for write in writes
-        if write.table not in tables and not any(at(step.tokens, 0) == "create" for step in trigger.steps)
+        _key(each): f"the table {'.'.join(each.name)!r}, which it writes but 'tables' lacks" for each in unlisted
     }
     for step, writes in steps:
-        tokens, listed = step.tokens, [write for write in writes if write.table in tables]
+        tokens, listed = step.tokens, [write for write in writes if is_listed(write)]
         not_null = [each for level in levels_of(tokens) for each in level[:1] if row.is_not_null(each)]
         guard = volatile_source(dialect, tuple(condition for condition, _ in step.conditions), derived)
         source = guard or volatile_source(dialect, tokens, derived, [str(each) for each in not_null])
         is_effective = bool(listed) or any("raise" in level[:-1] for level in levels_of(tokens) if dialect == "sqlite")
-        for target in _targets(tokens):
+        for target in filter(all, _targets(tokens)):
             if target[0] == "new" and trigger.is_before and operation != "delete":
                 effects.assigned[target[-1]] = value_of(tokens[2:])
                 is_effective = True
-            stored = [each for write in writes if (each := derived.get(f"from {write.table}"))]
+            stored = [each for write in writes if (each := derived.get(_key(write)))]
             if source := source or next(iter(stored), ""):
                 derived[".".join(target)] = source
             elif not step.conditions:
@@ -135,6 +138,10 @@ def effects_of(
             return effects._replace(source=source)
         effects.writes.extend(listed)
     return effects
+
+
+def _key(write: Write) -> str:
+    return "from " + ".".join(write.name)
 
 
 def _targets(tokens: Tokens) -> list[list[str]]:

@@ -119,7 +119,7 @@ def _converted_word(tokens: Tokens, index: int) -> str:
 
 def _derived(tokens: Tokens, index: int, derived: Mapping[str, str]) -> str:
     parts = name_parts(tokens[index])
-    if at(tokens, index - 1) in ("from", "join") and (source := derived.get(f"from {parts[-1]}")):
+    if at(tokens, index - 1) in ("from", "join") and (source := derived.get("from " + ".".join(parts))):
         return source
     return "" if _is_target(tokens, index) else derived.get(".".join(parts)) or derived.get(parts[0], "")
 

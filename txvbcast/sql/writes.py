@@ -8,12 +8,14 @@ from typing import Final, Literal, NamedTuple
 from txvbcast.sql.tokens import TIME_WORDS, Tokens, at, find, name_of, name_parts, split
 
 Operation = Literal["insert", "update", "delete"]
+Name = tuple[str, ...]
 
 DEFAULT: Final = "default"
 NULL: Final = "null"
 #: Any value but these two, 0 and the words for a time.
 OTHER: Final = ""
 
+_UNKNOWN: Final = ("",)
 _VERBS: Final = ("insert", "replace", "update", "delete", "merge")
 _MODIFIERS: Final = {
     "sqlite": ("into",),
@@ -23,16 +25,22 @@ _MODIFIERS: Final = {
 
 
 class Write(NamedTuple):
-    """One operation on one table. Names are in lower case, and have no schema.
+    """One operation on one table. Names are in lower case.
 
+    :ivar name: the parts of the table's name.
     :ivar columns: the columns that get a value, or None if the values are in the order of the table's columns.
     :ivar rows: the distinct rows of values, or none if they are unknown.
     """
 
-    table: str
+    name: Name
     operation: Operation
     columns: tuple[str, ...] | None = ()
     rows: frozenset[tuple[str, ...]] = frozenset()
+
+    @property
+    def table(self) -> str:
+        """The table's name without its schema."""
+        return self.name[-1]
 
     def values(self, names: Sequence[str]) -> dict[str, set[str]]:
         """Return the values that each column gets, given all columns. An insert gives the omitted ones ``DEFAULT``."""
@@ -83,8 +91,8 @@ def _without_modifiers(dialect: str, tokens: Tokens) -> Tokens:
     return tokens[start:]
 
 
-def _table(tokens: Tokens) -> str:
-    return "" if at(tokens, 1) == "&" else name_of(at(tokens, 0))  # U&"…" has escapes
+def _table(tokens: Tokens) -> Name:
+    return _UNKNOWN if at(tokens, 1) == "&" else tuple(name_parts(at(tokens, 0)))  # U&"…" has escapes
 
 
 def value_of(tokens: Tokens) -> str:
@@ -98,7 +106,7 @@ def value_of(tokens: Tokens) -> str:
     return OTHER
 
 
-def _insert(table: str, tokens: Tokens) -> Write:
+def _insert(table: Name, tokens: Tokens) -> Write:
     """Read what follows the table's name."""
     columns, first = None, at(tokens, 0)
     if isinstance(first, tuple) and at(first, 0) not in ("select", "with", "values"):
@@ -136,7 +144,7 @@ def _assignments(tokens: Tokens) -> list[tuple[list[str], str]]:
     return found
 
 
-def _update(table: str, assignments: Sequence[tuple[list[str], str]], dialect: str) -> Write:
+def _update(table: Name, assignments: Sequence[tuple[list[str], str]], dialect: str) -> Write:
     part = 0 if dialect == "postgresql" else -1  # a dot precedes a field there, and follows a table elsewhere
     columns = tuple(name[part] for name, _ in assignments)
     return Write(table, "update", columns, frozenset([tuple(value for _, value in assignments)]))
@@ -151,14 +159,14 @@ def _updates(dialect: str, tokens: Tokens) -> Iterator[Write]:
     tables = _aliases(tokens[:end])
     for alias in dict.fromkeys(name[-2] for name, _ in assignments if len(name) > 1):
         own = [each for each in assignments if each[0][-2:-1] in ([alias], [])]
-        yield _update(tables.get(alias, ""), own, dialect)
+        yield _update(tables.get(alias, _UNKNOWN), own, dialect)
 
 
-def _aliases(tokens: Tokens) -> dict[str, str]:
+def _aliases(tokens: Tokens) -> dict[str, Name]:
     """Return the tables of a join by the names that the statement uses for them."""
     references = split(tokens, (",", "join", "straight_join"))
-    tables = {name_of(at(each, 0)): name_of(at(each, 0)) for each in references}
-    return tables | {name_of(at(each, 2 if at(each, 1) == "as" else 1)): name_of(at(each, 0)) for each in references}
+    tables = {name_of(at(each, 0)): _table(each) for each in references}
+    return tables | {name_of(at(each, 2 if at(each, 1) == "as" else 1)): _table(each) for each in references}
 
 
 def _deletes(dialect: str, tokens: Tokens) -> Iterator[Write]:
@@ -171,10 +179,10 @@ def _deletes(dialect: str, tokens: Tokens) -> Iterator[Write]:
         yield Write(_table(sources), "delete")
     tables = _aliases(sources)
     for target in split(targets):
-        yield Write(tables.get(name_of(at(target, 0)), ""), "delete")
+        yield Write(tables.get(name_of(at(target, 0)), _UNKNOWN), "delete")
 
 
-def _merges(table: str, tokens: Tokens) -> Iterator[Write]:
+def _merges(table: Name, tokens: Tokens) -> Iterator[Write]:
     for clause in split(tokens, ("when",))[1:]:
         action = clause[find(clause, "then") + 1 :]
         if at(action, 0) == "insert":
