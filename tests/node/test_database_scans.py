@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from types import SimpleNamespace
 
 import attrs
 from msgspec import UNSET
@@ -170,56 +169,6 @@ class TieTests(SynchronousTestCase):
 
     def test_majority_replaces_the_verdict(self):
         self.assertEqual(self.blamed({1: 10, 2: 20, 4: 10, 5: 10}, members=(1, 2, 3, 4, 5)), (2,))
-
-
-class ManyContentsTests(SynchronousTestCase):
-    FIVE = 1, 2, 3, 4, 5
-    MANY = DatabaseDifference(5, 3, NODES, NODES, many_contents=True)
-
-    def has_many(self, checksums, members=NODES, earlier=UNSET, places=()):
-        sums = {node: SnapshotChecksum(0, 9, dict(places).get(node, 1), each) for node, each in checksums.items()}
-        return _compared(DatabaseResult(7, 5, earlier), sums, list(members)).difference.many_contents is True
-
-    def kept(self, *verdicts):
-        results = DatabaseResults(None, SimpleNamespace(dispatched=9))
-        for each in verdicts:
-            results.on_heartbeat(1, SimpleNamespace(databases=(DatabaseResult(7, 5, each),)))
-        return results.results[7].difference
-
-    def test_three_contents_count_however_many_members_are_missing(self):
-        for members in NODES, self.FIVE:
-            self.assertTrue(self.has_many({1: 10, 2: 20, 3: 30}, members))
-
-    def test_two_contents_do_not_count_however_many_are_blamed(self):
-        self.assertFalse(self.has_many({1: 10, 2: 20, 3: 20}, self.FIVE))
-        self.assertFalse(self.has_many({1: 10, 2: 10, 3: 20, 4: 20}, (1, 2, 3, 4)))
-
-    def test_three_contents_do_not_count_beside_a_database_that_is_not_blamed(self):
-        self.assertFalse(self.has_many({1: 10, 2: 20, 3: 30, 4: 30, 5: 30}, self.FIVE))
-        earlier = DatabaseDifference(5, 5, self.FIVE, (1,))
-        self.assertFalse(self.has_many({1: 10, 2: 20, 3: 30}, self.FIVE, earlier))
-
-    def test_contents_of_other_columns_do_not_count(self):
-        self.assertFalse(self.has_many({1: 10, 2: 20, 3: 30}, places={3: 2}))
-        self.assertFalse(self.has_many({1: 10, 2: 20, 3: 30, 4: 40}, (1, 2, 3, 4), places={3: 2, 4: 2}))
-
-    def test_check_that_misses_a_compared_member_keeps_the_fact_while_all_are_blamed(self):
-        self.assertTrue(self.has_many({1: 10, 2: 20}, earlier=self.MANY))
-        self.assertTrue(self.has_many({1: 10, 2: 20, 3: 30}, earlier=self.MANY, places={3: 2}))
-        self.assertFalse(self.has_many({1: 10, 2: 20, 4: 20, 5: 20}, self.FIVE, self.MANY))
-
-    def test_check_of_all_compared_members_counts_anew(self):
-        self.assertFalse(self.has_many({1: 10, 2: 20, 3: 20}, self.FIVE, self.MANY))
-        self.assertFalse(self.has_many({1: 10, 2: 20}, (1, 2), self.MANY))
-
-    def test_verdict_with_the_fact_wins_over_its_copy_from_an_earlier_version(self):
-        copy = DatabaseDifference(5, 3, NODES, NODES)
-        self.assertEqual([self.kept(copy, self.MANY), self.kept(self.MANY, copy)], [self.MANY] * 2)
-
-    def test_fact_does_not_replace_another_verdict_of_the_same_check(self):
-        """After a join, the same checksums can lack a majority."""
-        before = DatabaseDifference(5, 5, self.FIVE, (1, 2))
-        self.assertEqual(self.kept(before, DatabaseDifference(5, 5, self.FIVE, self.FIVE, many_contents=True)), before)
 
 
 class OverdueTests(ScanCase):

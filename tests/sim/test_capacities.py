@@ -56,7 +56,6 @@ EXEMPT = {
         node.absence.pause_history RECENT_DAYS
         node.absence.shedding SEVERE_SAMPLES
         node.corruption_check REST_HEARTBEATS REST_TIMES
-        core.replication.database_results MANY_CONTENTS_MIN
         node.link_monitor BACKLOG_BYTES_MIN CONGESTED_FACTOR POLLS_PER_TIMEOUT RESPONSE_ROUND_TRIPS SILENT_RESPONSES
         node.progress HALT_AFTER REPORT_AFTER
         node.slowness KEPT_SAMPLES PACKET_BYTES QUIET_PACKETS SLOW_SAMPLES_MIN
@@ -105,6 +104,7 @@ EXEMPT = {
     """,
     "It limits a report or a string, on which no check depends.": """
         core.absences.absence_stats PAIRS_MAX
+        core.queue.catchup REASON_CHARS_MAX
         core.replication.database_results DATABASES_MAX
         core.replication.missed_scans OVERDUE_SCANS
         kv.lessor KEYS_NAMED

@@ -31,7 +31,6 @@ LATER_FIELDS = {
     "ClientHello.wants_applied",
     "DatabaseDifference.disks",
     "DatabaseDifference.majority",
-    "DatabaseDifference.many_contents",
     "DatabaseDifference.outvoted",
     "DatabaseResult.incomplete",
     "DatabaseResult.scan_seqs",
