@@ -6,10 +6,12 @@ import threading
 from contextlib import closing
 from pathlib import Path
 
+from attrs import evolve
 from twisted.internet.defer import Deferred
 
 from tests.embedded_case import RecordingObserver, reactor
 from tests.test_repair import RepairCase, flip_payload
+from txvbcast.config import QuorumConfig
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.store import backups, database, database_open
 from txvbcast.store.backups import Backups
@@ -29,6 +31,8 @@ def is_compacted(data_dir: Path) -> bool:
 class CorruptLogTests(RepairCase):
     async def write_without(self, *absent: int) -> Path:
         """Commit the payloads during announced absences of these nodes, and return the data directory of node 1."""
+        floor = QuorumConfig(planned_floor=1)  # node 1 may have to commit alone
+        self.configs = [evolve(each, protocol=evolve(each.protocol, quorum=floor)) for each in self.configs]
         await self.start()
         for node_id in absent:
             self.assertTrue((await self.services[node_id - 1].driver.absences.begin("reboot", 600.0)).confirmed)
