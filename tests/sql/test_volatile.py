@@ -100,6 +100,7 @@ class Statement(ScreenCase):
                 sqlite=[
                     ("SELECT date('NOW', '+1 day')", "date('now')"),
                     (["SELECT strftime('%%Y', %s)", "now"], "strftime('now')"),
+                    (["SELECT date(coalesce(%s, 'now'))", None], "date('now')"),
                     ("SELECT unixepoch()", "unixepoch()"),
                     ("SELECT '\\', hex(randomblob(4)), ''", "randomblob()"),
                 ],

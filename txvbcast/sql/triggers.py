@@ -151,7 +151,8 @@ def _targets(tokens: Tokens) -> list[list[str]]:
         rest = rest[find(rest, "into") + 1 :]
         names = split(rest[1 if at(rest, 0) == "strict" else 0 : find(rest, "from", "where")])
         return [name_parts(at(each, 0)) for each in names]
-    return [name_parts(tokens[0])] if find(tokens, ":=", "=", "default") < len(tokens) else []
+    end = find(tokens, ":=", "=", "default")
+    return [name_parts(at(each, 0)) for each in split(tokens[:end]) if end < len(tokens)]
 
 
 def _ends_write(tokens: Tokens, trigger: Trigger) -> bool:

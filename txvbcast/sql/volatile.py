@@ -99,9 +99,17 @@ def _built_in(dialect: str, tokens: Tokens, index: int) -> str:
         times = arguments[:count] if name == "timediff" else arguments[count - 1 : count]
         if len(arguments) < count:
             return f"{name}()"
-        if dialect == "sqlite" and any(len(each) == 1 and each[0] in _SQLITE_NOW for each in times):
+        if dialect == "sqlite" and any(map(_is_now, times)):
             return f"{name}('now')"
     return ""
+
+
+def _is_now(time: Tokens) -> bool:
+    """Return whether SQLite can take an expression for the current time."""
+    arguments = at(time, 1)
+    if at(time, 0) in ("coalesce", "ifnull") and isinstance(arguments, tuple):
+        return not _is_given(arguments, ()) and any(map(_is_now, split(arguments)))
+    return len(time) == 1 and time[0] in _SQLITE_NOW
 
 
 def _converted_word(tokens: Tokens, index: int) -> str:
