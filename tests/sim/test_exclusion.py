@@ -1,22 +1,28 @@
 """Two transactions that exclude each other never both commit, and fencing them costs their clients nothing."""
 
+from itertools import product
 from random import Random
 
+import attrs
+
 from tests.sim.seat_sales import SeatsCase
+from txvbcast.config import QuorumConfig
 from txvbcast.errors import Aborted, Committed
 from txvbcast.node.absence.policy import OPERATOR, PLATFORM
 
 
 class RivalTests(SeatsCase):
     def test_no_seat_is_sold_twice_when_all_nodes_announce_during_the_votes(self):
-        for nodes, policy in (2, PLATFORM), (3, PLATFORM), (3, OPERATOR):
+        for nodes, quorum in product((2, 3), (QuorumConfig(), QuorumConfig(planned_floor=1))):
             cluster, random = self.start(nodes), Random(nodes)
+            for node in self.world.nodes.values():
+                node.driver.reconfigure(attrs.evolve(node.driver.config, quorum=quorum))
             for seat in range(10):
                 rivals = [self.buy(k, b"%d buyer%d" % (seat, k)) for k in random.sample(range(1, nodes + 1), 2)]
                 changes = []
                 for k in random.sample(range(1, nodes + 1), nodes):
                     cluster.advance(random.uniform(0.00001, 0.0003))
-                    changes.append(self.announce(k, policy))
+                    changes.append(self.announce(k, PLATFORM))
                 results = [self.result(each) for each in rivals]
                 self.assertEqual({each.reason for each in results if not isinstance(each, Committed)}, {"taken"})
                 for change in changes:
