@@ -197,7 +197,8 @@ class Reverts(LastingFaults):
         victims = self._choose_victims()
         with_memory = random.random() < 0.7
         others = [node_id for node_id in world.present if node_id not in victims]
-        for node_id in random.choice([[], [], victims, victims, others, others, others + victims]):
+        absent = random.choice([[], [], victims, victims, others, others, others + victims])
+        for node_id in absent if "announced" in self._kinds else ():
             self._announce(node_id)
         self._impair_for_a_while()
         for node_id in victims:
