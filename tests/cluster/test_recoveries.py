@@ -202,7 +202,8 @@ class RecoveryTests(AccountsCase):
         await self.credit("grown", 15)
         for host in self.one, self.two:
             self.refuse_and_empty(host)
-            await self.start(host)
+        await self.start(self.one, self.two)
+        for host in self.one, self.two:
             await self.until(lambda host=host: host.errors)
             await self.refuse_instance_and_empty(host)
 

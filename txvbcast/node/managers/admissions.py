@@ -248,4 +248,4 @@ def _first_between(recoveries: Iterable[int], led: int, position: int) -> int:
 
 
 def _recovered(seq: int) -> str:
-    return f"the cluster was recovered at seq {seq}, and this node has not served it since"
+    return f"the cluster was recovered at seq {seq}, and this node has not seen the manager pass that point"
