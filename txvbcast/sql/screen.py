@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from textwrap import shorten
 from typing import Final, NamedTuple
 
 from txvbcast.sql.faults import Fault, Kind
@@ -86,7 +87,7 @@ class Screen:
             if write.table not in self._tables:
                 raise ValueError(_unlisted(write))
         if statement.source:
-            excerpt = " ".join(sql[:200].split())[:60]
+            excerpt = shorten(sql[:200], 70, placeholder=" ...")
             raise Fault(Kind.VOLATILE, f"the statement {excerpt!r} uses {statement.source}; {_ADVICE}")
         if statement.writes or statement.compared:
             self._pending[statement] = None
@@ -156,7 +157,7 @@ class Screen:
                 if source := _column_source(session.dialect, write, column, values):
                     yield (
                         f"column {column.name!r} of table {table!r} gets its value from {source}; "
-                        f"let apply() set it to a value from the payload, or change the column on every node"
+                        "let apply() set it to a value from the payload, or change the column on every node"
                     )
         for name, word in statement.compared:
             tables = [self._rules_of(session, table).inputs for table in self._tables if table in statement.names]
