@@ -43,10 +43,12 @@ class CheckTests(unittest.SynchronousTestCase):
     def test_example_passes_unless_it_has_random_values_or_wrong_keys(self):
         self.check()
         for mistake, old, new in (
-            ("deterministic", "(%s, %s)", "(%s, %s || random())"),
+            ("deterministic", "(seat, owner))", "(seat, owner + __import__('os').urandom(4).hex()))"),
             ("conflict", "payload.split()[:1]", "[payload]"),
         ):
             self.assertIn(mistake, str(self.assertRaises(ManagerMistake, self.check, old, new)))
+        refusal = self.assertRaises(ValueError, self.check, "(%s, %s)", "(%s, %s || random())")
+        self.assertIn("uses random()", str(refusal))
 
 
 @extended
