@@ -297,7 +297,9 @@ class Dump(DumpCase):
         digest = self.pick(sqlite="3e9ada766050c1a7", postgresql="f3140adf3eeeaf87", mariadb="23178801d4449a4f")
         initial = {"digest": digest, "columns": columns}
         position = {"seq": 7, "index": 2, "result": "ZmFpbGVkOmExIGJlbG9uZ3MgdG8gb2xk", "initial": initial}
-        self.assertEqual(json.loads(dump[24:end]), {"dialect": self.dialect, "position": position, "tables": columns})
+        text = self.pick(sqlite="VARCHAR(10)", postgresql="character varying(10)", mariadb="varchar(10)")
+        schema = {"tables": columns, "types": {"seats": {"owner": text, "seat": text}}}
+        self.assertEqual(json.loads(dump[24:end]), {"dialect": self.dialect, "position": position, **schema})
         rows = b"old\ta1\n" if self.dialect == "postgresql" else b"\xdd\0\0\0\1\x92\xa3old\xa2a1"
         self.assertEqual(dump[end:], b"\0\0\0\1" + len(rows).to_bytes(4, "big") + rows + bytes(8))
 
