@@ -94,7 +94,7 @@ class CopyCase(TwoManagersCase):
         self.world.crash(3)
         self.until(lambda: self.driver(2).view.master in (1, 2) and 3 not in self.driver(2).view.table.normal)
         self.write(2)
-        self.world.change_disk(3, Disk(f"{NEW_DISK}repaired"))
+        self.world.change_disk(3, Disk(f"{NEW_DISK}repaired", admitted=self.world.disks[3].admitted))
         self.world.restart(3)
         return 3, self.served(3)
 
