@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from tests.node.database import Database, Table
 from tests.node.dump_cases import RulesCase, TwoManagersCase
-from tests.node.test_database_cluster import NodeWithStore
 from tests.node.test_snapshotter import Sum
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.errors import CorruptStore, NoQuorum
@@ -175,19 +174,6 @@ class WithoutStreamsTests(RulesCase):
         self.join()
         self.settle()
         self.assertEqual(self.databases[4].rows, [b"initial", b"loaded"])
-
-    def test_database_that_was_emptied_before_the_first_transaction_stops_its_node_until_it_is_loaded(self):
-        rows, stops = self.databases[3].rows, []
-        self.patch(NodeWithStore, "on_halt", lambda _, error: stops.append(str(error)))
-        for _ in range(2):  # the first start must leave the snapshot as it is
-            self.world.crash(3)
-            self.databases[3] = Database()
-            self.world.restart(3)
-            self.until(lambda: stops)
-            self.assertRegex(stops.pop(), "resource manager table has lost most of its initial rows.*load those rows")
-        self.databases[3].rows = rows
-        self.restart()
-        self.assertEqual((stops, self.back_up()), ([], ""))
 
     def test_outdated_dump_is_not_sent_if_the_kept_rows_cannot_be_dumped(self):
         self.load_by_hand()

@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from txvbcast.errors import StoreError, reason_of
+from txvbcast.errors import reason_of
 from txvbcast.interfaces import ISnapshotReader
 from txvbcast.node.databases.database_views import DatabaseView, ViewFailed
 from txvbcast.node.databases.databases import Databases
@@ -21,10 +21,6 @@ log = Logger("txvbcast.node.database_dumps")
 
 #: The suffix of the snapshot part that records the ``dump_layout`` with which a manager's latest dump was taken.
 LAYOUT_SUFFIX: Final = "\0layout"
-
-#: A database whose dump has shrunk below this fraction without a transaction counts as emptied. Only sizes can be
-#: compared, because two dumps of the same rows may differ. A larger value could refuse an ordinary restart.
-KEPT_FRACTION_MIN: Final = 0.5
 
 #: Returns a reader of the named manager's dump in a snapshot.
 OpenDump = Callable[[Loaded, str], ISnapshotReader]
@@ -64,8 +60,7 @@ class DatabaseDumps:
 
     :ivar streaming: the names of the managers that provide :class:`~txvbcast.interfaces.IStreamingResourceManager`.
     :ivar blocking: the names of the other managers, whose dumps stop the node.
-    :ivar kept: those of them that have kept their rows at the start, with the size of the snapshot's dump, which may
-        be outdated.
+    :ivar kept: those of them that have kept their rows at the start, so that the snapshot's dump may be outdated.
     :ivar awaited: those that were dumped in advance, until a snapshot with them has been saved or has failed.
     :ivar failures: why the latest dump of such a manager has failed, by name.
     :ivar unsupported: those of them whose latest dump has shown that they provide no snapshots.
@@ -78,7 +73,7 @@ class DatabaseDumps:
         self._calls = databases.calls
         self.streaming = {name for name, each in self._calls.items() if each.manager.has_streams}
         self.blocking = [name for name in self._calls if name not in self.streaming]
-        self.kept: dict[str, int] = {}
+        self.kept: set[str] = set()
         self.awaited: set[str] = set()
         self.failures: dict[str, str] = {}
         self.unsupported: set[str] = set()
@@ -104,7 +99,7 @@ class DatabaseDumps:
 
     def _forget_attempts(self, saved: Iterable[str]) -> None:
         for name in saved:
-            self.kept.pop(name, None)
+            self.kept.discard(name)
             self.awaited.discard(name)
             self.failures.pop(name, None)
             self._in_advance.pop(name, None)
@@ -151,10 +146,7 @@ class DatabaseDumps:
         return [name for name, each in self._calls.items() if name in unsaved or each.changes != saved.get(name)]
 
     def capture_in_advance(self, names: Iterable[str]) -> Steps[None]:
-        """Dump databases that do not stream. :meth:`capture` uses such a dump while it is current.
-
-        :raises StoreError: a database that has kept its rows seems to have been emptied.
-        """
+        """Dump databases that do not stream. :meth:`capture` uses such a dump while it is current."""
         for name in names:
             dump = yield from self._dump(name)
             if problem := problem_of(dump):
@@ -163,12 +155,6 @@ class DatabaseDumps:
                     "rows until a regular snapshot or a restart: {reason}",
                     rm=name, reason=problem,
                 )  # fmt: skip
-            elif isinstance(dump, (bytes, bytearray)) and len(dump) < KEPT_FRACTION_MIN * self.kept.get(name, 0):
-                raise StoreError(
-                    f"the database of resource manager {name} has lost most of its initial rows: its dump is "
-                    f"{len(dump)} bytes, but the snapshot's is {self.kept[name]}; load those rows again, or rebuild "
-                    "this node; to remove initial rows, use transactions"
-                )
             else:
                 self._in_advance[name] = self._calls[name].changes, dump
                 self.awaited.add(name)
