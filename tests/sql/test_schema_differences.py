@@ -148,8 +148,14 @@ class OtherType(SchemaCase):
 
     def lossy(self):
         """Return pairs of types, with a value that the second one accepts and changes."""
-        rounded = [] if self.dialect == "sqlite" else [("DECIMAL(9, 3)", "DECIMAL(9, 1)", "1.255")]
-        return [("VARCHAR(9)", "INT", "'007'"), *rounded]
+        rounded = [(f"{self.time_type}(3)", f"{self.time_type}(0)", "'2020-01-02 03:04:05.1'")]
+        rounded += [("DECIMAL(9, 3)", "DECIMAL(9, 1)", "1.255")]
+        large = ("BIGINT", "DOUBLE PRECISION", 2**53 + 1)
+        return [large, ("VARCHAR(9)", "INT", "'007'"), *([] if self.dialect == "sqlite" else rounded)]
+
+    @property
+    def time_type(self):
+        return "DATETIME" if self.dialect == "mariadb" else "TIMESTAMP"
 
     async def assert_changes_are_refused(self, rewrite):
         for old, new, value in self.lossy():
@@ -176,6 +182,36 @@ class OtherType(SchemaCase):
             dump = await self.dump(self.table(old, repr(value), "NULL"), "t")
             await self.restore(dump, target := self.table(new), "t")
             self.assertEqual(target.query("SELECT v FROM t ORDER BY id"), [(value,), (None,)])
+
+    async def test_type_that_only_spells_the_values_differently_is_accepted(self):
+        time = self.time_type
+        changes = [
+            ("DECIMAL(9, 2)", "DECIMAL(12, 4)", "1.50"),
+            ("INT", "DECIMAL(12, 2)", "100"),
+            ("INT", "DOUBLE PRECISION", "100"),
+            ("INT", "TEXT", "100"),
+            ("DOUBLE PRECISION", "DECIMAL(40, 20)", "1.5e-16"),
+            (f"{time}(0)", f"{time}(6)", "'2020-01-02 03:04:00'"),
+            ("DATE", f"{time}(3)", "'2020-01-20'"),
+            ("CHAR(3)", "CHAR(5)", "'a'"),
+            ("VARCHAR(9)", "TEXT", "'1.50\n '"),
+            *self.pick(
+                sqlite=[],
+                postgresql=[
+                    ("timestamp", "timestamptz", "'2020-01-02 03:04:05.5'"),
+                    ("int[]", "numeric(5, 2)[]", "'{10,2}'"),
+                    ("json", "jsonb", """'{"b":1,"a":2}'"""),
+                ],
+                mariadb=[("TEXT", "BLOB", "'é'")],
+            ),
+        ]
+        *kinds, values = zip(*changes, strict=True)
+        old, new = (f"CREATE TABLE t ({', '.join(f'c{n} {kind}' for n, kind in enumerate(each))})" for each in kinds)
+        rows = f"INSERT INTO t VALUES ({', '.join(values)})", "INSERT INTO t (c0) VALUES (0)"
+        dump = await self.dump(self.server.create_database(old, *rows), "t")
+        for each in (dump, dump.replace(b'"types"', b'"other"')):
+            await self.restore(each, target := self.server.create_database(new), "t")
+            self.assertEqual(target.query("SELECT c0, c1 FROM t ORDER BY c0"), [(0, None), (1.5, 100)])
 
     async def test_restart_after_a_change_of_type_is_accepted(self):
         dump = await self.dump(database := self.table("VARCHAR(9)", "'007'"), "t")
