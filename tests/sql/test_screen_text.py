@@ -26,6 +26,15 @@ class OutlineTests(unittest.SynchronousTestCase):
             self.assertEqual(outline(dialect, insert(7, 8)), outline(dialect, insert(*range(1, 1000))))
             self.assertEqual(outline(dialect, "SELECT %s, %s", (5, "a")), outline(dialect, "SELECT %s, %s", (b"", [])))
 
+    def test_unterminated_literal_or_comment_extends_to_the_end(self):
+        """Otherwise the search would begin again at each later opening, and a long statement would take hours."""
+        openings = {"sqlite": "' /* [", "postgresql": "' E'\\' /* /*/* $a$", "mariadb": "'\\' \"\\\" /*"}
+        for dialect in DIALECTS:
+            for opening in openings[dialect].split():
+                for end in ("", "\\"):
+                    tokens = tokenize(outline(dialect, f"SELECT {opening} , current_date , {end}"))
+                    self.assertEqual(volatile_source(dialect, tokens), "", (dialect, opening))
+
     def test_any_text_is_analysed_without_an_error(self):
         random, words = Random(0), WORDS.split()
         for _ in range(3000):

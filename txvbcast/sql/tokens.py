@@ -27,16 +27,18 @@ _STRING_CHARS_MAX: Final = max(map(len, _STRINGS))
 _LETTER: Final = r"[\w$@\x80-\U0010ffff]"
 #: Numbers except 0. A search is much faster if each alternative begins with one fixed character.
 _NUMBER: Final = "|".join(rf"{digit}(?<!{_LETTER}.)[0-9]*+(?:\.[0-9]*+)?+(?!{_LETTER})" for digit in "123456789")
-_STRING: Final = r"'[^']*+(?:''[^']*+)*+'"
-_ESCAPED: Final = r"[^'\\]*+(?:(?:\\.|'')[^'\\]*+)*+'"
+#: What is not closed extends to the end. A failed search would begin again at each later opening, in quadratic time.
+_STRING: Final = r"'[^']*+(?:''[^']*+)*+'?"
+_ESCAPED: Final = r"[^'\\]*+(?:(?:\\.|'')[^'\\]*+)*+'?"
+_COMMENT: Final = r"/\*.*?(?:\*/|\Z)"
 _QUOTED: Final = r'"[^"]*+(?:""[^"]*+)*+"'
 _BACKTICKS: Final = r"`[^`]*+(?:``[^`]*+)*+`"
-_NAMES: Final = {"sqlite": rf"{_QUOTED}|{_BACKTICKS}|\[[^]]*+]", "postgresql": _QUOTED, "mariadb": _BACKTICKS}
+_NAMES: Final = {"sqlite": rf"{_QUOTED}|{_BACKTICKS}|\[[^]]*+]?", "postgresql": _QUOTED, "mariadb": _BACKTICKS}
 _TEXTS: Final = {
-    "sqlite": rf"{_STRING}|--[^\n]*|/\*.*?(?:\*/|\Z)",
-    "postgresql": rf"'(?<=\b[eE]'){_ESCAPED}|{_STRING}|\$(?<!{_LETTER}.)(\w*)\$.*?\$\1\$"
-    r"|--[^\r\n]*|/\*(?:/\*.*?\*/|.)*?\*/",
-    "mariadb": "'" + _ESCAPED + '|"' + _ESCAPED.replace("'", '"') + r"|--\s(?<=\n)|--\s[^\n]*|#[^\n]*|/\*.*?\*/",
+    "sqlite": rf"{_STRING}|--[^\n]*|{_COMMENT}",
+    "postgresql": rf"'(?<=\b[eE]'){_ESCAPED}|{_STRING}|\$(?<!{_LETTER}.)(\w*)\$.*?(?:\$\1\$|\Z)"
+    rf"|--[^\r\n]*|/\*(?:[^/*]++|{_COMMENT}|/|\*(?!/))*+(?:\*/)?",
+    "mariadb": "'" + _ESCAPED + '|"' + _ESCAPED.replace("'", '"') + rf"|--\s(?<=\n)|--\s[^\n]*|#[^\n]*|{_COMMENT}",
 }
 _MASKED: Final = {each: re.compile(f"{_NUMBER}|{_TEXTS[each]}|{_NAMES[each]}", re.DOTALL) for each in _NAMES}
 _PART: Final = re.compile(rf"{_LETTER}+|{_QUOTED}")
