@@ -108,6 +108,7 @@ class Statement(ScreenCase):
                     ("SELECT pg_catalog.now ()", "now()"),
                     ("SELECT 1 # nextval('s')", "nextval()"),
                     ("SELECT age(at) FROM t", "age()"),
+                    (["SELECT pgp_sym_encrypt(%s, %s)", "text", "key"], "pgp_sym_encrypt()"),
                     ("SELECT 'now'::timestamp", "'now'"),
                     ("SELECT timestamp with time zone 'today'", "'today'"),
                     (["SELECT CAST(%s AS date)", "Tomorrow"], "'tomorrow'"),
@@ -150,6 +151,7 @@ class Statement(ScreenCase):
                     "SELECT $$now()$$, $a$ $$ random() $a$, E'\\' now()', 'now'::text, 1 AS current_date",
                     "SELECT /* a /* b */ now() */ age(at, at), at::time(0) FROM t, (SELECT 1) now(a)",
                     "SELECT id FROM t TABLESAMPLE BERNOULLI (50) REPEATABLE (1)",
+                    ["UPDATE t SET at = coalesce(%s::timestamp, now())", DAY.strip("'")],
                 ],
                 mariadb=["SELECT \"now()\", '\\' now()', RAND(7), UNIX_TIMESTAMP(at) FROM t # NOW()"],
             ),
@@ -214,6 +216,11 @@ class Default(ScreenCase):
                 await self.commits(f"INSERT INTO t {statement}", "UPDATE t SET id = 2", "DELETE FROM t")
             await self.manager.stop()
 
+    async def test_insert_whose_columns_are_not_recognized_commits(self):
+        await self.launch_with(STAMPED)
+        union = f"INSERT INTO t ((SELECT id, at FROM t) UNION (SELECT 1, {DAY}))"
+        await self.commits(f"INSERT INTO t ('id', 'at') VALUES (1, {DAY})" if self.dialect == "sqlite" else union)
+
     async def test_constant_default_commits(self):
         await self.launch_with(
             "CREATE TABLE t (id INT, a VARCHAR(30) DEFAULT 'now() or identity', b TEXT DEFAULT 'now')"
@@ -255,6 +262,10 @@ class RowId(ScreenCase):
         await self.launch_with("CREATE TABLE t (n INTEGER PRIMARY KEY AUTOINCREMENT, id INT)")
         await self.refuses(["INSERT INTO t VALUES (%s, 1)", None], "AUTOINCREMENT")
         await self.commits("INSERT INTO t VALUES (0, NULL)", "INSERT INTO t (rowid) VALUES (5)")
+
+    async def test_column_that_has_a_name_of_the_row_id_does_not_set_it(self):
+        await self.launch_with("CREATE TABLE t (n INTEGER PRIMARY KEY AUTOINCREMENT, oid INT)")
+        await self.refuses("INSERT INTO t (oid) VALUES (5)", "AUTOINCREMENT")
 
 
 @for_dialects(globals(), "postgresql")
@@ -418,8 +429,9 @@ class Catalog(ScreenCase):
             self.stamp("INSERT", table="part"),
         )
         await self.refuses(INSERT, "trigger 'g'")
-        self.database.query("ALTER TABLE part DISABLE TRIGGER g")
-        await self.commits(INSERT)
+        for change in ("ENABLE REPLICA", "DISABLE"):
+            self.database.query(f"ALTER TABLE part {change} TRIGGER g")
+            await self.commits(INSERT)
 
     async def test_role_that_may_not_read_functions_commits(self):
         database = self.seats(

@@ -27,7 +27,6 @@ SCHEMA_LIFETIME_FACTOR: Final = 200
 SCHEMA_LIFETIME_MAX_S: Final = 10.0
 
 _ADVICE: Final = "put the value into the payload"
-_ROW_IDS: Final = ("rowid", "oid", "_rowid_")
 
 
 class _Statement(NamedTuple):
@@ -153,8 +152,9 @@ class Screen:
                     )
                 values |= {name: {value} for name, value in effects.assigned.items()}
                 writes += [each for each in dict.fromkeys(effects.writes) if each not in writes]
+            sets_row_id = session.dialect == "sqlite" and len(values) > len(rules.inputs)  # no other name is accepted
             for column in rules.inputs.values():
-                if source := _column_source(session.dialect, write, column, values):
+                if source := _column_source(session.dialect, write, column, values, sets_row_id):
                     yield (
                         f"column {column.name!r} of table {table!r} gets its value from {source}; "
                         "let apply() set it to a value from the payload, or change the column on every node"
@@ -171,14 +171,13 @@ def _unlisted(write: Write) -> str:
     return f"apply() writes table {'.'.join(write.name)!r}, which backups would lack; add it to 'tables'"
 
 
-def _column_source(dialect: str, write: Write, column: Input, values: dict[str, set[str]]) -> str:
+def _column_source(dialect: str, write: Write, column: Input, values: dict[str, set[str]], sets_row_id: bool) -> str:
     """Return the volatile source from which a write fills a column, or an empty string."""
     given = values.get(column.name.lower())
     if given is None:
         return column.on_update if write.operation == "update" else ""
     for value in given.intersection(column.clock_values):
         return f"the clock, because it is set to {value}"
-    sets_row_id = dialect == "sqlite" and any(name in values for name in _ROW_IDS)
     is_counted = write.operation == "insert" or dialect == "postgresql"
     if is_counted and not sets_row_id and not given.isdisjoint(column.counted_values):
         return column.counter

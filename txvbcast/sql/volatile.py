@@ -19,6 +19,7 @@ _FUNCTIONS: Final = {
     "postgresql": "now clock_timestamp statement_timestamp transaction_timestamp timeofday moddatetime "
     "nextval currval lastval txid_current pg_current_xact_id "
     "random random_normal array_sample array_shuffle gen_random_bytes gen_salt "
+    "pgp_sym_encrypt pgp_sym_encrypt_bytea pgp_pub_encrypt pgp_pub_encrypt_bytea "
     "gen_random_uuid uuidv4 uuidv7 uuid_generate_v1 uuid_generate_v1mc uuid_generate_v4",
     "mariadb": "now curdate curtime sysdate nextval lastval random_bytes uuid uuid_short uuid_v4 uuid_v7 sys_guid",
 }
@@ -74,7 +75,7 @@ def _begins_expression(before: Token) -> bool:
 
 def _is_given(arguments: Tokens, not_null: Collection[str]) -> bool:
     first = at(arguments, 0)
-    return at(arguments, 1) == "," and (first in (LITERAL, "0") or first in not_null)
+    return at(arguments, 1) in (",", "::") and (first in (LITERAL, "0") or first in not_null)
 
 
 def _is_target(tokens: Tokens, index: int) -> bool:

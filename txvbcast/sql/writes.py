@@ -111,6 +111,8 @@ def _insert(table: Name, tokens: Tokens) -> Write:
     columns, first = None, at(tokens, 0)
     if isinstance(first, tuple) and at(first, 0) not in ("select", "with", "values"):
         columns, tokens = tuple(name_of(at(each, 0)) for each in split(first)) or None, tokens[1:]
+        if columns and not all(columns):  # so none is known to be omitted
+            return Write(table, "insert", None)
     if at(tokens, 0) == "overriding":
         tokens = tokens[3:]
     kind = at(tokens, 0)
