@@ -140,5 +140,6 @@ class RestoreTests(SynchronousTestCase):
         self.assertIn("etcd.authentication: false", result.stdout)
         for each in (result, self.restore(None)):
             self.assertIn("later restrictions are lost", each.stderr)
+            self.assertEqual("before you start the node" in each.stderr, each is result)
         for kept_access in (False, True):
             self.assertEqual(any(backup_warnings(BackupOrigin.of_backup([backup(None, kept_access)]))), kept_access)

@@ -90,7 +90,8 @@ def restore_warnings(origin: BackupOrigin, config: Config, keep_access: bool, re
     """
     saved = origin.offer.settings
     if origin.is_from_node and not saved and (origin.kept_access or keep_access):
-        yield f"{_LACKS_POLICY}; check the section 'etcd' of {config.file} before you start the node"
+        when = " before you start the node" if is_policy_in_doubt(origin, keep_access) else ""
+        yield f"{_LACKS_POLICY}; check the section 'etcd' of {config.file}{when}"
     if origin.kept_access and not config.etcd.has_policy:
         urls = [f"https://{each}" for each in saved.get("tls_addresses", ())]
         urls += [f"http://{each}" for each in saved.get("plaintext_addresses", ())]
