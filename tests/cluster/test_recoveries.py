@@ -17,6 +17,7 @@ from twisted.trial import unittest
 from tests.cluster.account_hosts import KINDS, MANAGERS, SETTINGS, AccountHost, AccountsCase
 from tests.cluster.test_disks import overwrite
 from tests.docs.pages import DOCS
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.errors import StoreError
 from txvbcast.kv.manager import KeyValueManager
@@ -66,6 +67,7 @@ class RecoveryTests(AccountsCase):
 
     async def refuse_instance_and_empty(self, host: AccountHost) -> None:
         """Check that a running host's old instance is refused twice, and start an empty one."""
+        await self.until(lambda: host.errors)
         for _ in range(2):
             await host.stop_serving()
             host.errors.clear()
@@ -82,9 +84,12 @@ class RecoveryTests(AccountsCase):
             await self.reset(host)
             await self.join(host)
             self.refuse_and_empty(host)
-            await self.start(host)
-            await self.until(lambda host=host: host.errors)
-            await self.refuse_instance_and_empty(host)
+            if "grown" in self.expected:
+                host.empty("external")
+                await self.start(host)
+            else:
+                await self.start(host)
+                await self.refuse_instance_and_empty(host)
             await self.credit("grown", 12)
 
     async def copy(self, *hosts: AccountHost) -> None:
@@ -133,10 +138,8 @@ class RecoveryTests(AccountsCase):
         for host in self.one, self.two:
             await host.serve(self.admin)
         await self.credit("grown", 15)
-        self.three.empty("own")
+        self.three.empty("own", "external")
         await self.start(self.three)
-        await self.until(lambda: self.three.errors)
-        await self.refuse_instance_and_empty(self.three)
 
     @procedure("A node reports that `the logs … have diverged`.")
     async def test_diverged_logs(self) -> None:
@@ -198,14 +201,32 @@ class RecoveryTests(AccountsCase):
         for node_id, host in enumerate((self.one, self.two), 1):
             await self.vbcast("members", "replace", node_id)
             host.lose_data_directory()
-        await self.three.serve(self.admin)
-        await self.credit("grown", 15)
+        for _ in range(45):
+            await self.three.service.submit("kv", KeyValueManager.put_payload("key", b"value"), timeout=WAIT_S)
         for host in self.one, self.two:
             self.refuse_and_empty(host)
-        await self.start(self.one, self.two)
+            host.start()
         for host in self.one, self.two:
+            await host.service.listening
+            await host.serve(self.admin)
             await self.until(lambda host=host: host.errors)
+            self.assertIn("has served no instance since", str(host.errors[0]))
+        for host in self.one, self.two:
             await self.refuse_instance_and_empty(host)
+        await self.start()
+
+    @procedure("Too many hosts are lost for a quorum.")
+    async def test_instance_moves_to_a_member_that_has_joined_after_a_recovery(self) -> None:
+        await self.stop(*self.running)
+        await self.vbcast("members", "force-quorum", self.one.config.file, "--yes")
+        await self.start(self.one)
+        await self.credit("grown", 3)
+        await self.one.stop_serving()
+        await self.join(self.spare)
+        for path in self.one.home.glob("external.db*"):
+            shutil.copy(path, self.spare.home)
+        await self.start(self.spare)
+        await self.rejoin(self.two)
 
     @procedure("Too many hosts are lost for a quorum.")
     async def test_force_quorum(self) -> None:

@@ -5,19 +5,23 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.cluster.ledger import Ledger
 from tests.node.test_database_check import DatabasesCase, repair
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
 from txvbcast.builtin.external.manager import ExternalManager
-from txvbcast.node.managers.admissions import AHEAD_MAX, Admitted, InstanceRefused, OtherHistory
+from txvbcast.interfaces import Tx
+from txvbcast.node.managers.admissions import REFUSED_MAX, Admitted, InstanceRefused, OtherHistory
 from txvbcast.node.managers.manager_calls import CALLS_PART, CallsRow, JumpCall
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.store.memory import Disk
 from txvbcast.testing import MemoryCluster
 from txvbcast.wire.client_messages import AskWork
-from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Standing
+from txvbcast.wire.external_messages import Resumption, encode_state_message
+from txvbcast.wire.levels import RESUMPTION_LEVEL
+from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Mode, Standing
 
 NEW = Admitted({})
 
@@ -25,12 +29,12 @@ NEW = Admitted({})
 class Node:
     """The resource managers of one process, and the record that it leaves in its directory."""
 
-    def __init__(self, *managers: Any, record: Admitted | None = NEW) -> None:
+    def __init__(self, *managers: Any, record: Admitted | None = NEW, level: int = LEVEL) -> None:
         self.record, self.writes = record, 0
         self.managers = ResourceManagers(managers)
         self.admissions = self.managers.admissions
         self.admissions.start(record, self._save)
-        self.managers.on_level(LEVEL, 1)
+        self.managers.on_level(level, 1)
 
     def _save(self, record: Admitted) -> None:
         self.record, self.writes = record, self.writes + 1
@@ -87,9 +91,9 @@ class ManagerTests(SynchronousTestCase):
 
     def test_manager_that_was_omitted_during_a_recovery_is_checked_later(self) -> None:
         without = Node(record=Node(Ledger()).record)
-        without.recover(10, jumps=False)
+        without.recover(10)
         admissions = self.restarted(20, without.record).admissions
-        self.assertRaises(OtherHistory, admissions.before_restore, snapshot(35, jump=30))
+        self.assertRaises(OtherHistory, admissions.before_restore, snapshot(35, jump=10))
 
     def test_bootstrap_of_other_disks_counts_only_with_a_jump(self) -> None:
         self.restarted(20).recover(10, jumps=False, disk_id="other")
@@ -118,17 +122,42 @@ class ManagerTests(SynchronousTestCase):
         self.assertEqual(Node(SqlLedger(20), record=node.record).admissions.before_restore(loaded), [])
 
     def test_sql_database_is_judged_by_its_last_transaction(self) -> None:
-        Node(SqlLedger(9)).recover(10)
-        self.assertRaises(OtherHistory, Node(SqlLedger(10)).recover, 10)
+        for seq, replaced in (9, []), (10, ["ledger"]):
+            self.assertEqual(Node(SqlLedger(seq)).admissions.before_restore(snapshot(15, jump=10)), replaced)
+
+    def test_sql_database_that_gets_no_dump_stays_with_a_warning(self) -> None:
+        without_dump = snapshot(15, jump=10)
+        without_dump.deltas = []
+        by_log, by_snapshot = Node(SqlLedger(20)), Node(SqlLedger(20))
+        with capturedLogs() as events:
+            by_log.recover(10)
+            self.assertEqual(by_snapshot.admissions.before_restore(without_dump), [])
+        self.assertEqual([(event["rm"], event["recovery"]) for event in events], [("ledger", 10)] * 2)
+        for node in by_log, by_snapshot:
+            self.assertEqual(Node(SqlLedger(30), record=node.record).admissions.before_restore(snapshot(25, 10)), [])
+
+    def test_manager_that_began_after_a_bootstrap_may_replay_it(self) -> None:
+        """A node replays its whole log if its snapshot is unusable."""
+        other = Node(Ledger("other"))
+        other.recover(10, jumps=False)
+        added = Node(Ledger("other"), Ledger(), record=other.record)
+        upgraded = Node(Ledger(applied_seq=8), record=None)
+        upgraded.admissions.before_restore(snapshot(15, jump=5))
+        upgraded.admissions.on_started()
+        for node in added, upgraded:
+            self.restarted(20, node.record).recover(10, jumps=False)
 
 
 class Home(Node):
     """A node with an external manager, whose log ends at seq 50."""
 
-    def __init__(self, record: Admitted | None = NEW, guests_vote: bool = False) -> None:
-        manager = ExternalManager("seats", guests_vote=guests_vote)
+    def __init__(self, record: Admitted | None = NEW) -> None:
+        manager = ExternalManager("seats")
         super().__init__(manager, record=record)
-        self._host = ExternalManagerHost(manager, lambda call: call())
+        self.manager, self._host = manager, ExternalManagerHost(manager, lambda call: call())
+
+    def apply_resumption(self, seq: int) -> None:
+        self.manager.state.commit(Tx("", encode_state_message(Resumption()), Mode.BROADCAST, "", 0, seq))
 
     def ask(self, seq: int, life: str = "", guest: bool = False, applied: int = 50) -> str:
         """Poll on a new connection, and return the instance's registration ID."""
@@ -138,9 +167,11 @@ class Home(Node):
         return life if work is None else work.life
 
 
-def recovered(jumps: bool = True, **options: Any) -> Home:
-    home = Home(**options)
+def recovered(jumps: bool = True) -> Home:
+    """Return a node of a cluster that was recovered at seq 10, and has served an instance since."""
+    home = Home()
     home.recover(10, jumps)
+    home.apply_resumption(11)
     return home
 
 
@@ -151,20 +182,45 @@ class InstanceTests(SynchronousTestCase):
         home.ask(20)
         self.assertEqual(home.writes, 1)
 
-    def test_home_refuses_an_old_instance_until_it_has_served_one_through_the_recovery(self) -> None:
-        for jumps in True, False:
-            home = recovered(jumps)
-            home.ask(0, guest=True)
-            for seq in 10, 20:
-                self.assertIn("recovered at seq 10", str(self.assertRaises(InstanceRefused, home.ask, seq)))
-            home.ask(9)
-            Home(home.record).ask(20)
+    def test_position_beyond_a_recovery_is_refused_until_the_cluster_has_served_an_instance(self) -> None:
+        home = recovered()
+        for seq in 30, 40:
+            home.recover(seq)
+        home.ask(29)
+        for seq, guest in (30, False), (45, True):
+            self.assertIn("recovered at seq 30", str(self.assertRaises(InstanceRefused, home.ask, seq, guest=guest)))
+        home.apply_resumption(46)
+        self.assertIn("refused that position", str(self.assertRaises(InstanceRefused, home.ask, 30)))
+        home.ask(44)
 
-    def test_running_instance_of_the_old_history_is_refused_at_any_node(self) -> None:
-        life, node = Home().ask(20), recovered()
-        node.ask(0)
-        for guest in True, False:
-            self.assertRaises(InstanceRefused, node.ask, 20, life, guest)
+    def test_instance_may_restart_at_a_node_that_has_never_served_one(self) -> None:
+        for jumps in True, False:
+            for guest in True, False:
+                self.assertTrue(recovered(jumps).ask(20, guest=guest))
+
+    def test_resumption_is_part_of_snapshots(self) -> None:
+        source = recovered().manager.state
+        for rows in dict(source.all_rows()), source.changed_rows():
+            home = Home()
+            home.recover(10)
+            home.manager.state.restore_rows(rows, 15)
+            home.ask(20)
+
+    def test_recovery_beside_an_earlier_release_awaits_no_resumption(self) -> None:
+        manager = ExternalManager("seats")
+        node = Node(manager, level=RESUMPTION_LEVEL - 1)
+        node.recover(10)
+        node.managers.on_level(RESUMPTION_LEVEL, 15)
+        self.assertEqual(manager.unresumed_seq, 0)
+        node.recover(20)
+        self.assertEqual(manager.unresumed_seq, 20)
+
+    def test_running_instance_of_the_old_history_is_refused_at_any_node_and_after_its_restart(self) -> None:
+        life = Home().ask(20)
+        for guest, applied in (True, 50), (False, 50), (False, 18):
+            node = recovered()
+            self.assertRaises(InstanceRefused, node.ask, 20, life, guest, applied)
+            self.assertRaises(InstanceRefused, node.ask, 17, "", guest)  # its last transaction can be earlier
 
     def test_running_instance_that_has_passed_the_recovery_is_admitted_at_any_node(self) -> None:
         for jumps in True, False:
@@ -175,38 +231,28 @@ class InstanceTests(SynchronousTestCase):
             home.ask(20, recovered(jumps).ask(20, life, guest=True))
             home.ask(20)
 
-    def test_guest_from_a_node_that_joined_after_a_rollback_is_admitted(self) -> None:
-        recovered(jumps=False).ask(20, Home().ask(20), guest=True)
+    def test_instance_from_a_node_that_joined_after_a_bootstrap_without_loss_is_admitted(self) -> None:
+        recovered(jumps=False).ask(20, Home().ask(20))
 
-    def test_restarted_guest_is_left_to_its_home(self) -> None:
-        life = recovered().ask(20, guest=True)
-        self.assertRaises(InstanceRefused, recovered().ask, 30, life)
-        home = recovered()
-        home.ask(0)
-        home.ask(30, life)
-
-    def test_voting_guests_may_restart_at_any_node(self) -> None:
-        self.assertTrue(recovered(guests_vote=True).ask(20))
-
-    def test_directory_of_an_earlier_release_trusts_only_the_recoveries_before_its_first_instance(self) -> None:
-        home = recovered(record=None)
-        home.ask(20, "of an earlier release")
-        home.recover(30)
-        self.assertRaises(InstanceRefused, home.ask, 40)
-
-    def test_position_beyond_the_log_stays_refused_until_an_instance_can_reach_it(self) -> None:
+    def test_position_beyond_the_log_stays_refused_until_the_node_serves_its_own_instance(self) -> None:
         first = Home()
         self.assertIn("the log ends at 15", str(self.assertRaises(InstanceRefused, first.ask, 20, applied=15)))
         second = Home(first.record)
+        second.ask(3, guest=True)
         self.assertRaises(InstanceRefused, second.ask, 20)
-        second.ask(3)
+        second.ask(25)
         second.ask(20)
+
+    def test_refused_guest_does_not_keep_out_the_nodes_own_instance(self) -> None:
+        home = recovered()
+        self.assertRaises(InstanceRefused, home.ask, 20, Home().ask(20), guest=True)
+        home.ask(17)
 
     def test_refused_positions_have_a_limit(self) -> None:
         home = Home()
         for seq in range(100, 200):
             self.assertRaises(InstanceRefused, home.ask, seq)
-        self.assertEqual(home.writes, 1 + AHEAD_MAX)
+        self.assertEqual(home.writes, 1 + REFUSED_MAX)
 
 
 class ClusterTests(DatabasesCase):

@@ -14,7 +14,7 @@ from txvbcast.store import corrupt_files, segments
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.recovery_mark import MARK_NAME, mark, read, save
 
-RECORD = Admitted({"own": 9}, {"external": 9}, (9,), {"external": (12,)})
+RECORD = Admitted({"own": 9}, {"external": ((9, 12),)})
 
 
 class MarkTests(SynchronousTestCase):

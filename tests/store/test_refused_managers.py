@@ -14,7 +14,7 @@ class RefusalTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.directory = Path(self.mktemp())
         self.directory.mkdir()
-        record(self.directory, ["old"])
+        record(self.directory, {"old": 20})
 
     def refusal(self, **applied: int) -> str:
         return str(self.assertRaises(StoreError, check, self.directory, applied))
@@ -28,8 +28,18 @@ class RefusalTests(unittest.SynchronousTestCase):
             check(self.directory, {"old": seq, "other": 5})
         self.assertFalse((self.directory / REFUSED_NAME).exists())
 
+    def test_copy_at_another_position_ends_the_refusal_of_a_database_that_may_be_copied(self) -> None:
+        self.assertRaises(StoreError, check, self.directory, {"old": 20}, ["old"])
+        check(self.directory, {"old": 21}, ["old"])
+        self.assertFalse((self.directory / REFUSED_NAME).exists())
+
+    def test_list_of_an_earlier_release_refuses_its_managers_at_any_position(self) -> None:
+        (self.directory / REFUSED_NAME).write_bytes(b'["old"]')
+        self.assertRaises(StoreError, check, self.directory, {"old": 21}, ["old"])
+        check(self.directory, {"old": 0, "other": 5})
+
     def test_refusal_outlasts_starts_without_the_manager(self) -> None:
-        record(self.directory, ["other"])
+        record(self.directory, {"other": 5})
         check(self.directory, {"other": 0})
         self.assertNotIn("manager other", self.refusal(old=20, other=5))
 

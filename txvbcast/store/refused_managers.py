@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -21,20 +21,21 @@ from txvbcast.store.directory import DirectoryLock
 REFUSED_NAME: Final = "refused"
 
 
-def record(data_dir: Path, names: Iterable[str]) -> None:
-    """Durably add managers to the list. The caller holds the directory's lock.
+def record(data_dir: Path, applied: Mapping[str, int]) -> None:
+    """Durably add managers and their positions to the list. The caller holds the directory's lock.
 
     :raises StoreError: the list cannot be written.
     """
     path = data_dir / REFUSED_NAME
     with store_errors(path):
-        _write(path, {*names, *(_read(path) if path.exists() else ())})
+        _write(path, {**(_read(path) if path.exists() else {}), **applied})
 
 
-def check(data_dir: Path, applied: Mapping[str, int]) -> None:
+def check(data_dir: Path, applied: Mapping[str, int], copyable: Collection[str] = ()) -> None:
     """Check that the listed managers are empty, and then remove them from the list. Unconfigured ones stay listed.
 
     :param applied: the ``applied_seq`` of each manager, by name.
+    :param copyable: the managers that may instead have another database, which shows in another position.
     :raises StoreError: a listed manager is not empty, or the list cannot be read or written.
     """
     path = data_dir / REFUSED_NAME
@@ -42,8 +43,9 @@ def check(data_dir: Path, applied: Mapping[str, int]) -> None:
         return
     with contextlib.ExitStack() as at_end, store_errors(path):
         at_end.callback(DirectoryLock.take(data_dir).release)
-        listed = _read(path) or set(applied)  # a corrupt list may have named any of them
-        if kept := sorted(name for name in listed if applied.get(name)):
+        listed = _read(path) or dict.fromkeys(applied, 0)  # a corrupt list may have named any of them
+        replaced = {name for name in copyable if listed.get(name, 0) not in (0, applied[name])}
+        if kept := sorted(name for name in listed.keys() - replaced if applied.get(name)):
             found = " and ".join(f"resource manager {name} has applied_seq {applied[name]}" for name in kept)
             raise StoreError(
                 f"{found}, but {path} records that it was ahead of the cluster's log, so that state belongs to another "
@@ -51,20 +53,22 @@ def check(data_dir: Path, applied: Mapping[str, int]) -> None:
                 remedy="move the manager's own database away or delete it, keep the data directory, and restart the "
                 "node, which rebuilds the manager from an empty state",
             )
-        if not listed.isdisjoint(applied):
-            _write(path, listed.difference(applied))
+        if listed.keys() & applied.keys():
+            _write(path, {name: seq for name, seq in listed.items() if name not in applied})
 
 
-def _read(path: Path) -> set[str]:
+def _read(path: Path) -> dict[str, int]:
+    """Return the listed positions. They are 0 in the list of an earlier release, which has only names."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=set[str])
+        listed: dict[str, int] | list[str] = msgspec.json.decode(path.read_bytes(), type=dict[str, int] | list[str])
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return set()
+        return {}
+    return listed if isinstance(listed, dict) else dict.fromkeys(listed, 0)
 
 
-def _write(path: Path, names: set[str]) -> None:
-    if names:
-        replace_file(path, msgspec.json.encode(sorted(names)))
+def _write(path: Path, listed: Mapping[str, int]) -> None:
+    if listed:
+        replace_file(path, msgspec.json.encode(listed))
     else:
         path.unlink()
         sync_directory(path.parent)

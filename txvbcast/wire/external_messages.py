@@ -65,7 +65,14 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
     is_last: bool
 
 
-StateMessage = Union[Offer, Chunk]
+class Resumption(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A node's notice that it is about to serve the first instance since a revision jump.
+
+    Until then, an instance at or beyond that jump can only stem from the discarded history.
+    """
+
+
+StateMessage = Union[Offer, Chunk, Resumption]
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[StateMessage] = msgspec.msgpack.Decoder(StateMessage)
@@ -77,12 +84,12 @@ def state_manager(rm: str) -> str:
 
 
 def encode_state_message(message: StateMessage) -> bytes:
-    """Encode a snapshot offer or chunk as a transaction payload."""
+    """Encode a snapshot offer, a chunk or a resumption as a transaction payload."""
     return _encoder.encode(message)
 
 
 def decode_state_message(payload: bytes) -> StateMessage | None:
-    """Decode a snapshot offer or chunk. Return None if ``payload`` is neither."""
+    """Decode a snapshot offer, a chunk or a resumption. Return None if ``payload`` is none of these."""
     try:
         return _decoder.decode(payload)
     except msgspec.MsgspecError:

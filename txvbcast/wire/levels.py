@@ -46,3 +46,5 @@ COHORT_LEVEL = 15
 SAFE_EVICTION_LEVEL = 15
 #: A series of recoveries computes each revision jump from the state before the first one.
 JUMP_SERIES_LEVEL = 17
+#: The log records when an external manager is first served after a revision jump.
+RESUMPTION_LEVEL = 17

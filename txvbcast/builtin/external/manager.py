@@ -63,8 +63,7 @@ class ExternalManager:
         self.state = ExternalSnapshot(name, keep_bytes, self._outbox)
         self.votes = ExternalVotes(name, waits, self._notify, guests_vote)
         self._listeners: list[Callable[[], None]] = []
-        self._has_homes = not guests_vote  # voting guests may have no fixed node
-        self._admissions = Admissions({}, {}, tuple)
+        self._admissions = Admissions({}, {}, lambda level: ())
 
     def use_admissions(self, admissions: Admissions) -> None:
         """Check the clients' positions with the node's ``admissions`` from now on."""
@@ -72,8 +71,13 @@ class ExternalManager:
 
     def admit(self, query: AskWork, applied: int) -> int:
         """Check a poll's position, and return the client's history; see :meth:`.Admissions.admit_instance`."""
-        is_home = self._has_homes and not query.guest
-        return self._admissions.admit_instance(self.name, query.applied, applied, history_of(query.life), is_home)
+        history, unresumed = history_of(query.life), self.unresumed_seq
+        return self._admissions.admit_instance(self.name, query.applied, applied, history, unresumed, query.guest)
+
+    @property
+    def unresumed_seq(self) -> int:
+        """The seq of the first recovery since which no node has served a client, or 0."""
+        return self._admissions.first_jump_after(self.state.resumed_seq)
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call ``listener`` when there may be new work for a client. Return a function that unsubscribes."""

@@ -10,7 +10,14 @@ from zope.interface import implementer
 
 from txvbcast.builtin.external.outbox import ExternalOutbox
 from txvbcast.interfaces import IIncrementalResourceManager, IScannableRows, Tx
-from txvbcast.wire.external_messages import STATE_BYTES_MAX, Chunk, Offer, decode_state_message, state_manager
+from txvbcast.wire.external_messages import (
+    STATE_BYTES_MAX,
+    Chunk,
+    Offer,
+    Resumption,
+    decode_state_message,
+    state_manager,
+)
 
 #: Another client may take over an upload once the outbox has grown by this multiple of ``keep_bytes``.
 UPLOAD_GRACE_FACTOR: Final = 1
@@ -23,6 +30,7 @@ STALLED_UPLOADS_MAX: Final = 3
 _ACCEPTED: Final = b"1"
 _NOT_WANTED: Final = b""
 _UPLOADER_KEY: Final = "giver"
+_RESUMED_KEY: Final = "resumed"
 
 
 class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -30,7 +38,7 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     A row holds either a chunk or the state of an upload in progress. For a chunk, ``data`` is the content and
     ``number`` is the last seq that the uploaded snapshot covers. For an upload in progress, ``data`` is the uploader's
-    ID and ``number`` is the outbox size when the upload began.
+    ID and ``number`` is the outbox size when the upload began. One further row has the seq of the latest resumption.
     """
 
     number: int
@@ -46,6 +54,7 @@ class ExternalSnapshot:
     :param keep_bytes: the outbox size above which this node asks for a snapshot.
     :ivar seq: the last log entry that the snapshot covers, or 0 if there is no snapshot.
     :ivar chunks: the snapshot's data.
+    :ivar resumed_seq: the seq of the latest :class:`.Resumption`, or 0.
     """
 
     row_type = SnapshotRow
@@ -55,6 +64,7 @@ class ExternalSnapshot:
         self.applied_seq = 0
         self.seq = 0
         self.chunks: list[bytes] = []
+        self.resumed_seq = 0
         self.keep_bytes = keep_bytes
         self._outbox = outbox
         self._uploader = ""
@@ -111,7 +121,7 @@ class ExternalSnapshot:
         """Do nothing, because :meth:`prepare` reserves nothing."""
 
     def commit(self, tx: Tx) -> bytes:
-        """Apply a client's offer to upload a snapshot, or a chunk of that snapshot.
+        """Apply a client's offer to upload a snapshot, a chunk of that snapshot, or a node's resumption.
 
         The result is non-empty if it was accepted.
         """
@@ -120,6 +130,9 @@ class ExternalSnapshot:
                 return self._begin(giver)
             case Chunk() as chunk if self._fits(chunk) and chunk.seq < tx.seq:
                 return self._add_chunk(chunk)
+            case Resumption():
+                self.resumed_seq, self._changed[_RESUMED_KEY] = tx.seq, SnapshotRow(tx.seq, b"")
+                return _ACCEPTED
         return _NOT_WANTED
 
     def _begin(self, uploader: str) -> bytes:
@@ -171,8 +184,9 @@ class ExternalSnapshot:
         return changed
 
     def all_rows(self) -> Iterator[tuple[str, SnapshotRow]]:
-        """Return all current chunks, and the record of the upload in progress."""
+        """Return all current chunks, and the records of the upload in progress and of the latest resumption."""
         rows = [(_UPLOADER_KEY, SnapshotRow(self._begun_at_bytes, self._uploader.encode()))] if self._uploader else []
+        rows += [(_RESUMED_KEY, SnapshotRow(self.resumed_seq, b""))] if self.resumed_seq else []
         for which, seq, chunks in (("state", self.seq, self.chunks), ("coming", self._incoming_seq, self._incoming)):
             rows += [(_key(which, index), SnapshotRow(seq, data)) for index, data in enumerate(chunks)]
         return iter(rows)
@@ -183,6 +197,7 @@ class ExternalSnapshot:
         self._uploader, self._begun_at_bytes = uploader.data.decode(), uploader.number
         self._incoming_seq, self._incoming = _chunks("coming", rows)
         self.seq, self.chunks = _chunks("state", rows)
+        self.resumed_seq = rows.get(_RESUMED_KEY, SnapshotRow(0, b"")).number
         self._changed = {}
         self._stalled.clear()
         self.applied_seq = seq
