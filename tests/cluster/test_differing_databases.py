@@ -18,6 +18,10 @@ from tests.tiers import extended
 from txvbcast import Service
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import Aborted
+from txvbcast.node.databases.doubt_record import read_doubts
+from txvbcast.store.corrupt_files import was_repaired
+from txvbcast.store.database import DATABASE_NAME
+from txvbcast.store.sqlite import read_comparisons
 from txvbcast.wire.kv import put_payload
 
 
@@ -137,6 +141,22 @@ class RepairTests(AccountsCase):
         self.assertEqual(await self.damage(self.two), "undecided")
         await self.assert_refuses()
         await self.rebuild(self.two)
+        await self.assert_repaired(self.one, self.two)
+
+    async def test_automatic_repair_does_not_decide_a_tie(self) -> None:
+        await self.add(self.three, "--witness")
+        self.assertEqual(await self.damage(self.one), "undecided")
+        data_dir = self.two.config.data_dir
+        await self.until(lambda: read_doubts(lambda: read_comparisons(data_dir)).undecided)
+        await self.two.stop()
+        (data_dir / DATABASE_NAME).unlink()
+        self.two.start()
+        await self.until(lambda: self.two.errors or was_repaired(data_dir))
+        self.assertFalse(was_repaired(data_dir))
+        self.assertRegex(self.two.errors.pop().__notes__[0], "not possible: the database of .* seats .* save a copy")
+        await self.assert_refuses()
+        await self.rebuild(self.two)
+        self.expected = [("a1", self.one.address)]
         await self.assert_repaired(self.one, self.two)
 
     async def test_three_contents_replace_two_members(self) -> None:

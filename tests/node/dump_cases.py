@@ -10,6 +10,7 @@ from tests.node.database import Database, Table
 from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
 from tests.node.test_database_snapshots import InitialRowsCase
 from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.wire.external_messages import state_manager
 
 
 class RulesCase(InitialRowsCase):
@@ -54,6 +55,7 @@ class TwoManagersCase(RulesCase):
     """Each node has the manager ``second``, which has no streams, unless :attr:`has_second` is false at its start."""
 
     has_second = True
+    has_helper = False  # whether ``second`` comes with a manager for its snapshots, as an external one does
     without_table = ()  # the nodes that start without the first manager
     declares = True  # whether a node lists the managers that it lacks as removed
 
@@ -68,6 +70,9 @@ class TwoManagersCase(RulesCase):
                 if case.has_second:
                     managers.append(case.make_second(self.node_id))
                     managers[-1].name = "second"
+                if case.has_second and case.has_helper:
+                    managers.append(case.make_second(self.node_id))
+                    managers[-1].name = state_manager("second")
                 removed = {"table", "second"} - {each.name for each in managers} if case.declares else ()
                 return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None, removed=removed)
 

@@ -405,3 +405,49 @@ class InitialRowsTests(DifferingCase):
         self.remove(2)
         self.add(3)
         self.assert_repaired((1, 3), [b"initial"])
+
+
+class EqualDespiteInitialRowsTests(DifferingCase):
+    """The databases are equal, but each reports other initial rows from its next start, and no check is remembered."""
+
+    config = attrs.evolve(COMPACTING, check_interval_s=0.0)
+
+    def setUp(self):
+        super().setUp()
+        self.write(1, 2)
+        self.until(self.world.quiet)
+
+    def upgrade(self):
+        self.patch(StreamingTable, "initial_rows", property(lambda table: str(id(table.database))))
+        self.restart_all()
+        self.world.run(3.0)
+
+    def test_master_compares_them_without_being_asked(self):
+        self.upgrade()
+        self.assert_repaired((1, 2, 3), list(self.databases[1].rows))
+
+    def test_majority_ends_the_doubt_for_good_and_serves_the_member_that_is_behind(self):
+        self.take_down(3)
+        while self.driver(1).view.log_begin <= self.driver(3).applied + 5:
+            self.outcome(self.driver(1).submit("kv", put_payload("large", bytes(5000))))
+        self.upgrade()
+        self.check()
+        self.write(1)
+        for node in (1, 2):
+            self.databases[node].failing = {"checksum"}
+        self.restart_all()
+        self.world.run(3.0)
+        self.write(1)
+        for node in (1, 2):
+            self.databases[node].failing = set()
+        self.world.restart(3)
+        self.assert_repaired((1, 2, 3), list(self.databases[1].rows))
+
+    def test_member_that_the_majority_has_not_compared_is_checked_when_it_returns(self):
+        self.take_down(3)
+        self.damage(3)
+        self.upgrade()
+        self.write(1)
+        self.world.restart(3)
+        self.until(lambda: self.stops)
+        self.assertEqual(list(self.stops), [3])

@@ -13,6 +13,7 @@ from txvbcast.cli.diagnostics.cluster_checks import of_cluster
 from txvbcast.cli.diagnostics.dump_checks import of_copies, of_initial_rows
 from txvbcast.core.base.membership_table import NEW_DISK
 from txvbcast.errors import StoreError
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.snapshots.snapshot_monitor import POLL_INTERVAL_S
 from txvbcast.store.memory import Disk
 from txvbcast.testing.simulation import Simulation
@@ -192,6 +193,14 @@ class TieTests(TieCase):
             self.world.run(3.0)
             self.assertIn(self.words, self.back_up(node))
 
+    def test_doubt_outlasts_a_restart_of_all_nodes(self):
+        self.save_damage()
+        for node in (1, 2):
+            self.world.crash(node)
+        self.world.restart(2)
+        self.world.run(1.0)
+        self.assertIn(self.words, self.back_up(2))
+
 
 class MemoryTieTests(TieTests):
     words = "different data in memory"
@@ -202,19 +211,43 @@ class MemoryTieTests(TieTests):
     def data(self, node):
         return list(self.world.nodes[node].kv_managers[0].items())
 
+    def test_restart_of_all_nodes_that_undoes_the_damage_ends_the_doubt(self):
+        for node in (1, 2):
+            self.world.crash(node)
+        for node in (1, 2):
+            self.world.restart(node)
+        self.until(lambda: not any(self.driver(node).copy_gate.doubt() for node in (1, 2)), 3 * POLL_INTERVAL_S)
+
 
 class RepairByHandTests(TieCase):
     def test_dump_from_before_the_repair_is_replaced_before_a_member_gets_it(self):
+        self.assert_replaced(lambda: None)
+
+    def test_restart_after_the_repair_does_not_forget_that(self):
+        def restart():
+            self.world.crash(2)
+            self.world.restart(2)
+            self.world.run(3.0)
+
+        self.assert_replaced(restart)
+
+    def assert_replaced(self, after_repair):
+        self.save_damage()
         applied = self.driver(3).applied
         self.grow_log(4)
         self.until(lambda: self.driver(2).view.log_begin > applied)
         self.world.run(POLL_INTERVAL_S)
+        self.patch(self.driver(2).copy_gate, "poll", lambda: None)  # the member asks before the next poll
         self.databases[2].rows.remove(b"stray")
         self.check()
+        self.write(1)
+        repaired = self.driver(1).applied
+        after_repair()
         self.patch(self.driver(1).copy_gate, "withheld", lambda: "it is not asked in this test")
         self.world.restart(3)
         self.settle()
-        self.assertGreater(self.snapshot(3)["seq"], applied)
+        self.assertGreaterEqual(self.snapshot(3)["seq"], repaired)
+        self.assertEqual(self.data(3), self.data(1))
 
 
 class ThreeContentsTests(CopyCase):
@@ -313,6 +346,18 @@ class OmittedManagerTests(CopyCase):
         self.restart_with(3)
         self.assertEqual(self.back_up(), "")
 
+    def test_final_removal_of_an_external_manager_includes_its_uploaded_snapshot(self):
+        self.has_helper = True
+        self.add(3, 2, 1)
+        self.grow_log()
+        self.outcome(self.driver(3).submit("second", b"1"))
+        as_in_0_12 = self.patch(ResourceManagers, "require_all", lambda *_: None)
+        self.restart_with(3, 2, 1)
+        self.grow_log()
+        as_in_0_12.restore()
+        self.restart_with(3)
+        self.assertEqual(self.back_up(), "")
+
     def test_running_node_that_meets_the_data_gives_no_copy_and_takes_no_extra_snapshot(self):
         self.add(3)
         self.assertRegex(self.back_up(1), "^node 1 has met data of resource manager second.*plugin: removed")
@@ -396,7 +441,10 @@ class WitnessInDoubtTests(WitnessCase):
         self.outcome(self.driver(1).check_corruption(5.0))
         self.until(gate.withheld)
         self.assertIn("databases of resource manager table differ", self.back_up(3))
+        self.world.crash(3)
         self.replace_disk(2)
+        self.world.restart(3)
+        gate = self.driver(3).copy_gate
         self.until(lambda: "has yet to replace" in gate.withheld())
         self.until(lambda: not gate.withheld())
         self.assertNotEqual(self.world.disks[3].state, held)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 from twisted.internet.defer import DeferredLock
 from twisted.logger import Logger
 
 from txvbcast import errors
 from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe, may_have_peers
+from txvbcast.node.databases.doubt_record import read_doubts
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.service.components import Components
@@ -17,7 +19,7 @@ from txvbcast.service.running_node import NodeCallbacks
 from txvbcast.service.stopped_node import StoppedNode
 from txvbcast.store import corrupt_files
 from txvbcast.store.directory import DirectoryLock
-from txvbcast.store.sqlite import SqliteStore
+from txvbcast.store.sqlite import SqliteStore, read_comparisons
 
 log = Logger()
 
@@ -62,7 +64,7 @@ class Repair(StoppedNode):
         data_dir = components.config.data_dir
         with ExitStack() as at_end:
             at_end.callback(DirectoryLock.take(data_dir).release)
-            corrupt_files.check_repairable(data_dir)
+            _check_repairable(data_dir)
             self._probe = QuorumProbe(components.config, components.reactor, components.credentials)
             master = None if self._is_stopped else await self._probe.find_master()
             if self._is_stopped:
@@ -76,9 +78,20 @@ class Repair(StoppedNode):
 def raise_if_unrepairable(components: Components, corruption: errors.CorruptStore) -> None:
     """Raise ``corruption`` if a repair is certain to fail. This may block, but only while the reactor does not run."""
     with _failing_with(corruption):
-        corrupt_files.check_repairable(components.config.data_dir)
+        _check_repairable(components.config.data_dir)
         if not (components.reactor.running or may_have_peers(components.config)):
             raise errors.NoQuorum(f"no other member is configured, and none connected within {TIMEOUT_S:.0f} s")
+
+
+def _check_repairable(data_dir: Path) -> None:
+    """Raise StoreError if the repair needs an operator. A new disk would decide a difference against this node."""
+    corrupt_files.check_repairable(data_dir)
+    if names := read_doubts(lambda: read_comparisons(data_dir)).undecided:
+        raise errors.StoreError(
+            f"the database of resource manager {names[0]} differs from another member's, which would replace it, "
+            "although no majority has shown which is right",
+            remedy="save a copy of it, and rebuild this node; see docs/operations/databases.md#differing-databases",
+        )
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from txvbcast.core.base.inputs import Input, SnapshotWanted
+from txvbcast.node.databases.doubt_record import DoubtRecord
 from txvbcast.node.databases.dump_waits import DumpWaits, RetriedDump
 from txvbcast.node.databases.extra_snapshots import ExtraSnapshots
 from txvbcast.node.databases.memory_doubt import MemoryDoubt
@@ -28,6 +29,7 @@ class CopyGate:
         extra: ExtraSnapshots,
         health: SourceHealth,
         memory: MemoryDoubt,
+        record: DoubtRecord,
         waits: DumpWaits,
         step: Callable[[Input], None],
     ) -> None:
@@ -36,7 +38,7 @@ class CopyGate:
         self._memory = memory
         self._waits = waits
         self._step = step
-        self._doubted: object = None  # the deltas of the snapshot during the latest difference, until it is replaced
+        self._record = record
         self._replacement: RetriedDump | None = None
 
     def doubt(self) -> str:
@@ -44,12 +46,14 @@ class CopyGate:
         if names := self._health.managers.omitted:
             return (
                 f"node {self._health.view.node_id} has met data of resource manager {names[0]}, which it does not "
-                "run; add that to its resource_managers, or list it there with 'plugin: removed', and restart it"
+                "run; add that to its resource_managers, and restart it; only if you are removing the manager from all "
+                "nodes, list it with 'plugin: removed'"
             )
         if difference := self._difference():
-            self._doubted, self._replacement = self._rules.latest().deltas, None
+            self._record.update(snapshot_seq=self._rules.latest().seq or self._record.saved.snapshot_seq)
+            self._replacement = None
             return difference
-        if self._health.view.config.witness and self._doubted and self._doubted == self._rules.latest().deltas:
+        if self._health.view.config.witness and 0 < self._rules.latest().seq <= self._record.saved.snapshot_seq:
             return "this witness has yet to replace the snapshot that it held during a difference; use a data node"
         return ""
 
@@ -68,12 +72,13 @@ class CopyGate:
         """Return why the snapshot on disk is sent to no member, or an empty string."""
         if doubt := self.doubt():
             return doubt
-        if not self._doubted or self._health.view.config.witness or self._waits.needs_entries():
+        if not self._record.saved.snapshot_seq or self._health.view.config.witness or self._waits.needs_entries():
             return ""  # those entries need a quorum, which may need the member that asks
         self._replacement = self._replacement or self._waits.retried()
         if not self._replacement.is_ready():
             return self._replacement.problem or "a new dump must first replace the one from before the repair"
-        self._doubted = self._replacement = None
+        self._record.update(snapshot_seq=0)
+        self._replacement = None
         return ""
 
     def is_healthy(self) -> bool | None:
@@ -87,5 +92,6 @@ class CopyGate:
 
     def poll(self) -> None:
         """Notice a difference, and replace the snapshot after its end. Call this periodically."""
+        self._memory.poll()
         if self.withheld() and self._health.view.config.witness and not self._difference():
             self._step(SnapshotWanted())

@@ -1,53 +1,19 @@
-"""Decide whether this node's databases are in doubt, and keep that knowledge across restarts.
+"""Decide whether this node's databases are in doubt.
 
 A database is in doubt if a corruption check has blamed it, if the members' databases differ without a majority, or if
-they began with different rows and no check has compared them all. Its manager then refuses every vote.
+they began with different rows and no check has confirmed it since. Its manager then refuses every vote.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Protocol
-
-import msgspec
-from twisted.logger import Logger
 
 from txvbcast.config.shared import INITIAL_ROWS
 from txvbcast.core.replication.check_report import is_undecided, list_nodes
 from txvbcast.core.view import ReplicaView
-from txvbcast.errors import StoreError
-from txvbcast.node.databases.databases import Databases
-from txvbcast.wire.messages import DatabaseResult
+from txvbcast.node.databases.doubt_record import DoubtRecord, ReportedRows
+from txvbcast.node.databases.hosts import NodeManagers
 from txvbcast.wire.status import DOUBT_REMEDY
-
-log = Logger("txvbcast.node.databases")
-
-
-class ComparisonStore(Protocol):
-    """The durable place for the results of comparing databases. Both methods block, and may raise ``StoreError``."""
-
-    def read_comparisons(self) -> bytes:
-        """Return the data that was last written, or empty bytes."""
-
-    def write_comparisons(self, data: bytes) -> None:
-        """Replace the data atomically."""
-
-
-class _InitialRows(msgspec.Struct, frozen=True):
-    """The digest of another member's initial rows, and the disk that the member had when it reported them."""
-
-    digest: str
-    disk: int
-
-
-class _Saved(msgspec.Struct):
-    """The stored form of this node's knowledge.
-
-    :ivar initial_rows: the digests that differed from this node's, by the name of the manager and then by member.
-    """
-
-    results: tuple[DatabaseResult, ...] = ()
-    initial_rows: dict[str, dict[int, _InitialRows]] = {}
 
 
 class DatabaseDoubts:
@@ -59,18 +25,17 @@ class DatabaseDoubts:
     def __init__(
         self,
         view: ReplicaView,
-        databases: Databases,
+        managers: NodeManagers,
         peer_settings: Callable[[str], Mapping[int, str]],
-        store: ComparisonStore,
+        record: DoubtRecord,
     ) -> None:
         self._view = view
         self._results = view.database_results
-        self._calls = databases.calls
+        self._managers = managers
+        self._calls = managers.databases.calls
         self._peer_settings = peer_settings
-        self._store = store
-        self._initial_rows: dict[str, dict[int, _InitialRows]] = {}
-        if self._calls:
-            self._load()
+        self._record = record
+        self._results.restore(record.saved.results if self._calls else ())
 
     def doubt(self, name: str) -> str:
         """Return why this node's database of a resource manager is in doubt, or an empty string if it is not."""
@@ -80,7 +45,7 @@ class DatabaseDoubts:
                 return f"{subject} differs between {list_nodes(found.differing)}, and no majority shows which is right"
             if me in found.differing:
                 return f"{subject} differs on node {me}"
-        if others := self._with_other_initial_rows(name):
+        if (others := self._with_other_initial_rows(name)) and not self._is_confirmed(name):
             return f"{subject} began with other rows on {list_nodes(others)} than on node {me}"
         return ""
 
@@ -90,45 +55,53 @@ class DatabaseDoubts:
         return doubt and f"{doubt}, so that manager refuses transactions; {DOUBT_REMEDY}"
 
     def poll(self) -> None:
-        """Note the members' initial rows, which they report only while they are linked."""
+        """Note the members' initial rows, which they report only while they are linked, and the undecided databases."""
         for name in self._calls:
             self._with_other_initial_rows(name)
+        doubted = [name for name in self._calls if self.doubt(name)]
+        blamed = {name for name, found in self._results.differences(doubted).items() if not is_undecided(found)}
+        self._record.update(undecided=tuple(name for name in doubted if name not in blamed))
+
+    def save_results(self) -> None:
+        """Store the results of comparing the databases."""
+        results = self._results.take_unsaved()
+        if self._calls:
+            self._record.update(results=results)
+
+    # --- initial rows ---
+
+    def awaiting_check(self) -> frozenset[tuple[int, int]]:
+        """Return each normal member with the seq of its return, if a check may end a doubt about initial rows.
+
+        Before any transaction, the databases still differ as their digests do, and only an operator can tell which is
+        right. Afterwards they may have become equal.
+        """
+        held, table = self._managers.held_at_start, self._view.dispatched_table
+        is_useful = any(
+            self._with_other_initial_rows(name) and (held[name] or self._is_confirmed(name)) for name in self._calls
+        )
+        return frozenset((node, table[node].since) for node in table.normal) if is_useful else frozenset()
+
+    def _is_confirmed(self, name: str) -> bool:
+        """Return whether a check has found the database equal to a majority's. The others may wait for a copy."""
+        confirmed = self._record.saved.confirmed
+        if name not in confirmed and self._view.node_id in self._results.equal_majority(name):
+            self._record.update(confirmed=confirmed | {name})
+        return name in self._record.saved.confirmed
 
     def _with_other_initial_rows(self, name: str) -> list[int]:
-        """Update and return the members that count as differing because of their initial rows."""
+        """Update and return the members that began with other rows, unless a check has compared all members."""
         results, own = self._results, name in self._calls and self._calls[name].initial_rows
         if not own or results.is_compared(name, 1):
             return []
-        known = self._initial_rows.get(name, {})
+        known = self._record.saved.initial_rows.get(name, {})
         # The database of a member that is not normal may be about to be replaced by a dump.
         reported = {
-            node: _InitialRows(digest, results.disk_of(node))
+            node: ReportedRows(digest, results.disk_of(node))
             for node, digest in self._peer_settings(f"{INITIAL_ROWS}.{name}").items()
             if (digest != own or node in known) and node in self._view.dispatched_table.normal
         }
         others = {node: each for node, each in (known | reported).items() if each.digest != own}
         if others != known:
-            self._initial_rows[name] = others
-            self.save()
+            self._record.update(initial_rows=self._record.saved.initial_rows | {name: others})
         return sorted(node for node, each in others.items() if results.has_disk(node, each.disk))
-
-    # --- across restarts ---
-
-    def _load(self) -> None:
-        try:
-            saved = msgspec.json.decode(self._store.read_comparisons() or b"{}", type=_Saved)
-        except (StoreError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            text = "cannot read the results of earlier comparisons of databases ({error}); run vbcast check-corruption"
-            log.warn(text, error=error)
-            return
-        self._results.restore(saved.results)
-        self._initial_rows = {name: each for name, each in saved.initial_rows.items() if name in self._calls}
-
-    def save(self) -> None:
-        """Store what this node knows. That blocks, but is needed only if the databases differ, and once if not."""
-        saved = _Saved(self._results.take_unsaved(), self._initial_rows)
-        try:
-            if self._calls:
-                self._store.write_comparisons(msgspec.json.encode(saved))
-        except StoreError as error:
-            log.warn("cannot store the comparison of databases, so a restart may forget it: {error}", error=error)

@@ -8,6 +8,7 @@ from txvbcast.core.replication.check_report import CheckReport, Verdict, list_no
 from txvbcast.data_node import DataNode
 from txvbcast.errors import SubmissionError
 from txvbcast.events import Event
+from txvbcast.node.databases.doubt_record import DoubtRecord
 from txvbcast.wire.labels import CHECK_MARKER
 from txvbcast.wire.messages import Mode
 
@@ -18,15 +19,23 @@ SUBMIT_S: Final = 5.0
 class MemoryDoubt:
     """The latest undecided corruption check, until a later one has compared the same disks or found a majority.
 
-    The check is repeated when a member becomes normal, because that member may decide it, or may have restarted and
-    forgotten it. Only the master sees snapshot checksums that have no majority, so it runs a check to tell the others.
+    The check is repeated when a member becomes normal, because that member may decide it, and after a restart, which
+    may have undone the damage. Only the master sees snapshot checksums that have no majority, so it runs a check to
+    tell the others.
     """
 
-    def __init__(self, host: DataNode) -> None:
+    def __init__(self, host: DataNode, record: DoubtRecord) -> None:
         self._host = host
-        self._seq = 0
-        self._compared: dict[int, tuple[int, int | None]] = {}  # each member's disk and checksum
+        self._record = record
+        self._is_from_earlier_process = bool(record.saved.memory)
         host.events.subscribe(self._on_event)
+
+    def poll(self) -> None:
+        """Repeat the check after a restart, once that is possible."""
+        if self._is_from_earlier_process and self._host.view.master and self._host.view.is_normal:
+            self._is_from_earlier_process = False
+            if self.reason():
+                self._check()
 
     def reason(self) -> str:
         """Return why this node's data is in doubt, or an empty string. A witness may hold any member's snapshot."""
@@ -35,7 +44,7 @@ class MemoryDoubt:
         if len(set(checksums.values())) < 2 or not (view.node_id in checksums or view.config.witness):
             return ""
         return (
-            f"the corruption check at seq {self._seq} found different data in memory on "
+            f"the corruption check at seq {self._record.saved.memory_seq} found different data in memory on "
             f"{list_nodes(sorted(checksums))}, and no majority; give the wrong member a new disk, or remove it "
             "(see docs/operations/repair.md)"
         )
@@ -43,19 +52,19 @@ class MemoryDoubt:
     def _remaining(self) -> dict[int, int | None]:
         """Return the checksums of the compared members that have neither left nor got a new disk."""
         has_disk = self._host.view.database_results.has_disk
-        return {node: checksum for node, (disk, checksum) in self._compared.items() if has_disk(node, disk)}
+        return {node: checksum for node, (disk, checksum) in self._record.saved.memory.items() if has_disk(node, disk)}
 
     def _update(self) -> None:
-        view = self._host.view
-        if (report := view.last_check) is None or report.seq < self._seq:
+        view, saved = self._host.view, self._record.saved
+        if (report := view.last_check) is None or report.seq < saved.memory_seq:
             return
         if Verdict.UNDECIDED in report.enforced:
-            earlier = self._compared if report.seq == self._seq else {}
+            earlier = saved.memory if report.seq == saved.memory_seq else {}
             sent = (each for each in report.members if each.checksum is not None)
             found = {each.node_id: (view.database_results.disk_of(each.node_id), each.checksum) for each in sent}
-            self._seq, self._compared = report.seq, found | earlier
-        elif self._compared and self._is_decided_by(report):
-            self._compared = {}
+            self._record.update(memory_seq=report.seq, memory=found | earlier)
+        elif saved.memory and self._is_decided_by(report):
+            self._record.update(memory_seq=0, memory={})
 
     def _is_decided_by(self, report: CheckReport) -> bool:
         left_out = (Verdict.MISSING, Verdict.NOT_COMPARABLE)
@@ -66,7 +75,11 @@ class MemoryDoubt:
         if event["kind"] not in ("state_differs", "node_normal"):
             return
         self._update()
-        is_due = "members" not in event if event["kind"] == "state_differs" else bool(self._compared)
-        if is_due and not self._host.config.witness:
+        is_due = "members" not in event if event["kind"] == "state_differs" else bool(self._record.saved.memory)
+        if is_due:
+            self._check()
+
+    def _check(self) -> None:
+        if not self._host.config.witness:
             started = self._host.submit(CHECK_MARKER, b"", Mode.BROADCAST, SUBMIT_S)
             started.addErrback(lambda failure: failure.trap(SubmissionError))

@@ -1,0 +1,79 @@
+"""Keep a node's reasons to doubt its data across restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+import msgspec
+from twisted.logger import Logger
+
+from txvbcast.errors import StoreError
+from txvbcast.wire.messages import DatabaseResult
+
+log = Logger("txvbcast.node.databases")
+
+
+class ComparisonStore(Protocol):
+    """The durable place for the results of comparisons. Both methods block, and may raise ``StoreError``."""
+
+    def read_comparisons(self) -> bytes:
+        """Return the data that was last written, or empty bytes."""
+
+    def write_comparisons(self, data: bytes) -> None:
+        """Replace the data atomically."""
+
+
+class ReportedRows(msgspec.Struct, frozen=True):
+    """The digest of another member's initial rows, and the disk that the member had when it reported them."""
+
+    digest: str
+    disk: int
+
+
+class SavedDoubts(msgspec.Struct, frozen=True):
+    """What a node knows of differences.
+
+    :ivar initial_rows: the digests that differed from this node's, by the name of the manager and then by member.
+    :ivar confirmed: the managers whose database a check has found equal to a majority's, despite those digests.
+    :ivar undecided: the managers whose database differs from another, and may be the right one.
+    :ivar memory_seq: the latest check that found different data in memory, and no majority.
+    :ivar memory: each member's disk and checksum in that check, until the difference ends.
+    :ivar snapshot_seq: the seq of the snapshot that was on disk during a difference, or 0 once it is replaced.
+    """
+
+    results: tuple[DatabaseResult, ...] = ()
+    initial_rows: dict[str, dict[int, ReportedRows]] = {}
+    confirmed: frozenset[str] = frozenset()
+    undecided: tuple[str, ...] = ()
+    memory_seq: int = 0
+    memory: dict[int, tuple[int, int | None]] = {}
+    snapshot_seq: int = 0
+
+
+class DoubtRecord:
+    """The stored :class:`SavedDoubts`. A node starts and runs even if it cannot read or write them."""
+
+    def __init__(self, store: ComparisonStore) -> None:
+        self._store = store
+        self.saved = read_doubts(store.read_comparisons)
+
+    def update(self, **fields: object) -> None:
+        """Replace fields. A change blocks, but occurs only if data differs, and once for each database if not."""
+        saved = msgspec.structs.replace(self.saved, **fields)
+        if saved == self.saved:
+            return
+        self.saved = saved
+        try:
+            self._store.write_comparisons(msgspec.json.encode(saved))
+        except StoreError as error:
+            log.warn("cannot store the result of a comparison, so a restart may forget it: {error}", error=error)
+
+
+def read_doubts(read: Callable[[], bytes]) -> SavedDoubts:
+    """Decode what ``read`` returns. If that fails, log it and return no doubts."""
+    try:
+        return msgspec.json.decode(read() or b"{}", type=SavedDoubts)
+    except (StoreError, msgspec.DecodeError, UnicodeDecodeError) as error:
+        log.warn("cannot read the results of earlier comparisons ({error}); run vbcast check-corruption", error=error)
+        return SavedDoubts()
