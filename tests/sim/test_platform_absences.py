@@ -14,6 +14,7 @@ from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.faults.platform_operations import RESUME_S
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.watch import Watcher
 from txvbcast.sim.workloads.lease_holders import TTL_S, Holders
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -110,10 +111,19 @@ class VoteTests(PlatformCase):
             self.assertIn("node_inactive", [event["kind"] for _, _, event in world.events])
 
 
+class DatagramSenders(Watcher):
+    def __init__(self):
+        self.senders = []
+
+    def on_delivery(self, sender, to, sent_s, message, by_link):
+        if not by_link:
+            self.senders.append(sender)
+
+
 class UnsafeAbsenceTests(PlatformCase):
     """The quorum needs the paused member, in a pair or in a cluster of four with a failed member."""
 
-    def stall_s(self, nodes, node_id, pause_s, lead_s=None):
+    def stall_s(self, nodes, node_id, pause_s, lead_s=None, loses_packets=False):
         """Pause a member, ``lead_s`` after an announcement. Return how long after the pause writes commit again."""
         world = self.start(nodes)
         if nodes == 4:
@@ -121,7 +131,7 @@ class UnsafeAbsenceTests(PlatformCase):
             world.run(1.5)
         if lead_s is not None:
             self.begin(OPERATOR, node_id, gap_s=lead_s)
-        world.freeze(node_id)
+        world.freeze(node_id, loses_packets)
         world.run(pause_s)
         world.thaw(node_id)
         resumed_s = world.clock.seconds()
@@ -137,6 +147,24 @@ class UnsafeAbsenceTests(PlatformCase):
             limit_s = self.stall_s(*case) + self.world.config.heartbeat.interval_s
             for lead_s in (0.002, 0.3):  # a master is paused during its handover, or after it
                 self.assertLess(self.stall_s(*case, lead_s), limit_s, (case, lead_s))
+
+    def test_writes_resume_at_once_wherever_the_pause_ends_in_the_successors_pre_vote(self):
+        heartbeat = ProtocolConfig(1, ()).heartbeat
+        for step in range(20):
+            pause_s = 1.2 + step * heartbeat.timeout_s / 20
+            self.assertLess(self.stall_s(2, 1, pause_s, 0.3, loses_packets=True), heartbeat.timeout_s / 2, pause_s)
+
+    def test_resumed_member_sends_a_datagram_so_that_its_link_is_redialled_at_once(self):
+        for pause_s in (1.5, 6.0):
+            datagrams = DatagramSenders()
+            world = self.start(2, watchers=[datagrams])
+            self.begin(OPERATOR, 1)
+            world.freeze(1, loses_packets=True)
+            world.run(pause_s)
+            datagrams.senders.clear()
+            world.thaw(1)
+            world.run(world.config.heartbeat.interval_s / 2)
+            self.assertEqual(datagrams.senders[:1], [1], pause_s)
 
     def test_writes_commit_through_both_nodes_of_a_pair_until_the_pause(self):
         for absent in ((1,), (2,), (1, 2), (2, 1)):
