@@ -606,9 +606,8 @@ class PredictionTests(DoctorCase):
     async def test_unsafe_absence_that_went_ahead_is_a_warning(self) -> None:
         self.node.past = past(3.0, 3.0) + past(3.0, confirmed=False, unsafe="too few voters")
         self.node.past += past(3.0, unsafe="not that one", outcome="cancelled")
-        await self.expect(
-            WARNING, "history", "absences recorded: 4; unsafe ones that went ahead: 1, most recently: too few voters"
-        )
+        detail = "absences recorded: 4; unsafe ones that went ahead: 1, most recently: too few voters"
+        await self.expect(WARNING, "history", detail, "in a pair, add a witness or set quorum.planned_floor: 1")
 
     async def test_malformed_history_is_a_warning_and_other_checks_still_run(self) -> None:
         for wrong in (
