@@ -99,6 +99,7 @@ EXEMPT = {
         core.disks.known_disks DISKS_MAX
         core.node_states.vm_changes OVERTAKEN_MAX
         kv.lessor CARRIED_MESSAGES_MAX
+        node.managers.admissions REFUSED_MAX
         node.managers.manager_calls INTERNAL_CALLS_MAX
         node.managers.manager_snapshots UNSAVED_TRANSACTIONS_MAX
     """,

@@ -113,7 +113,7 @@ def effects_of(
     if operation not in trigger.operations or is_other_column:
         return effects
     row = _Row(operation, values)
-    steps = [(step, writes_in(dialect, step.tokens)) for step in row.reached(trigger.steps)]
+    steps = [(step, writes_in(dialect, step.tokens)) for step in row.reachable(trigger.steps)]
     has_scratch_table = any(at(step.tokens, 0) == "create" for step in trigger.steps)
     unlisted = [each for _, writes in steps for each in writes if not (has_scratch_table or is_listed(each))]
     derived = {
@@ -168,7 +168,7 @@ class _Row(NamedTuple):
     operation: Operation
     values: Mapping[str, set[str]]
 
-    def reached(self, steps: tuple[_Step, ...]) -> Iterator[_Step]:
+    def reachable(self, steps: tuple[_Step, ...]) -> Iterator[_Step]:
         for step in steps:
             truths = [self._truth(("not", each) if not wanted else each) for each, wanted in step.conditions]
             if False not in truths:
