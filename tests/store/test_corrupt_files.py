@@ -16,6 +16,7 @@ from txvbcast.core.base.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store import corrupt_files, database_open, quarantine
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock
+from txvbcast.store.recovery_mark import MARK_NAME
 from txvbcast.store.sqlite import SqliteStore
 from txvbcast.wire.messages import LEVEL
 
@@ -27,7 +28,7 @@ class Crash(Exception):
 def contents(directory: Path) -> dict[str, bytes]:
     """Return the store's files in a directory, by relative path."""
     names = {str(path.relative_to(directory)): path for path in directory.rglob("*") if path.is_file()}
-    others = (LOCK_NAME, corrupt_files.DIRECTORY_NAME, corrupt_files.REASON_NAME, "adapter")
+    others = (LOCK_NAME, MARK_NAME, corrupt_files.DIRECTORY_NAME, corrupt_files.REASON_NAME, "adapter")
     return {name: path.read_bytes() for name, path in names.items() if not name.startswith(others)}
 
 
