@@ -147,10 +147,13 @@ class PendingCallTests(DatabaseCase):
             self.settle()
 
     def test_node_serves_local_reads_although_its_backlog_has_never_been_empty(self) -> None:
+        def snapshot(table: Table) -> bytes:
+            raise NotImplementedError
+
+        self.patch(Table, "snapshot", snapshot)  # node 3 must then apply the log
+        self.setUp()
         self.write(1, 2)
         self.settle()
-        for node in (1, 2):  # without a new dump, node 3 must apply the log
-            self.databases[node].failing.add("snapshot")
         self.world.crash(3)
         self.world.disks[3] = Disk("new")
         database = self.databases[3] = Database(held={"commit"})

@@ -217,15 +217,15 @@ class StoredCase(unittest.TestCase):
 
         self.cluster.wait(what, holds)
 
-    def wait_risen(self, node_ids: Iterable[int] = NODES) -> None:
-        """Wait until these nodes are at this version's feature level, and are ready."""
+    def wait_risen(self, node_ids: Iterable[int] = NODES, level: int = LEVEL) -> None:
+        """Wait until these nodes are at a feature level, and are ready."""
 
         def is_ready(node_id: int) -> bool:
             status = self.cluster[node_id].status()
-            is_normal = status is not None and status["level"] == LEVEL and status["state"] == "normal"
+            is_normal = status is not None and status["level"] == level and status["state"] == "normal"
             return is_normal and self.cluster[node_id].api.readiness(WAIT_S) == 200
 
-        self.wait("the nodes are ready at the current level", lambda: all(map(is_ready, node_ids)))
+        self.wait(f"the nodes are ready at level {level}", lambda: all(map(is_ready, node_ids)))
 
     def new_members_entries(self, node_id: int = 1) -> list[MembersEntry]:
         """Return the ``members`` entries that a node has added to the fixture's log."""
