@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from functools import partial
 from typing import Final
 
 from tests.cli.invocation import vbcast
@@ -37,11 +38,14 @@ class MissingMemberCase(StoredCase):
         self.wait("both nodes serve", lambda: all(map(is_serving, PRESENT)))
 
     def assert_writes_fail(self) -> None:
-        for node_id, mode in zip(PRESENT, ("broadcast", "2pc"), strict=True):
+        def fails_with_the_reason(node_id: int, mode: str) -> bool:
             path = f"/v1/kv/app/meanwhile{node_id}?mode={mode}&timeout_ms=500"
             status, problem = self.ports.request(node_id, path, b"value", "PUT")
             self.assertEqual((status, problem["type"]), (503, "urn:txvbcast:error:no-quorum"))
-            self.assertIn(NAMING, problem["detail"])
+            return NAMING in problem["detail"]  # during the handback, the reason is the lack of a master
+
+        for node_id, mode in zip(PRESENT, ("broadcast", "2pc"), strict=True):
+            self.wait("a failed write names the missing member", partial(fails_with_the_reason, node_id, mode))
 
     def assert_wait_is_reported(self) -> None:
         for node_id in PRESENT:
