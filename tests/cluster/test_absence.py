@@ -48,6 +48,12 @@ def patient_put(node_id: int) -> Submission:
 class AnnouncedCase(ClusterCase):
     """Base class for tests in which the master announces an absence, is frozen, and returns."""
 
+    def start_sparing_one(self, nodes: int) -> None:
+        """Start a cluster that can commit without one of its nodes. A pair needs the floor for that."""
+        for node in self.make(nodes).nodes.values():
+            node.config.write_text(node.config.read_text() + "\nquorum: {planned_floor: 1}\n" * (nodes == 2))
+        self.run_cluster()
+
     @contextmanager
     def master_frozen(self, expected_s: float) -> Iterator[None]:
         """Announce an absence of node 1, freeze it during the block, and then wait until it is master again."""
@@ -79,7 +85,7 @@ class AnnouncedCase(ClusterCase):
 class AnnouncedFreezeTests(AnnouncedCase):
     def check_freeze(self, nodes: int) -> None:
         """Check that transactions commit during a freeze that outlasts the heartbeat timeout, and that none fails."""
-        self.start(nodes)
+        self.start_sparing_one(nodes)
         with self.load(*range(2, nodes + 1), per_s=50, make=patient_put) as load:
             load.wait_committed(10)
             with self.master_frozen(expected_s=WAIT_S):
@@ -117,7 +123,7 @@ class AnnouncedGapTests(AnnouncedCase):
 
     def check_absence(self, nodes: int) -> None:
         """Check that an announced 4 s freeze at 200 transactions/s causes no failure and no long gap."""
-        self.start(nodes)
+        self.start_sparing_one(nodes)
         with self.load(*range(2, nodes + 1), per_s=200) as load:
             load.wait_committed(QUIET_COMMITS // 4)
             measured = [self.measure(load)]

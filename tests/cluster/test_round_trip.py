@@ -182,10 +182,11 @@ class RoundTripCase(EmbeddedClusterCase):
         await settle(nodes)
         await gatherResults([node.service.driver.read_barrier(30.0) for node in nodes])
         revision = nodes[0].kv.store.revision
+        is_first = self.history["revision"] < REVISION_JUMP  # later recoveries only follow the clock
         for node in nodes:
             self.assertEqual(self.data_of(node), self.data)
             self.assertEqual(node.kv.store.revision, revision)
-            self.assertGreaterEqual(revision, self.history["revision"] + REVISION_JUMP)
+            self.assertGreaterEqual(revision, self.history["revision"] + (REVISION_JUMP if is_first else 1))
             self.assertGreaterEqual(revision, least_revision)
             self.assertLess(revision, 10**14)
             self.assertGreaterEqual(node.kv.store.compacted, least_revision)
