@@ -50,7 +50,7 @@ _BEFORE_STATEMENT: Final = (";", "begin", "then", "else", "loop", "do", "end")
 
 
 def outline(dialect: str, sql: str, parameters: Sequence[object] | None = None) -> str:
-    """Return a text that is equal for statements which differ only in irrelevant values, or in their number of rows."""
+    """Return a string that is equal for statements which differ only in irrelevant values or their number of rows."""
 
     def mask(match: re.Match[str]) -> str:
         text = match[0]

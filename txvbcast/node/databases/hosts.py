@@ -28,7 +28,7 @@ class NodeManagers(Protocol):
 
     @property
     def omitted(self) -> list[str]:
-        """Those of them whose removal is not final."""
+        """The ignored managers whose removal is not final."""
 
     @property
     def with_initial_state(self) -> list[str]:

@@ -25,7 +25,7 @@ _CAUSES: Final = {
 class Refusals(Watcher):
     """Matches the reason of each refusal with the faults of the run.
 
-    :ivar planted: the kinds of fault so far. A database's reads fail by chance, and every node has started once.
+    :ivar planted: the kinds of fault so far. A database's reads fail at random, and every node has started once.
     """
 
     def __init__(self) -> None:

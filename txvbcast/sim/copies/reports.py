@@ -1,4 +1,4 @@
-"""Remember what each node has been told about its data, even if the node itself forgets it."""
+"""Remember the reports that each node has received about its data, even if the node forgets them."""
 
 from __future__ import annotations
 

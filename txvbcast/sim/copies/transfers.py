@@ -16,7 +16,7 @@ from txvbcast.sim.watch import Watcher
 
 
 class Transfers(Watcher):
-    """Judges each chunk of a snapshot by what its sender had been told when it was asked for it."""
+    """Judges each chunk of a snapshot by the reports that its sender had received before the request."""
 
     def __init__(self, reports: Reports) -> None:
         self._reports = reports
