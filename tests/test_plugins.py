@@ -19,10 +19,10 @@ class EmbeddingTests(SynchronousTestCase):
         (path,) = write_cluster(Path(self.mktemp()), 1, ["127.0.0.1"], 20_000, "rack", insecure=False)
         self.config = load(path)
 
-    def test_config_with_certificates_is_secure_unless_it_asks_otherwise(self) -> None:
+    def test_config_is_insecure_only_if_it_says_so(self) -> None:
         required, security = attrs.astuple(self.config, recurse=False)[:7], self.config.security
         for config, is_insecure in (
-            (Config(*required), True),
+            (Config(*required), False),
             (Config(*required, security=security), False),
             (Config(*required, True, security), True),
             (attrs.evolve(Config(*required), security=security), False),
@@ -31,6 +31,13 @@ class EmbeddingTests(SynchronousTestCase):
             (attrs.evolve(self.config, security=None), False),
         ):
             self.assertIs(config.insecure, is_insecure)
+
+    def test_service_refuses_config_with_neither_security_nor_insecure(self) -> None:
+        required = attrs.astuple(self.config, recurse=False)[:7]
+        for config in (Config(*required), attrs.evolve(self.config, security=None)):
+            with self.assertRaisesRegex(ConfigError, "^security: access control must be configured"):
+                Service(config)
+        self.assertIs(Service(Config(*required, insecure=True)).config.insecure, True)
 
     def test_config_can_be_rebuilt_from_its_fields(self) -> None:
         for config in (self.config, attrs.evolve(self.config, insecure=True)):

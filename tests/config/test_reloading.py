@@ -22,7 +22,7 @@ insecure: true
 """
 
 #: The attributes that have no YAML key.
-NOT_IN_THE_FILE = {"file", "_insecure", "protocol.queue", "protocol.advertised"}
+NOT_IN_THE_FILE = {"file", "protocol.queue", "protocol.advertised"}
 
 
 def attributes(settings: object, prefix: str = "") -> Iterator[str]:

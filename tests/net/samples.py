@@ -93,6 +93,7 @@ def config(node_id: int, listed: Listed, listen: Address | None = None, **more: 
         listen=ListenConfig(peer=peer, client=Address(peer.host, 0), http=Address(peer.host, 0)),
         data_dir=Path("unused"),
         protocol=ProtocolConfig(node_id=node_id, members=listed),
+        insecure=True,
     )
     return attrs.evolve(made, **more)
 

@@ -79,7 +79,7 @@ def _versions() -> dict[str, str]:
 def settings_of(config: Config, built_in: Collection[str]) -> tuple[dict[str, Any], list[str]]:
     """Return the redacted configuration as a JSON object, and the strings that were removed from it."""
     words: list[str] = []
-    document = attrs.asdict(config, filter=lambda field, value: field.name != "_insecure", value_serializer=_plain)
+    document = attrs.asdict(config, value_serializer=_plain)
     for hook in document["hooks"]:
         hook["command"] = _without_arguments(hook["command"], words)
     for action in document["actions"].values():
