@@ -15,7 +15,7 @@ from txvbcast.kv.listing import Listing
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
 from txvbcast.runtime.steps import Steps
-from txvbcast.wire.key_names import name_of
+from txvbcast.wire.key_names import key_of, name_of, range_of_prefix
 from txvbcast.wire.kv_operations import CommandFailure, CommandResult, Step, TxnCommand, why
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
@@ -93,6 +93,12 @@ class KvReader:
     def items(self, prefix: str, after: str = "", count_max: int | None = None) -> Iterator[tuple[str, bytes, int]]:
         """Return the key, value and version of the text keys that start with ``prefix`` and sort after ``after``."""
         return self._kv.items(prefix, after, count_max)
+
+    def rows(self, prefix: str) -> Iterator[tuple[bytes, StoredValue]]:
+        """Return every key that starts with ``prefix``, whether or not it is valid UTF-8, with its stored value."""
+        if not self.revision:  # all keys are text, and are their own names
+            return ((text.encode(), value) for text, value in self._store.texts(prefix, ""))
+        return ((key_of(name), value) for name, value in self.range(*range_of_prefix(prefix.encode())))
 
     def row(self, key: bytes) -> StoredValue | None:
         """Return a key's value and metadata, or None if it does not exist."""

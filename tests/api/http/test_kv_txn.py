@@ -12,6 +12,7 @@ from tests.api.fake_node import Revisions
 from tests.api.http.http_case import HttpCase
 from txvbcast.errors import Committed
 from txvbcast.kv import history, reader, service
+from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
 
 
 class KeyCase(Revisions, HttpCase):
@@ -26,6 +27,21 @@ class KeyCase(Revisions, HttpCase):
         code, document, _ = await self.ask(method, path, body)
         self.assertEqual(code, 200, document)
         return document
+
+
+class ListingTests(KeyCase):
+    """``GET /v1/kv``."""
+
+    async def test_listing_has_binary_keys_and_leases(self) -> None:
+        self.put("a/1", "x")
+        for command in (GrantLease(7, 60), PutOp(b"a/\xff", b"y"), PutOp(b"a/2", b"z", 7), PutOp(b"b", b"")):
+            self.node.submit("kv", encode_command(command))
+        expected = [
+            {"key": "a/1", "value": "x", "version": 2},
+            {"key": "a/2", "value": "z", "version": 5, "lease": 7},
+            {"key_b64": "YS//", "value": "y", "version": 4},
+        ]
+        self.assertEqual((await self.done("GET", "/v1/kv?prefix=a/"))["items"], expected)
 
 
 class TransactionTests(KeyCase):

@@ -7,19 +7,19 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from txvbcast.api.http.parsing import bytes_field
+from txvbcast.wire.kv_values import StoredValue
 
 #: A chunk is written as soon as it reaches this size.
 CHUNK_BYTES = 1 << 16
 
 
-def chunks(items: Iterable[tuple[str, bytes, int]], applied: int, keys_only: bool = False) -> Iterator[bytes]:
+def chunks(items: Iterable[tuple[bytes, StoredValue]], applied: int, keys_only: bool = False) -> Iterator[bytes]:
     """Yield the JSON object ``{"items": [...], "applied": N}`` in chunks."""
     chunk = bytearray(b'{"items":[')
-    for number, (key, value, version) in enumerate(items):
+    for number, (key, row) in enumerate(items):
         chunk += b",\n" if number else b"\n"
-        chunk += msgspec.json.encode(
-            {"key": key, **({} if keys_only else bytes_field("value", value)), "version": version}
-        )
+        item = {**bytes_field("key", key), **({} if keys_only else bytes_field("value", row.value)), "version": row.seq}
+        chunk += msgspec.json.encode({**item, "lease": row.lease} if row.lease else item)
         if len(chunk) >= CHUNK_BYTES:
             yield bytes(chunk)
             chunk.clear()
