@@ -48,5 +48,7 @@ SAFE_EVICTION_LEVEL = 15
 JUMP_SERIES_LEVEL = 17
 #: The log records when an external manager is first served after a revision jump.
 RESUMPTION_LEVEL = 17
+#: Hosts declare their actions' ``missed`` policies, and the IDs of runs that leave the history are kept.
+ACTION_POLICIES_LEVEL = 17
 #: A forgotten request ID without a number leaves a fingerprint.
 FINGERPRINTS_LEVEL = 17
