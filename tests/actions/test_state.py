@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.properties import given
-from txvbcast.actions import state
+from txvbcast.actions import forgotten_ids, state
 from txvbcast.actions.manager import ActionRow, ActionsManager
 from txvbcast.actions.steps import StepKind, next_step
 from txvbcast.interfaces import Tx
@@ -22,6 +22,7 @@ from txvbcast.wire.actions import (
     ActionCommand,
     CommandResult,
     CommitRun,
+    DeclarePolicies,
     DismissAlarms,
     HostAlarm,
     HostReport,
@@ -193,6 +194,11 @@ class RetentionTests(StateCase):
         self.complete("t", present=(1, 2), hosts=(1, 2))
         self.assertEqual((self.states("s")[2], self.state.alarms), ("removed", {}))
 
+    def test_declaration_releases_the_policies_of_removed_hosts(self) -> None:
+        self.apply(DeclarePolicies(3, {"a": "all"}, HOSTS))
+        self.apply(DeclarePolicies(1, {"a": "skip"}, (1, 2)))
+        self.assertEqual(self.state.policies, {1: {"a": "skip"}})
+
     def test_new_action_displaces_only_an_idle_one(self) -> None:
         self.patch(state, "ACTIONS_KEPT", 2)
         self.complete("r", action="behind", present=(1,))
@@ -200,6 +206,36 @@ class RetentionTests(StateCase):
         self.complete("t", action="failed", failing=1)
         self.assertEqual(self.state.actions, ["behind", "failed"])
         self.assertIn("too many actions have unfinished or failed runs", self.propose("u"))
+
+
+class ForgottenRunTests(StateCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.patch(state, "RUNS_KEPT", 1)
+
+    def test_log_without_a_declaration_reuses_the_id_and_keeps_its_row_format(self) -> None:
+        for run in "rsr":
+            self.complete(run)
+        expected = {"run r": [msgspec.to_builtins(self.state.runs["r"], builtin_types=[bytes]), ()]}
+        self.assertEqual(msgspec.msgpack.encode(dict(self.manager.all_rows())), msgspec.msgpack.encode(expected))
+
+    def test_latest_ids_are_refused_also_after_a_snapshot(self) -> None:
+        self.patch(forgotten_ids, "CHUNK_IDS", 2)
+        self.patch(forgotten_ids, "CHUNKS_KEPT", 2)
+        self.apply(DeclarePolicies(1, {}, HOSTS))
+        rows: dict[str, Any] = {}
+        for run in "rstuvw":
+            self.complete(run)
+            rows = {key: row for key, row in (rows | self.manager.changed_rows()).items() if row is not None}
+            self.manager.restore_rows(dict(reversed(rows.items())), self.seq)
+        self.assertEqual([self.propose(run) for run in "tuvs"], [*[state.ALREADY_STARTED] * 3, ""])
+
+    def test_id_of_a_rejected_proposal_stays_free(self) -> None:
+        self.apply(DeclarePolicies(1, {}, HOSTS))
+        self.propose("r")
+        self.assertIn("busy", self.propose("s"))
+        self.report("r", 1, HostState.REFUSED)
+        self.assertEqual(self.propose("s"), "")
 
 
 RUNS, NODES = st.sampled_from("rstu"), st.sampled_from(HOSTS)
@@ -211,6 +247,7 @@ COMMANDS = st.one_of(
     st.builds(CommitRun, RUNS, st.just(0), SOME, st.just(HOSTS)),
     st.builds(AbortRun, RUNS, st.just(0), st.just("late")),
     st.builds(RetryRun, RUNS, SOME),
+    st.builds(DeclarePolicies, NODES, st.dictionaries(st.sampled_from("ab"), st.just("all")), SOME),
     st.builds(DismissAlarms, st.sampled_from("ab")),
 )
 
@@ -218,6 +255,7 @@ COMMANDS = st.one_of(
 class SnapshotTests(StateCase):
     @given(st.lists(COMMANDS, min_size=15, max_size=30))
     def test_node_that_restores_every_delta_keeps_the_same_state(self, commands: list[ActionCommand]) -> None:
+        self.patch(state, "RUNS_KEPT", 0)
         steady, restored, rows = ActionsManager(), ActionsManager(), {}
         for seq, command in enumerate(commands, 1):
             if hasattr(command, "seq") and command.run in steady.state.runs:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.actions.hosts import all_hosts, present_hosts
+from txvbcast.actions.policies import backlog_problem
 from txvbcast.actions.state import ActionState
+from txvbcast.config.actions import ActionConfig
 from txvbcast.config.units import format_duration
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.node.driver import Driver
@@ -22,13 +25,16 @@ POLL_INTERVAL_S: Final = 0.05
 
 
 class Decider:
-    """Commits a run once every normal host has voted yes, and aborts it if the vote times out.
+    """Commits a run once every normal host has voted yes, and aborts it if the vote times out or the backlog is full.
 
     Every node has a decider, which acts while the node is the master. The first decision in the log counts. That of a
     deposed master is as valid as any: each host that it leaves out was absent at some time after the proposal.
     """
 
-    def __init__(self, driver: Driver, state: ActionState, clock: Clock) -> None:
+    def __init__(
+        self, driver: Driver, state: ActionState, clock: Clock, configs: Callable[[], Mapping[str, ActionConfig]]
+    ) -> None:
+        self._configs = configs
         self._driver = driver
         self._state = state
         self._clock = clock
@@ -62,7 +68,11 @@ class Decider:
         agreed = {host.node_id for host in run.hosts if host.state is HostState.CHECKED}
         missing = [node_id for node_id in present if node_id not in agreed]
         if present and not missing:
-            return CommitRun(run.id, run.seq, present, tuple(all_hosts(self._driver)))
+            # The proposer's check may be outdated, but no backlog can grow while this vote is open.
+            hosts = all_hosts(self._driver)
+            if problem := backlog_problem(self._state, run.proposal.request, hosts, self._configs().get(run.action)):
+                return AbortRun(run.id, run.seq, problem)
+            return CommitRun(run.id, run.seq, present, tuple(hosts))
         timeout_s = run.proposal.vote_timeout_ms / 1000
         if waited_s < timeout_s:
             return None

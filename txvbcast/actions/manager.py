@@ -3,8 +3,8 @@
 All client-facing ports and ``Service.submit`` reject transactions for this resource manager, so only nodes create them.
 These transactions, and those that manage login sessions, are the only ones that a witness submits.
 
-A run on n hosts takes 2n + 2 transactions. A cluster without runs writes no entries and sets no timers for actions, and
-its snapshots and checksums omit the resource manager.
+A run on n hosts takes 2n + 2 transactions, and a change of a host's ``missed`` policies takes one. A cluster without
+actions writes no entries and sets no timers for them, and its snapshots and checksums omit the resource manager.
 """
 
 from __future__ import annotations
@@ -21,12 +21,17 @@ from txvbcast.wire.actions import ACTIONS_MANAGER, HostAlarm, RunRecord, decode_
 
 _RUN: Final = "run "
 _ALARMS: Final = "alarms "
+_POLICIES: Final = "policies "
+_FORGOTTEN: Final = "forgotten "
 
 
 class ActionRow(msgspec.Struct, frozen=True, array_like=True):
-    """The snapshot row of one run, or of one action's alarms."""
+    """The snapshot row of one run, one host's policies, one chunk of forgotten IDs, or one action's alarms.
 
-    run: RunRecord | None = None
+    A further field would change the checksums of the rows that earlier versions also have.
+    """
+
+    content: RunRecord | dict[str, str] | bytes | None = None
     alarms: tuple[HostAlarm, ...] = ()
 
 
@@ -34,7 +39,7 @@ class ActionRow(msgspec.Struct, frozen=True, array_like=True):
 class ActionsManager:
     """The resource manager that applies the commands of actions to :attr:`state`. It never runs a program.
 
-    It does not track the feature level, because no log below level 10 holds a run.
+    It does not track the feature level, because no node sends a command before the log has reached its level.
 
     :ivar on_change: called after each change of the state, while the node is applying the log.
     """
@@ -49,8 +54,8 @@ class ActionsManager:
 
     @property
     def is_unused(self) -> bool:
-        """Whether no run was ever proposed. Snapshots and checksums are then those of versions without actions."""
-        return not self.state.runs
+        """Whether there has never been a row. Snapshots and checksums are then those of versions without actions."""
+        return not self.state.runs and not self.state.policies
 
     def prepare(self, tx: Tx) -> bool:
         """Vote yes; the command is validated when it is applied."""
@@ -80,26 +85,40 @@ class ActionsManager:
         raise NotImplementedError(f"{self.name} does not support restore(); use restore_rows()")
 
     def changed_rows(self) -> dict[str, ActionRow | None]:
-        """Return the runs and alarms that have changed since the last call."""
+        """Return the rows that have changed since the last call."""
         state = self.state
-        rows = self._rows(state.changed_runs, state.changed_alarms)
-        state.changed_runs, state.changed_alarms = set(), set()
+        rows = self._rows(state.changed_runs, state.changed_alarms, state.changed_policies, state.forgotten.changed)
+        state.clear_changes()
         return rows
 
     def all_rows(self) -> Iterator[tuple[str, ActionRow | None]]:
-        """Return all runs and alarms as snapshot rows."""
-        return iter(self._rows(self.state.runs, self.state.alarms).items())
+        """Return the whole state as snapshot rows."""
+        state = self.state
+        return iter(self._rows(state.runs, state.alarms, state.policies, state.forgotten.chunks).items())
 
     def restore_rows(self, rows: dict[str, ActionRow], seq: int) -> None:
-        """Replace all runs and alarms with ``rows``."""
-        runs = [row.run for row in rows.values() if row.run is not None]
-        self.state.load(runs, {key.removeprefix(_ALARMS): row.alarms for key, row in rows.items() if row.alarms})
+        """Replace the state with ``rows``."""
+        contents = [(key.partition(" ")[2], row.content) for key, row in rows.items()]
+        self.state.load(
+            [each for _, each in contents if isinstance(each, RunRecord)],
+            {key.removeprefix(_ALARMS): row.alarms for key, row in rows.items() if row.alarms},
+            {int(node_id): each for node_id, each in contents if isinstance(each, dict)},
+            {int(number): each for number, each in contents if isinstance(each, bytes)},
+        )
         self.applied_seq = seq
         self.on_change()
 
-    def _rows(self, run_ids: Iterable[str], actions: Iterable[str]) -> dict[str, ActionRow | None]:
-        runs, alarms = self.state.runs, self.state.alarms
+    def _rows(
+        self, run_ids: Iterable[str], actions: Iterable[str], node_ids: Iterable[int], chunks: Iterable[int]
+    ) -> dict[str, ActionRow | None]:
+        state, alarms = self.state, self.state.alarms
         return {
-            **{_RUN + each: ActionRow(runs[each]) if each in runs else None for each in sorted(run_ids)},
+            **{_RUN + each: _row(state.runs.get(each)) for each in sorted(run_ids)},
             **{_ALARMS + each: ActionRow(None, alarms[each]) if each in alarms else None for each in sorted(actions)},
+            **{f"{_POLICIES}{each}": _row(state.policies.get(each)) for each in sorted(node_ids)},
+            **{f"{_FORGOTTEN}{each}": _row(state.forgotten.chunks.get(each)) for each in sorted(chunks)},
         }
+
+
+def _row(content: RunRecord | dict[str, str] | bytes | None) -> ActionRow | None:
+    return None if content is None else ActionRow(content)

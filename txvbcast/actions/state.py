@@ -12,11 +12,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from txvbcast.actions.forgotten_ids import ForgottenIds
 from txvbcast.wire.actions import (
     NO_RESULT,
     AbortRun,
     ActionCommand,
     CommitRun,
+    DeclarePolicies,
     DismissAlarms,
     HostAlarm,
     HostRecord,
@@ -25,6 +27,7 @@ from txvbcast.wire.actions import (
     ProposeRun,
     RetryRun,
     RunRecord,
+    RunRequest,
     RunState,
 )
 
@@ -34,6 +37,9 @@ RUNS_KEPT: Final = 100
 INPUT_BYTES_KEPT: Final = 16 << 20
 #: The number of actions whose runs are kept.
 ACTIONS_KEPT: Final = 128
+
+#: The result of a proposal whose run has left the history. Results are replicated, so this text must never change.
+ALREADY_STARTED: Final = "the run was already started"
 
 _LOST: Final = "the cluster was restored or recovered, and may have lost log entries"
 
@@ -58,25 +64,43 @@ class ActionState:
 
     :ivar runs: the runs, by ID.
     :ivar alarms: each action's alarms, sorted by node ID. Actions without alarms are omitted.
+    :ivar policies: the ``missed`` settings that the hosts have declared, by node ID and action.
+    :ivar forgotten: the IDs of the runs that have left the history.
     :ivar changed_runs: the IDs of the runs that have changed or were deleted. The owner clears this set.
     :ivar changed_alarms: the names of the actions whose alarms have changed. The owner clears this set.
+    :ivar changed_policies: the IDs of the nodes whose policies have changed. The owner clears this set.
     """
 
     def __init__(self) -> None:
         self.runs: dict[str, RunRecord] = {}
         self.alarms: dict[str, tuple[HostAlarm, ...]] = {}
+        self.policies: dict[int, dict[str, str]] = {}
+        self.forgotten = ForgottenIds({})
         self.changed_runs: set[str] = set()
         self.changed_alarms: set[str] = set()
+        self.changed_policies: set[int] = set()
         self._by_action: dict[str, dict[str, RunRecord]] = {}
         self._unfinished: dict[str, set[str]] = defaultdict(set)  # an index, so that queries skip the history
 
-    def load(self, runs: Iterable[RunRecord], alarms: Mapping[str, tuple[HostAlarm, ...]]) -> None:
+    def load(
+        self,
+        runs: Iterable[RunRecord],
+        alarms: Mapping[str, tuple[HostAlarm, ...]],
+        policies: Mapping[int, dict[str, str]],
+        forgotten: Mapping[int, bytes],
+    ) -> None:
         """Replace the state with that of a snapshot."""
         self.runs, self._by_action, self.alarms = {}, {}, dict(alarms)
+        self.policies, self.forgotten = dict(policies), ForgottenIds(forgotten)
         self._unfinished.clear()
         for run in sorted(runs, key=lambda run: run.seq):
             self._put(run)
-        self.changed_runs, self.changed_alarms = set(), set()
+        self.clear_changes()
+
+    def clear_changes(self) -> None:
+        """Clear the records of what has changed."""
+        self.changed_runs, self.changed_alarms, self.changed_policies = set(), set(), set()
+        self.forgotten.changed = set()
 
     # --- queries ---
 
@@ -106,6 +130,19 @@ class ActionState:
         """Return the run of an action that committed last, if any."""
         return next((run for run in reversed(self.runs_of(action)) if run.state is RunState.COMMITTED), None)
 
+    def pending_runs(self, action: str, node_id: int) -> int:
+        """Return the number of committed runs of an action that a host has yet to finish."""
+        return sum(node_id in _pending(run) for run in self._backlog(action))
+
+    def displaced_hosts(self, request: RunRequest, hosts: Collection[int]) -> set[int]:
+        """Return the nodes for which a pending run would be dropped if ``request`` committed with these hosts."""
+        kept = [run for run in self._backlog(request.action) if any(each in hosts for each in _pending(run))]
+        new = RunRecord(ProposeRun(request, "", 0, 0, ()), 0, ())
+        return {node_id for run in _excess([*kept, new], {new.id}) for node_id in _pending(run)}
+
+    def _backlog(self, action: str) -> list[RunRecord]:
+        return [run for run in self.unfinished_runs(action) if run.state is RunState.COMMITTED]
+
     def accepts(self, report: HostReport) -> bool:
         """Return whether applying ``report`` would change the state, which a duplicate or outdated one does not."""
         run = self.runs.get(report.run)
@@ -131,6 +168,9 @@ class ActionState:
             case DismissAlarms():
                 self._set_alarms(command.action, ())
                 return ""
+            case DeclarePolicies():
+                self._declare(command)
+                return ""
             case _:
                 return self._decide(command)
 
@@ -151,6 +191,8 @@ class ActionState:
         if request.id in self.runs:
             is_repeat = self.runs[request.id].proposal.request == request
             return "" if is_repeat else f"the ID {request.id} belongs to a different run; choose another"
+        if request.id in self.forgotten:
+            return ALREADY_STARTED
         if busy := self._busy(request.action):
             return busy
         if request.action not in self._by_action and len(self._by_action) >= ACTIONS_KEPT and not self._forget_action():
@@ -216,6 +258,11 @@ class ActionState:
         self._trim(run.action)
         return ""
 
+    def _declare(self, declaration: DeclarePolicies) -> None:
+        self.changed_policies |= {*self.policies.keys() - declaration.hosts, declaration.node_id}
+        self.policies = {node_id: each for node_id, each in self.policies.items() if node_id in declaration.hosts}
+        self.policies[declaration.node_id] = declaration.missed
+
     # --- alarms ---
 
     def _update_alarm(self, run: RunRecord, host: HostRecord, problem: str) -> None:
@@ -260,6 +307,8 @@ class ActionState:
     def _delete(self, run: RunRecord) -> None:
         del self.runs[run.id], self._by_action[run.action][run.id]
         self.changed_runs.add(run.id)
+        if self.policies:  # a declaration shows that the log has reached ACTION_POLICIES_LEVEL
+            self.forgotten.add(run.id)
 
     def _cancel(self, run: RunRecord, state: HostState, node_ids: Collection[int]) -> None:
         if node_ids:
@@ -275,7 +324,7 @@ class ActionState:
         """Enforce the limits on an action's unfinished and finished runs. Its latest commit and open run are exempt."""
         exempt = {run.id for run in (self.latest_commit(action), self.open_run(action)) if run is not None}
         unfinished = self.unfinished_runs(action)
-        for run in _excess([run for run in unfinished if run.state is RunState.COMMITTED], exempt):
+        for run in _excess(self._backlog(action), exempt):
             self._cancel(run, HostState.DROPPED, _pending(run))
             for node_id in _pending(run):
                 self._change_alarm(action, node_id, dropped=self._alarm(action, node_id).dropped + 1)

@@ -32,6 +32,13 @@ def outcome_of(run: RunRecord, hosts: Hosts, former: Former) -> RunOutcome:
     return cast(RunOutcome, run.state.value)
 
 
+def newcomers(state: ActionState, run: RunRecord, hosts: Hosts) -> list[int]:
+    """Return the hosts that joined after a run, if it is the latest commit and they do not skip missed runs."""
+    absent = [each for each in hosts if (host := run.host(each)) is None or host.state is HostState.REMOVED]
+    lacking = [each for each in absent if state.policies.get(each, {}).get(run.action) != "skip"]
+    return lacking if lacking and run == state.latest_commit(run.action) else []
+
+
 def run_to_json(run: RunRecord, hosts: Hosts, former: Former, has_results: bool = True) -> RunStatus:
     """Describe a run and each host's progress.
 
@@ -91,9 +98,14 @@ def actions_to_json(
 
 def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: Hosts, former: Former) -> ActionStatus:
     newest = state.newest_run(name)
-    committed = [run for run in state.unfinished_runs(name) if run.state is RunState.COMMITTED]
-    pending = [host.node_id for run in committed for host in run.hosts if run.is_pending(host)]
     alarms = {alarm.node_id: alarm for alarm in state.alarms.get(name, ())}
+    current = {
+        node_id: _backlog(member.name, state.pending_runs(name, node_id), alarms.get(node_id, HostAlarm(node_id)))
+        for node_id, member in hosts.items()
+    }
+    if (latest := state.latest_commit(name)) is not None:
+        for node_id in newcomers(state, latest, hosts):
+            current[node_id]["joined_after"] = latest.id
     former_hosts: list[ActionHostStatus] = [
         {**_backlog(f"node{alarm.node_id}", 0, alarm), "former": True} for alarm in former
     ]
@@ -104,11 +116,7 @@ def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: H
         "args": {} if config is None else dict(config.args),
         "last_run": None if newest is None else newest.id,
         "last_outcome": None if newest is None else outcome_of(newest, hosts, former),
-        "hosts": [
-            _backlog(member.name, pending.count(node_id), alarms.get(node_id, HostAlarm(node_id)))
-            for node_id, member in hosts.items()
-        ]
-        + former_hosts,
+        "hosts": [*current.values(), *former_hosts],
     }
 
 

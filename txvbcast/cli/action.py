@@ -16,12 +16,13 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.admin_client.status_fields import complete_actions
 from txvbcast.cli.connection.failover import Failover
-from txvbcast.cli.output.action_text import alarms, backlog, failed_hosts, host_lines, verdict
+from txvbcast.cli.output.action_text import alarms, backlog, failed_hosts, host_lines, newcomers, verdict
 from txvbcast.cli.session import CommandSession, node_command, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
 from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.runtime.text import printable
 from txvbcast.wire.actions import INPUT_BYTES_MAX
+from txvbcast.wire.problems import FailureCode
 from txvbcast.wire.status import RunHostStatus, RunStatus
 
 #: The interval at which a run is polled.
@@ -151,6 +152,8 @@ def list_actions(session: CommandSession, timeout: float) -> None:
     _print_table(session, response, ("name", "missed", "arguments", "last run", "outcome", "pending runs"), rows)
     for name, detail, advice in () if session.json else alarms(actions):
         click.echo(printable(f"{name}: {detail}; {advice}"))
+    for line in () if session.json else newcomers(actions):
+        click.echo(line)
 
 
 @action.command()
@@ -239,7 +242,7 @@ def _naming(run_id: str) -> Iterator[None]:
     except KeyboardInterrupt:
         raise CommandError("outcome-unknown", f"interrupted; the run continues; {advice}", {"id": run_id}) from None
     except CommandError as failed:
-        if failed.code is not ExitCode.UNKNOWN:
+        if failed.code is not ExitCode.UNKNOWN or failed.document.get("code") == FailureCode.RESULT_DROPPED:
             raise
         raise failed.with_detail(f"{failed.message}; {advice}", id=run_id) from failed
 

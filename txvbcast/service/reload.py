@@ -97,6 +97,8 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
     if config.adapters != before.adapters:
         components.adapters.use(files.adapters)
     components.config = config
+    if config.actions != before.actions and started is not None and isinstance(started.node, RunningNode):
+        started.node.actions.on_reload()
     use_etcd_credentials(components, started, files.etcd_credentials)
     if started is not None:
         started.node.network.share_settings(components.compared_settings())

@@ -156,7 +156,21 @@ class DismissAlarms(_Record, frozen=True, tag="dismiss"):
     action: Name
 
 
-ActionCommand = Union[ProposeRun, HostReport, CommitRun, AbortRun, RetryRun, DismissAlarms]
+class DeclarePolicies(_Record, frozen=True, tag="policies"):
+    """Records a host's ``missed`` settings, so that they are known while it is absent.
+
+    No host sends this command below ``ACTION_POLICIES_LEVEL``.
+
+    :ivar missed: the setting of each of the host's actions.
+    :ivar hosts: all hosts. The policies of other nodes are deleted.
+    """
+
+    node_id: NodeId
+    missed: dict[Name, str]
+    hosts: tuple[NodeId, ...]
+
+
+ActionCommand = Union[ProposeRun, HostReport, CommitRun, AbortRun, RetryRun, DismissAlarms, DeclarePolicies]
 
 
 # --- replicated records ---

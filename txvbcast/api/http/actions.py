@@ -21,6 +21,7 @@ from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import ANY, RUN, SEE_RUNS
 from txvbcast.wire.actions import INPUT_BYTES_MAX, RunRecord, RunRequest
+from txvbcast.wire.problems import FailureCode
 
 #: The maximum number of runs in a listing, which must not block the node for long.
 RUNS_LISTED_MAX: Final = 300
@@ -136,6 +137,8 @@ class ActionRequests:
         except SubmissionError as error:
             failure = problem_from(error)
             failure.extensions["id"] = wanted.id
+            if error.code == FailureCode.RESULT_DROPPED:
+                failure.extensions["code"] = error.code
             raise failure from error
         except ValueError as error:
             raise Problem("too-large", f"input: {error}") from error

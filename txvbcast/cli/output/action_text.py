@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from txvbcast.runtime.text import printable
@@ -85,6 +85,11 @@ def _former_advice(action: str, run_id: str) -> str:
     )
 
 
+def _joined_after(run_id: str, names: Sequence[str]) -> str:
+    retry = " --host ".join([f"vbcast action retry {run_id}", *names])
+    return f"{', '.join(names)} joined later; to apply it there, run: {retry}"
+
+
 def verdict(run: RunStatus) -> str:
     """Summarize the outcome of a run in one line."""
     subject, outcome = f"run {run['id']} of {run['action']}", run["outcome"]
@@ -99,6 +104,8 @@ def verdict(run: RunStatus) -> str:
         elif any(map(_INTERRUPTED.match, problems)):
             advice = _AFTER_STOP
         return printable(f"{subject} failed on {', '.join(host['name'] for host in failed)}; {advice}")
+    if outcome == "applied" and (names := run.get("joined_later")):
+        return printable(f"{subject} is applied on the present hosts, except that {_joined_after(run['id'], names)}")
     words = {"applied": "is applied on all present hosts", "passed": "passed its checks (dry run)"}
     return printable(f"{subject} {words.get(outcome, 'is still running')}")
 
@@ -120,6 +127,14 @@ def alarms(actions: Iterable[ActionStatus]) -> Iterator[tuple[str, str, str]]:
                 detail = f"{host['name']} was too far behind, and will not apply {host['dropped']} of its missed runs"
                 advice = "bring that host up to date, then run the action again while it is present"
                 yield name, detail, advice + if_removed
+
+
+def newcomers(actions: Iterable[ActionStatus]) -> Iterator[str]:
+    """Yield a line for each host that lacks an action's latest committed run, because it joined later."""
+    for action in actions:
+        for host in action["hosts"] if action["configured"] else ():
+            if run := host.get("joined_after"):
+                yield printable(f"{action['name']}: run {run} is missing, because {_joined_after(run, [host['name']])}")
 
 
 def backlog(action: ActionStatus) -> str:

@@ -10,6 +10,7 @@
 * A host runs one command of an action at a time, applies runs in commit order, and checks a run only after it has
   finished the earlier ones.
 * No command is repeated once its result is in the log or on the host's disk, except by a retry.
+* No committed run is dropped for a host that has declared ``missed: all``.
 * Once the faults end, every vote ends, and every host finishes each committed run as its ``missed`` policy requires.
 """
 
@@ -162,6 +163,10 @@ class ActionChecks:
     def _follow_state(self) -> None:
         for run_id in sorted(self.state.changed_runs & self.state.runs.keys()):
             run = self.runs[run_id] = self.state.runs[run_id]
+            for host in run.hosts if run.state is RunState.COMMITTED else ():
+                is_all = self.state.policies.get(host.node_id, {}).get(run.action) == "all"
+                is_dropped = is_all and host.state is HostState.DROPPED
+                self._require(not is_dropped, f"{run_id} was dropped for node {host.node_id}, which applies all runs")
             if run.state is RunState.VOTING:
                 self._always_normal.setdefault(run_id, self.hosts)
             elif (voters := self._always_normal.pop(run_id, None)) is not None and not run.reason:
@@ -258,7 +263,7 @@ class ActionChecks:
         :raises Violation: they do not.
         """
         for node_id, state in states.items():
-            if (state.runs, state.alarms) != (self.state.runs, self.state.alarms):
+            if _replicated(state) != _replicated(self.state):
                 raise Violation(f"actions: the state of node {node_id} differs from that of the log")
         for (node_id, _), executions in self.executions.items():
             if node_id in self.hosts and (check := self._unsettled(node_id, executions)) is not None:
@@ -272,6 +277,10 @@ class ActionChecks:
                 is_excused = run.has_failed(host) or (host.state is HostState.SKIPPED and may_skip)
                 if not is_excused and run.id not in self.applied(host.node_id, run.action):
                     raise Violation(f"actions: node {host.node_id} has not applied {run.id}, and is {host.state}")
+
+
+def _replicated(state: ActionState) -> object:
+    return state.runs, state.alarms, state.forgotten.chunks
 
 
 def _has_yes_vote(host: HostRecord | None, retries: int) -> bool:
