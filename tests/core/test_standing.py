@@ -139,6 +139,12 @@ class PeerTests(unittest.TestCase):
         self.apply_entries(logged(INACTIVE))
         self.assertEqual((self.seen, self.peer.core.expected_ms), ((INACTIVE, 60.0), 4000))
 
+    def test_late_entry_does_not_bring_back_the_kind_of_an_ended_change(self) -> None:
+        self.peer.on_announcement(inactive(kind="reboot"), 60.0)
+        self.peer.on_announcement(inactive(revision=2, kind="freeze"), 55.0)
+        self.apply_entries(logged(INACTIVE))
+        self.assertEqual((self.peer.core.kind, self.peer.core.source), ("freeze", "self"))
+
     def test_entry_about_an_older_absence_does_not_override_an_announcement(self) -> None:
         self.peer.on_announcement(inactive(2), 60.0)
         signals(self.context)
