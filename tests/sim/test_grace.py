@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import attrs
 from twisted.trial import unittest
 
@@ -300,3 +302,23 @@ class LostEndTests(GraceCase):
             self.assert_commits(2)
             self.assertEqual(world.master(), 1)
             self.assertNotIn(Standing.CATCHING_UP, self.standings(1), "node 1 must return as the master")
+
+
+class OverlapTests(GraceCase):
+    def kinds(self):
+        return {node.driver.view.absence_kind_of(3) for node in self.world.nodes.values()}
+
+    def test_nodes_show_the_remaining_change_whenever_another_one_ends(self):
+        for is_overtaken, delay_s in product((False, True), (0.0, 0.001, 0.003, 0.01, 0.1)):
+            world = self.start()
+            self.announce(3, kind="freeze", source="operator", expected_s=30.0)
+            world.run(0.5)
+            if is_overtaken:  # the end, from node 1, reaches the member before node 2's announcement
+                world.network.clog(2, 3, world.clock.seconds() + 0.3)
+            self.announce(3)
+            view = world.nodes[1].driver.view
+            world.run_until(lambda view=view: view.absence_kind_of(3) == "suspend", 1.0, "the announcement", 0.0001)
+            world.run(delay_s)
+            self.absences(1).end_from(3, "host")
+            world.run(1.0)
+            self.assertEqual(self.kinds(), {"freeze"}, (is_overtaken, delay_s))
