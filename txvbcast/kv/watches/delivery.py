@@ -254,7 +254,7 @@ class Delivery:
 
     def _cross_gap(self, watch: Watch, cursor: Cursor) -> int:
         """Continue or end a watch whose position has left the key history. Return the work done."""
-        watch.crossing = watch.crossing or GapCrossing()
+        watch.crossing = watch.crossing or GapCrossing(watch.kinds, watch.gate.has_previous)
         batch = watch.crossing.read(self._kv.store, watch.key_range, cursor)
         if batch is None:
             self._end_compacted(watch)

@@ -25,6 +25,7 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.range_index import STEP_LOOKUPS, RangeIndex
+from txvbcast.kv.rewrites import ALL_KINDS
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, EventSource, Unit
 from txvbcast.kv.watches.delivery import ENCODE_WORK, Delivery, Feed, report, work_to_send
 from txvbcast.kv.watches.event_buffer import EventBuffer
@@ -125,13 +126,14 @@ class Watches:
         gate: WatchGate | None = None,
         watch_set: WatchSet | None = None,
         is_stream: bool = True,
+        kinds: int = ALL_KINDS,
     ) -> Watch:
         """Add a watch that starts at ``cursor``. Past events are delivered once :meth:`start` is called."""
         if not self._watches:
             self._cursor, self._last_seq = Cursor(REVISION, self.upcoming(REVISION)), 0
             self._dispatched, self._quiet_changes, self._hurried = self._kv.store.revision, 0, 0
             self._unsubscribe = self._kv.subscribe(self._on_applied)
-        watch = Watch(self, key_range, cursor, sink, gate or OpenGate(), watch_set, is_stream)
+        watch = Watch(self, key_range, cursor, sink, gate or OpenGate(), watch_set, is_stream, kinds)
         if cursor.next < self.upcoming(cursor.unit):
             watch.starts_in_gap = cursor.next < self.oldest(cursor.unit)
             self._delivery.set_behind(watch, True)

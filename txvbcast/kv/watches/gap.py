@@ -4,20 +4,21 @@ etcd's clients resume after their last event, however old it is. The proof is th
 history: if that was written at or before the watch's revision, no dropped event has followed it. An absent key proves
 nothing, and neither does a range, because a deletion leaves no trace. The proof uses only replicated state.
 
-If the key was last put at exactly the requested revision, that put is delivered, without ``prev_kv``. If its
-transaction wrote the key several times, only the last put is delivered. The store cannot always tell whether it did,
-and ending all such watches would fail etcd's Go client, which resumes at the revision of an idle watch's creation.
+If the key was last put at exactly the requested revision, that put is delivered, because etcd's Go client resumes at
+the revision of an idle watch's creation. The watch ends instead if it needs the value that the put has replaced, or an
+earlier event of the key in that revision; see :mod:`txvbcast.kv.rewrites`.
 """
 
 from __future__ import annotations
 
 import attrs
 
+from txvbcast.kv.rewrites import PUTS
 from txvbcast.kv.store import KvStore
 from txvbcast.kv.watches.cursor import REVISION, Batch, Cursor
 from txvbcast.wire.key_names import name_of
 from txvbcast.wire.key_range import KeyRange
-from txvbcast.wire.kv_values import KeyEvent
+from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
 
 def may_cross_gap(store: KvStore, key_range: KeyRange, revision: int) -> bool:
@@ -29,10 +30,14 @@ def may_cross_gap(store: KvStore, key_range: KeyRange, revision: int) -> bool:
 class GapCrossing:
     """One watch's search for its key's value at the start of the key history.
 
+    :ivar kinds: the kinds of events that the watch's client receives.
+    :ivar has_previous: whether it receives previous values.
     :ivar examined: the work of the latest read, in events.
     :ivar _searched: the key has no retained event before this position.
     """
 
+    kinds: int
+    has_previous: bool
     examined: int = 0
     _searched: Cursor = attrs.field(factory=lambda: Cursor(REVISION, 0))
 
@@ -55,9 +60,22 @@ class GapCrossing:
             value, next_change = found.events[0].before, found.events[0].after.modified
         if value is None or value.modified > cursor.next:
             return None
-        # As at etcd's compaction revision, this put has lost its previous value.
-        events = [KeyEvent(name, value, None)] if value.modified == cursor.next else []
-        if events and cursor.skip:
-            return None  # the watch has read a part of this revision, which may or may not include the put
+        events = []
+        if value.modified == cursor.next:
+            if cursor.skip:
+                return None  # the watch has read a part of this revision, which may or may not include the put
+            if store.history.rewrites.position > store.history.begin:
+                return Batch((), is_last=False)  # a partly applied entry is trimming the history; wait for its end
+            if not self._is_complete(store, name, value):
+                return None
+            events.append(KeyEvent(name, value, None))
         cursor.next, cursor.skip = next_change, 0
         return Batch(events, is_last=next_change > store.revision, revision=next_change - 1)
+
+    def _is_complete(self, store: KvStore, name: str, value: StoredValue) -> bool:
+        """Return whether the dropped put of ``value``, by itself, is all that the watch needs of its revision."""
+        if self.kinds & store.history.rewrites.overwritten(name, value.modified):
+            return False
+        # As in etcd, the events of the compaction revision have no previous values anyway.
+        had_previous = value.writes > 1 and value.modified > store.compacted_at
+        return not (had_previous and self.has_previous and self.kinds & PUTS)

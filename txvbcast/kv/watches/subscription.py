@@ -95,6 +95,7 @@ class Watch:
 
     :ivar cursor: no event before it remains to be delivered. It is not advanced by other keys' events while synced.
     :ivar is_stream: whether it is sent batches without asking for each, so that they may stay unread.
+    :ivar kinds: the kinds of events that its client receives. The sink filters out the others.
     :ivar group: the ``id`` of its group.
     :ivar is_behind: whether the watch reads the key history itself, instead of being served with its group.
     :ivar work: the work for which its next batch waits in the queue. A new watch has a slight head start.
@@ -109,6 +110,7 @@ class Watch:
     gate: WatchGate
     watch_set: WatchSet | None
     is_stream: bool
+    kinds: int
     group: int = 0
     is_behind: bool = False
     work: int = -1
