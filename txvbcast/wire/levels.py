@@ -44,6 +44,8 @@ DISCARDED_VALUES_LEVEL = 13
 COHORT_LEVEL = 15
 #: Results are evicted without their sessions.
 SAFE_EVICTION_LEVEL = 15
+#: A key-value store records the keys that a trimmed revision has changed several times.
+REWRITES_LEVEL = 17
 #: A series of recoveries computes each revision jump from the state before the first one.
 JUMP_SERIES_LEVEL = 17
 #: The log records when an external manager is first served after a revision jump.
