@@ -52,5 +52,7 @@ JUMP_SERIES_LEVEL = 17
 RESUMPTION_LEVEL = 17
 #: Hosts declare their actions' ``missed`` policies, and the IDs of runs that leave the history are kept.
 ACTION_POLICIES_LEVEL = 17
+#: A put that its own entry overwrites returns a version that cannot match.
+EXACT_VERSIONS_LEVEL = 17
 #: A forgotten request ID without a number leaves a fingerprint.
 FINGERPRINTS_LEVEL = 17

@@ -174,7 +174,7 @@ def list_keys(
 ) -> None:
     """List keys with their versions and abbreviated values.
 
-    With PREFIX, only the keys that start with it are listed.
+    With PREFIX, only the keys that start with it are listed. Bytes of a key that are not UTF-8 are shown as escapes.
     """
     if start is not None and prefix:
         raise click.UsageError("specify either PREFIX or --prefix")
@@ -196,9 +196,10 @@ def list_keys(
 def export(session: CommandSession, file: str, prefix: str, consistency: str, timeout: float) -> None:
     """Export keys and values as JSON Lines to FILE or stdout.
 
-    Each line is {"key": ..., "value": ..., "version": N}, in key order. A value that is not UTF-8 is written as base64
-    in "value_b64". The export is a consistent view of one point in time, and is streamed, so its size is not limited.
-    FILE is replaced only when the export is complete. A new FILE gets mode 0600.
+    Each line is {"key": ..., "value": ..., "version": N}, in key order. A key or value that is not UTF-8 is written as
+    base64 in "key_b64" or "value_b64", and a leased key also has "lease". The export is a consistent view of one point
+    in time, and is streamed, so its size is not limited. FILE is replaced only when the export is complete.
+    A new FILE gets mode 0600.
     """
     from txvbcast.cli.atomic_file import data_file  # imported late: these are slow to load
     from txvbcast.cli.kv.jsonl import listed
@@ -286,7 +287,7 @@ def _print_items(session: CommandSession, response: ApiResponse, keys: bool, val
         return
     for item in items:
         if keys:
-            click.echo(printable(str(item.get("key"))))
+            click.echo(printable(_shown_key(item)))
         if values:
             click.echo(value_output(field_bytes(item, "value")))
 
@@ -332,4 +333,8 @@ def _row(item: dict[str, Any]) -> tuple[object, ...]:
     shown = "(bytes)" if value is None else str(value)
     if len(shown) > SHOWN_CHARS:
         shown = f"{shown[: SHOWN_CHARS - 3]}..."
-    return item.get("version"), item.get("key"), shown
+    return item.get("version"), _shown_key(item), shown
+
+
+def _shown_key(item: dict[str, Any]) -> str:
+    return field_bytes(item, "key").decode(errors="backslashreplace")
