@@ -186,4 +186,8 @@ class KvCheck(Watcher):
         """Return whether a node may have discarded ``revision``."""
         model = self.model
         is_displaced = len(model.events) - model.position_after(revision - 1) >= self._history_changes
-        return self.has_jumped or is_displaced or revision < max(model.compacted, self.first_revision + 1)
+        return is_displaced or self.is_explicitly_compacted(revision)
+
+    def is_explicitly_compacted(self, revision: int) -> bool:
+        """Return whether ``revision`` precedes a compaction, a revision jump or the start of the model."""
+        return self.has_jumped or revision < max(self.model.compacted, self.first_revision + 1)
