@@ -158,7 +158,7 @@ class KvService:
             result = await node.submit(parsed.command)
             reader = await node.kv.reader(is_range)
         else:
-            reader = await node.read(is_local=all(each.serializable for each in parsed.ranges), is_range=is_range)
+            reader = await node.read(is_local=_is_serializable(request), is_range=is_range)
             result, reader = await node.kv.run(reader.evaluate(parsed.command))
             with etcd_errors():
                 checked(result)
@@ -177,6 +177,12 @@ class KvService:
         """Discard the key history before a revision."""
         result = await self._node.submit(Compact(request.revision))
         return CompactionResponse(header=self._node.header(result.revision))
+
+
+def _is_serializable(request: TxnRequest) -> bool:
+    """Return whether a read-only Txn accepts stale data. One that only compares has no way to say so."""
+    operations = [*request.success[:], *request.failure[:]]
+    return all(each.request_range.serializable for each in operations) if operations else not request.compare
 
 
 def _fill_previous(response: PutResponse, reader: KvReader, step: OpResponse) -> None:
