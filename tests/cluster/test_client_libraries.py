@@ -28,6 +28,8 @@ from txvbcast.bench import baselines
 #: The clients that draining moves to other nodes, and those that it must leave alone.
 MOVING = ("etcdctl", "grpcio-round_robin", "npm-round_robin")
 STAYING = ("npm", "grpcio-pick_first", "python-etcd3", "etcd3gw")
+#: The moving clients whose watches move too.
+RESUMING = ("etcdctl", "npm-round_robin")
 #: The client whose watch is an HTTP/1.1 stream, which is never moved.
 HTTP_1 = "etcd3gw"
 
@@ -142,9 +144,10 @@ class FreezeTests(LibraryCase):
             self.wait_for_each(staying, "is served by node 1", lambda client: client.values("put", now_s).count(1) > 3)
             self.wait_for_progress(clients, "put", "event")
             self.assert_none(staying, "error")
-            self.assert_none(staying, "resumed")
+            self.assert_none([client for client in clients if client.kind not in RESUMING], "resumed")
             with self.frozen(1):
-                self.wait_for_progress(moving, "put", "event")
+                self.wait_for_progress(moving, "put")
+                self.wait_for_progress([client for client in moving if client.kind in RESUMING], "event")
         self.wait_for_progress(clients, "put", "event")
         self.assert_none(moving, "error")
         self.assert_no_event_is_missed(clients)
@@ -217,7 +220,7 @@ class TimedTests(LibraryCase):
         self.assert_no_event_is_missed(clients)
         for client in clients:
             for name, wait_s in waits[client.kind].items():
-                if client.kind in MOVING or name.startswith("running"):
+                if client.kind in (MOVING if name.endswith("put") else RESUMING) or name.startswith("running"):
                     self.assertLess(wait_s, self.WAIT_S_MAX, f"{client.kind}: {name}")
             if client.kind in MOVING:
                 self.assert_none([client], "error")

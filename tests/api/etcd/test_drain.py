@@ -35,6 +35,8 @@ class MovingClient(StoredClient):
     :ivar reads: whether the client reads what the server sends.
     """
 
+    user_agent = "grpc-go/1.59.0"
+
     def __init__(self, side: Side) -> None:
         self.goaways: list[int] = []
         self.reads = True
@@ -53,6 +55,9 @@ class MovingClient(StoredClient):
                 self.goaways.append(int.from_bytes(body[:4]))
             else:
                 super().receive(frames.frame(kind, flags, stream, body))
+
+    def begin(self, path: str, *fields: tuple[str, str], **options: str) -> int:
+        return super().begin(path, ("user-agent", self.user_agent), *fields, **options)
 
     def read_on(self) -> None:
         """Read everything that has arrived, and respond to it."""
@@ -404,11 +409,34 @@ class StreamTests(SynchronousTestCase):
         self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED] * 3)
         self.assertEqual((self.side.port.connections.is_draining, self.side.transport.ended), (True, True))
 
-    def test_rust_client_is_sent_goaway_but_keeps_its_stream_and_is_not_awaited(self) -> None:
-        stream = self.keep_alive(LibraryTests.RUST)
+    def test_client_that_may_not_resume_is_sent_goaway_but_keeps_its_streams_and_is_not_awaited(self) -> None:
+        for user_agent in LibraryTests.PYTHON, LibraryTests.RUST, "grpc-dotnet/2.63.0", "":
+            self.setUp()
+            self.client.user_agent = user_agent
+            streams = self.endless_streams()
+            self.watch(streams[0])
+            self.drain()
+            self.client.ask(PUT, key=b"quiet")
+            self.assertEqual([self.client.status(stream) for stream in streams], [None] * 3, user_agent)
+            self.assertEqual([len(each.events) for each in self.client.take_responses(WATCH, streams[0])], [0, 1])
+            self.assertEqual(self.client.goaways, [frames.STREAM_ID_MAX])
+            self.assertFalse(self.side.port.connections.is_draining)
+
+    def test_calls_of_a_client_that_keeps_its_streams_are_awaited_until_it_has_read_their_responses(self) -> None:
+        connections, reported = self.side.port.connections, []
+        connections.on_closed = lambda: reported.append(connections.is_draining)
+        self.client.user_agent = LibraryTests.PYTHON
+        self.endless_streams()
+        self.client.reads = False
         self.drain()
-        self.assertEqual((self.client.goaways, self.client.status(stream)), ([frames.STREAM_ID_MAX], None))
-        self.assertFalse(self.side.port.connections.is_draining)
+        self.assertTrue(connections.is_draining)
+        crossing = self.client.begin(PUT)
+        self.client.read_on()
+        self.client.reads = False
+        self.client.send(crossing, with_prefix(put().SerializeToString()))
+        self.assertEqual((connections.is_draining, reported), (True, []))
+        self.client.read_on()
+        self.assertEqual((self.client.status(crossing), reported), ((0, ""), [False]))
 
     def test_first_stream_of_a_cpp_client_is_kept_although_it_crosses_the_goaway(self) -> None:
         self.client.reads = False
@@ -418,7 +446,7 @@ class StreamTests(SynchronousTestCase):
         self.assertEqual((self.client.status(stream), self.side.port.connections.is_draining), (None, False))
 
     def test_streams_of_all_libraries_end_if_everything_must_leave(self) -> None:
-        for user_agent in (LibraryTests.CPP, LibraryTests.RUST):
+        for user_agent in (LibraryTests.CPP, LibraryTests.RUST, LibraryTests.PYTHON, ""):
             self.setUp()
             stream = self.keep_alive(user_agent)
             self.drain(Extent.EVERYTHING)

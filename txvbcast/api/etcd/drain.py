@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from txvbcast.api.etcd.fingerprints import Client, IsReported
@@ -51,6 +52,7 @@ class Connections:
         self._clients: dict[Http2Connection, Client] = {}
         self._draining: set[Http2Connection] = set()  # drained with their streams, and about to close
         self._lingering: set[Http2Connection] = set()  # drained, but open for as long as their streams
+        self._unsettled: set[Http2Connection] = set()  # those of them that may still have calls
         self._lingering_clients: Counter[int] = Counter()
         self._served: Counter[int] = Counter()  # the other connections, by fingerprint
         self._unused: set[Http2Connection] = set()  # those without a request so far
@@ -71,8 +73,8 @@ class Connections:
 
     @property
     def is_draining(self) -> bool:
-        """Whether a connection whose streams were ended is still open, or some have yet to be drained."""
-        return bool(self._draining or self._sweeps)
+        """Whether a connection has yet to be drained, to close, or to finish its calls if it keeps its streams."""
+        return bool(self._draining or self._sweeps or self.is_leaving and self._unsettled)
 
     def add(self, connection: Http2Connection | JsonChannel, transport: Any) -> None:
         """Register a connection that has not sent anything yet, and hold it off if its client has to stay away."""
@@ -96,7 +98,7 @@ class Connections:
             self._count(connection, -1)
             self._clients[connection] = self._clients[connection].identified(user_agent, headers.host)
             self._count(connection, 1)
-            if not self._must_end_streams(self._clients[connection]):  # the request may have crossed a GOAWAY
+            if not self._must_end_streams(connection):  # the request may have crossed a GOAWAY
                 self._finish_drain(connection)
 
     def remove(self, connection: Http2Connection | JsonChannel) -> None:
@@ -107,6 +109,7 @@ class Connections:
         self._count(connection, -1)
         self._draining.discard(connection)
         self._lingering.discard(connection)
+        self._unsettled.discard(connection)
         del self._clients[connection], self._polls[connection]
         self._on_trial.discard(connection)
         self._unused.discard(connection)
@@ -131,14 +134,15 @@ class Connections:
             return False
         return self._extent is Extent.EVERYTHING or client.can_move(self._is_reported)
 
-    def _must_end_streams(self, client: Client) -> bool:
-        return self.is_leaving and (self._extent is Extent.EVERYTHING or client.resumes_streams)
+    def _must_end_streams(self, connection: Http2Connection) -> bool:
+        loses_nothing = connection in self._unused or self._clients[connection].resumes_streams
+        return self.is_leaving and (self._extent is Extent.EVERYTHING or loses_nothing)
 
     def _finish_drain(self, connection: Http2Connection) -> None:
         """End the streams of a connection that has been sent GOAWAY, or let it linger."""
         if not connection.is_draining or connection not in self._clients:
             return
-        must_end = self._must_end_streams(self._clients[connection])
+        must_end = self._must_end_streams(connection)
         self._count(connection, -1)
         (self._lingering if must_end else self._draining).discard(connection)
         (self._draining if must_end else self._lingering).add(connection)
@@ -146,7 +150,12 @@ class Connections:
         if must_end:
             connection.end_streams()
         else:
-            connection.keep_streams()
+            self._unsettled.add(connection)
+            connection.keep_streams(partial(self._on_settled, connection))
+
+    def _on_settled(self, connection: Http2Connection) -> None:
+        self._unsettled.discard(connection)
+        self.on_closed()
 
     def drain(self, is_reported: IsReported, extent: Extent = Extent.RESUMABLE) -> None:
         """Drain and hold off the clients that can move to a member that has reported them, and serve all others."""
@@ -182,7 +191,7 @@ class Connections:
             self._drained[client.origin] = client
         if connection in self._on_trial or connection.is_held or connection in self._draining:
             return VISIT_WORK
-        if connection in self._lingering and not self._must_end_streams(client):
+        if connection in self._lingering and not self._must_end_streams(connection):
             return VISIT_WORK
         work, self.has_sent_away = connection.ending_work, True
         connection.drain()

@@ -11,6 +11,7 @@ from twisted.internet.interfaces import IAddress, IDelayedCall
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.admission import Admission
 from txvbcast.api.etcd.drain import Connections
 from txvbcast.api.etcd.limits import Limits
@@ -34,6 +35,10 @@ from txvbcast.security.access import OPEN, AuthContext
 #: The number of initial bytes needed to distinguish the HTTP/2 preface from every HTTP/1.1 method.
 _SNIFF_BYTES: Final = 3
 
+#: The paths of the streams that never end by themselves.
+_ENDLESS: Final = frozenset(
+    path for each in rpcs.STREAMING.values() if each is not rpcs.SNAPSHOT for path in (each.path, each.json_path)
+)
 _GRPC: Final = "application/grpc"
 
 
@@ -221,6 +226,8 @@ class EtcdPort(Factory):
     ) -> RequestHandler:
         """Choose the handler for an HTTP/2 request by its content type: gRPC or the JSON gateway."""
         self.connections.on_request(connection, headers)
+        if headers.path in _ENDLESS:
+            connection.mark_endless(stream)
         admit = partial(self._admit, connection)
         if headers.verb == "POST" and headers.fields.get("content-type", "").startswith(_GRPC):
             return self._grpc.open(headers, stream, admit)

@@ -66,6 +66,7 @@ class Http2Connection(Protocol):
         self._is_draining = False
         self._hold_limit: IDelayedCall | None = None
         self._pings = 0
+        self._on_settled: Callable[[], None] = lambda: None
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
         self._writer: FrameWriter
@@ -90,6 +91,7 @@ class Http2Connection(Protocol):
             context.streams_max,
             partial(context.open, self),
             self._on_busy,
+            self._on_calls_ended,
             self._on_pong,
         )
         self._tcp.registerProducer(self, True)
@@ -119,8 +121,11 @@ class Http2Connection(Protocol):
             self.release()
         elif not self._is_closing:
             self._context.limiter.mark_idle(self)
-            if self._is_draining:
-                self._send_ping()
+            self._on_calls_ended()
+
+    def _on_calls_ended(self) -> None:
+        if self._is_draining and not self._is_closing:
+            self._send_ping()
 
     # --- draining ---
 
@@ -175,9 +180,17 @@ class Http2Connection(Protocol):
         """End the streams that would keep a drained connection open, including those that are opened later."""
         self._streams.drain()
 
-    def keep_streams(self) -> None:
-        """Leave the streams that are opened from now on alone, despite an earlier :meth:`end_streams`."""
-        self._streams.is_draining = False
+    def keep_streams(self, on_settled: Callable[[], None]) -> None:
+        """Leave the streams that are opened from now on alone, despite an earlier :meth:`end_streams`.
+
+        :param on_settled: called when the client has read the GOAWAY and its last response, and has only streams left
+            that never end by themselves.
+        """
+        self._streams.is_draining, self._on_settled = False, on_settled
+
+    def mark_endless(self, stream: Http2Stream) -> None:
+        """Record that a new stream never ends by itself."""
+        self._streams.endless.add(stream)
 
     def renew(self) -> None:
         """Make the client replace a held connection without backing off, by sending SETTINGS together with GOAWAY."""
@@ -195,7 +208,11 @@ class Http2Connection(Protocol):
 
     def _on_pong(self, payload: bytes) -> None:
         """Close a drained connection once its client has read the GOAWAY and the last response."""
-        if self.is_draining and not self._streams.is_busy and int.from_bytes(payload) == self._pings:
+        if not self.is_draining or self._streams.has_calls or int.from_bytes(payload) != self._pings:
+            return
+        if self._streams.is_busy:
+            self._on_settled()
+        else:
             self._end(ErrorCode.NO_ERROR, _LEAVING)
 
     # --- back-pressure ---

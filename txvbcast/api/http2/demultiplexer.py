@@ -45,7 +45,9 @@ class Demultiplexer:
 
     :param streams_max: the maximum number of concurrent streams.
     :param on_busy: called with True when the first stream opens, and with False when the last one closes.
+    :param on_calls_ended: called when a stream closes, and only endless ones remain.
     :param on_pong: called with the payload of each PING acknowledgement.
+    :ivar endless: the open streams that never end by themselves.
     :ivar last_id: the highest stream ID that the client has opened.
     :ivar is_draining: whether new streams are drained too, as they are after :meth:`drain`.
     """
@@ -59,10 +61,12 @@ class Demultiplexer:
         streams_max: int,
         open: Callable[[RequestHeaders, Http2Stream], RequestHandler],
         on_busy: Callable[[bool], None],
+        on_calls_ended: Callable[[], None],
         on_pong: Callable[[bytes], None],
     ) -> None:
         self.writer = writer
         self.budget = budget
+        self.endless: set[Http2Stream] = set()
         self.last_id = 0
         self.is_draining = False
         self._decoder = decoder
@@ -70,6 +74,7 @@ class Demultiplexer:
         self._streams_max = streams_max
         self._open = open
         self._on_busy = on_busy
+        self._on_calls_ended = on_calls_ended
         self._on_pong = on_pong
         self._streams: dict[int, Http2Stream] = {}
         self._closed = ClosedStreams(streams_max)
@@ -82,6 +87,11 @@ class Demultiplexer:
     def is_busy(self) -> bool:
         """Whether a stream is open."""
         return bool(self._streams)
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a stream is open that will end by itself."""
+        return len(self._streams) > len(self.endless)
 
     @property
     def stream_count(self) -> int:
@@ -143,6 +153,10 @@ class Demultiplexer:
     def _remove(self, stream: Http2Stream) -> None:
         del self._streams[stream.stream_id]
         stream.release_budget()
+        if self.endless:
+            self.endless.discard(stream)
+            if self.endless and not self.has_calls:
+                self._on_calls_ended()
         if not self._streams:
             self._on_busy(False)
 
