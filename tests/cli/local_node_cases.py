@@ -143,6 +143,22 @@ class RealNodeTests(NamespaceCase):
         while (added := self.vbcast(ALICE, "role", "add", "any"))[0]:
             self.assertTrue(node.poll() is None and time.monotonic() < until_s, added)
 
+    def test_container_on_the_hosts_network_and_pids_needs_the_nodes_files(self) -> None:
+        """The container runs as root with a few capabilities, which do not let it inspect other processes."""
+        confined = ("setpriv", "--bounding-set=-all,+dac_override,+chown,+kill", "--inh-caps=-all")
+        environment = {**self.environment, "VBCAST_NODE_USER": str(ALICE)}
+
+        def in_container(prepare: str) -> subprocess.CompletedProcess[str]:
+            command = ("unshare", "--mount", "sh", "-c", f'{prepare} && exec "$@"', "sh", *confined, *VBCAST)
+            return subprocess.run(
+                (*command, "role", "list"), env=environment, capture_output=True, text=True, timeout=TIMEOUT_S
+            )
+
+        without = in_container(f"mount -t tmpfs none {self.directory.parent}")
+        self.assertEqual((without.returncode, without.stdout), (2, ""))
+        self.assertIn("outside any container", without.stderr)
+        self.assertIn("any", in_container("true").stdout)
+
     def test_each_user_finds_the_node_or_learns_what_to_do(self) -> None:
         named, certs = {"VBCAST_NODE_USER": str(ALICE)}, self.directory / "certs"
         self.assertEqual(self.vbcast(ALICE, "kv", "put", "k", "v")[0], 0)

@@ -17,11 +17,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.cluster.debian_guest import ADDRESS, TIMEOUT_S, DebianGuest
+from txvbcast.admin_client.local_proof import proven
 
 STOP_S: Final = 10
 #: Shorter than the stop, as is the heartbeat timeout of 5 s.
 TTL_S: Final = 8
 GUEST_LEASE, OTHER_LEASE = 1, 2
+#: A pattern for the secret of the local socket in the guest.
+SECRET_FILE: Final = "/var/lib/txvbcast/*/local-secret"
 
 NETWORK: Final = """\
 ip link set lo up
@@ -33,11 +36,13 @@ ip link set tap0 up
 
 #: An application in the guest that holds a lease through the guest's node.
 _HOLDER: Final = f"""\
-import socket, time
+import glob, socket, time
 path, body = "/v1/leases", '{{"ttl_s": {TTL_S}, "lease": {GUEST_LEASE}}}'
 while True:
     with socket.socket(socket.AF_UNIX) as link:
         link.connect(bytes(1) + b"vbcast-http-8412")
+        for name in glob.glob("{SECRET_FILE}"):
+            link.sendall(b"?%b\\r\\n" % open(name, "rb").read().split()[-1])
         head = ["POST " + path + " HTTP/1.1", "Host: localhost", "Content-Type: application/json"]
         link.sendall("\\r\\n".join([*head, "Content-Length: " + str(len(body)), "", body]).encode())
         link.recv(4096)
@@ -52,6 +57,7 @@ def request(node: int, method: str, path: str, body: str = "") -> tuple[int, str
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.settimeout(TIMEOUT_S)
         connection.sock.connect(f"\0vbcast-http-84{node}2")
+        connection.sock = proven(connection.sock, TIMEOUT_S)
         connection.request(method, path, body, {"Content-Type": "application/json"} if method == "POST" else {})
         response = connection.getresponse()
         return response.status, response.read().decode()

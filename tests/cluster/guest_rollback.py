@@ -9,6 +9,7 @@ import http.client
 import itertools
 import json
 import shlex
+import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -22,8 +23,8 @@ from twisted.trial import unittest
 
 from tests.adapters.fake_proxmox import TOKEN, FakeProxmox
 from tests.adapters.management import HttpsServer
-from tests.cluster.debian_guest import ADDRESS, GENERATION_FILE, UUID, DebianGuest
-from tests.cluster.guest_backup import NETWORK, back_up, get, is_settled, log, request, wait
+from tests.cluster.debian_guest import ADDRESS, GENERATION_FILE, SHELL_PORT, UUID, DebianGuest, run_in_shell
+from tests.cluster.guest_backup import NETWORK, SECRET_FILE, back_up, get, is_settled, log, request, wait
 from tests.security.certified import NOW, directory
 from txvbcast.security.identity import NodeIdentity
 
@@ -38,17 +39,29 @@ _RELAY_PORT: Final = 1024
 _RELAY: Final = (
     f"systemd-run --socket-property=ListenStream={_RELAY_PORT} /lib/systemd/systemd-socket-proxyd @vbcast-http-8412"
 )
+#: The line that gives a connection through the relay local access. It changes whenever the node starts.
+_proof = bytearray()
+
+
+def _has_new_proof() -> bool:
+    """Fetch the secret of the guest's local socket, and return whether it has changed."""
+    secret = run_in_shell(socket.create_connection((ADDRESS, SHELL_PORT), 60), f"tail -n 1 {SECRET_FILE}")
+    before, _proof[:] = bytes(_proof), f"?{secret}\r\n".encode()
+    return before != _proof
 
 
 def in_guest(method: str, path: str, body: str = "") -> str | None:
     """Send a request to the guest's node, and return the body if it succeeds."""
     connection = http.client.HTTPConnection(ADDRESS, _RELAY_PORT, timeout=60)
     with closing(connection), suppress(OSError, http.client.HTTPException):
+        connection.send(bytes(_proof))
         connection.request(method, path, body, {"Host": "localhost", "Content-Type": "application/json"})
         response = connection.getresponse()
         text = response.read().decode()
         if response.status == 200:
             return text
+        if "tls-required" in text and _has_new_proof():
+            return in_guest(method, path, body)
         log(f"{method} {path} in the guest: {response.status} {text}")
     return None
 

@@ -10,12 +10,15 @@ import socket
 import sys
 import time
 from contextlib import closing, suppress
+from pathlib import Path
 
 
 def succeeds(method: str, path: str) -> bool:
     with closing(http.client.HTTPConnection("localhost")) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.connect("\0vbcast-http-8412")
+        for path in Path("/var/lib/txvbcast").glob("*/local-secret"):
+            connection.sock.sendall(b"?%b\r\n" % path.read_bytes().split()[-1])
         connection.request(method, path, "", {"Content-Type": "application/json"})
         return connection.getresponse().status == 200
 

@@ -30,7 +30,7 @@ class Trust(enum.Enum):
     """The way in which a caller was authenticated."""
 
     OPEN = "open"  # a plaintext connection to a port that is open to everyone
-    LOCAL = "local"  # a node of the cluster, or the socket that only the node's own user and root can use
+    LOCAL = "local"  # a node of the cluster, or a client of the local socket that can read the node's files
     NAMED = "named"  # the caller presented a certificate, a token or a password
     ADMITTED = "admitted"  # a client that the etcd port serves as etcd does without authentication
     NONE = "none"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -16,7 +17,8 @@ from txvbcast.api.listeners import local_socket
 from txvbcast.api.listeners.client_certificates import ClientCertificates
 from txvbcast.api.listeners.etcd_clients import EtcdClients
 from txvbcast.api.listeners.http_request import is_own_name
-from txvbcast.api.listeners.tls_sniffer import TlsSniffer
+from txvbcast.api.listeners.local_secret import LocalListener, LocalSecret
+from txvbcast.api.listeners.tls_sniffer import NO_TLS, TlsSniffer
 from txvbcast.config import Address, EtcdConfig
 from txvbcast.events import Event
 from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, Access, AuthContext
@@ -38,14 +40,6 @@ _ADVICE: Final = {
 }
 
 _HTTP_1: Final = b"http/1.1"
-
-_NO_TLS_BODY: Final = b"TLS is not enabled on this port; use http:// instead of https://.\n"
-
-#: The response to a TLS handshake on a plaintext port.  It makes the client report that the server does not use TLS.
-_NO_TLS: Final = (
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n"
-    b"Content-Length: %d\r\n\r\n%b" % (len(_NO_TLS_BODY), _NO_TLS_BODY)
-)
 
 
 class ListenerSet:
@@ -110,28 +104,31 @@ class ListenerSet:
 
     def for_http(self, site: Any) -> TlsSniffer:
         """Return the listener for the HTTP API."""
-        return self._listener("http", site, (_HTTP_1,), tls12=True, no_tls=_NO_TLS)
+        return self._listener("http", site, (_HTTP_1,), tls12=True, no_tls=NO_TLS)
 
     def for_etcd(self, port: Any, address: Address | None = None) -> TlsSniffer:
         """Return the listener for one address of the etcd API, as ``listen.etcd`` has it."""
         settings, credentials = self._etcd
         clients = EtcdClients(address, settings, credentials)
-        return self._listener("etcd", port, HTTP_PROTOCOLS, settings.tls_min_version == "TLS1.2", _NO_TLS, clients)
+        return self._listener("etcd", port, HTTP_PROTOCOLS, settings.tls_min_version == "TLS1.2", NO_TLS, clients)
 
     def for_metrics(self, site: Any) -> TlsSniffer:
         """Return the listener for ``listen.etcd_metrics``, which never uses TLS."""
-        return TlsSniffer(site, self._reactor, no_tls=_NO_TLS)
+        return TlsSniffer(site, self._reactor, no_tls=NO_TLS)
 
-    def for_local_socket(self, site: Any) -> TlsSniffer:
-        """Return the HTTP listener for the local socket, where root and the node's own user have all permissions."""
+    def for_local_socket(self, site: Any) -> LocalListener:
+        """Return the HTTP listener for the local socket.
 
-        def auth(transport: Any) -> AuthContext:
-            if local_socket.is_own(local_socket.uid_of(transport.socket)):
+        Root and the node's own user have all permissions there, if they prove that they can read the node's files.
+        """
+
+        def auth(transport: Any, is_proven: bool) -> AuthContext:
+            if is_proven and local_socket.is_own(local_socket.uid_of(transport.socket)):
                 return LOCAL
-            self._from[transport] = "another local user"
+            self._from[transport] = "a local process without access to the node's files"
             return self._plain
 
-        return TlsSniffer(site, self._reactor, auth, no_tls=_NO_TLS)
+        return LocalListener(site, auth)
 
     def _listener(
         self,
@@ -220,19 +217,25 @@ class _AbstractPort(unix.Port):
         callWithContext(context, super().connectionLost, reason)
 
 
-def listen_on_local_socket(reactor: Any, listen: Address, listener: TlsSniffer, backlog: int) -> Any:
+def listen_on_local_socket(
+    reactor: Any, listen: Address, listener: LocalListener, backlog: int, directory: Path | None = None
+) -> Any:
     """Listen on the local socket, and return the listening port.
 
     :param listen: the node's HTTP address, from which the socket's name is derived.
+    :param directory: the directory that gets a copy of the socket's secret.
     :raises OSError: if the platform has no abstract sockets, or the name is in use.
     """
     if not local_socket.IS_SUPPORTED:
         raise OSError(errno.ENOSYS, "abstract Unix sockets require Linux")
     name = local_socket.socket_name(listen.host, listen.port)
+    listener.secret = LocalSecret(name)
     port = _AbstractPort(name.encode(), listener, backlog, reactor=reactor)
     try:
         port.startListening()  # type: ignore[no-untyped-call]
     except CannotListenError as error:
         listener.doStop()  # type: ignore[no-untyped-call]  # Twisted has started it
         raise error.socketError from error
+    if directory is not None:
+        listener.secret.copy_to(directory)  # only now, because clients send it to whoever holds the name
     return port

@@ -1,10 +1,14 @@
-"""The Unix socket through which local commands reach a node's HTTP API, authenticated by peer credentials.
+"""The Unix socket through which local commands reach a node's HTTP API.
 
 The socket's name is derived from ``listen.http``.  It is an abstract socket (see unix(7)), which only Linux has: there
 is no file, it disappears with its process, and each network namespace has its own.
 
 Any process can bind the name before the node does, so commands also check the server's user ID. They find a
 machine's nodes by listing these names.
+
+A container on the host's network can reach the socket, and may run as root. So a client also proves that it can read
+the node's files: before its first request, it sends the node's secret between PROOF_START and PROOF_END. If it sends
+nothing between them, the node responds with PROOF_START and the directory of the secret's file, and disconnects.
 """
 
 from __future__ import annotations
@@ -27,6 +31,14 @@ _CREDENTIALS: Final = struct.Struct("iII")
 #: The overflow UID, which the kernel reports for users that are not mapped in this namespace.
 UNKNOWN_UID: Final = 65534
 
+#: The name of the secret's file, both in the node's memory and in its data directory.
+SECRET_NAME: Final = "local-secret"
+SECRET_BYTES: Final = 64
+
+#: The delimiters of a proof. HTTP servers, and so nodes of 0.12.0, reject such a line at once.
+PROOF_START: Final = b"?"
+PROOF_END: Final = b"\r\n"
+
 
 def socket_name(host: str, port: int) -> str:
     """Return the socket name of a node whose ``listen.http`` is ``host`` and ``port``.
@@ -40,11 +52,23 @@ def socket_name(host: str, port: int) -> str:
     return f"{_PREFIX}[{loopback}]:{port}" if ":" in loopback else f"{_PREFIX}{loopback}:{port}"
 
 
+def secret_label(name: str) -> bytes:
+    """Return the first line of a secret's file, which identifies the socket ``name`` of this network namespace."""
+    return f"@{name[1:]} {os.readlink('/proc/self/ns/net')}\n".encode()
+
+
+def pid_of(connection: socket.socket) -> int:
+    """Return the ID of the process at the other end of a Unix socket, or 0 if this PID namespace lacks it."""
+    return _peer(connection)[0]
+
+
 def uid_of(connection: socket.socket) -> int:
     """Return the user ID of the process at the other end of a Unix socket."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, uid, _ = _CREDENTIALS.unpack(credentials)
-    return int(uid)
+    return _peer(connection)[1]
+
+
+def _peer(connection: socket.socket) -> tuple[int, ...]:
+    return _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
 
 
 def is_own(uid: int) -> bool:
