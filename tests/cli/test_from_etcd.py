@@ -116,7 +116,8 @@ class ImportTests(BackupCase):
             (lines([{**RESPONSE, "kvs": KVS[:1]}, {"header": {}}, {**RESPONSE, "kvs": KVS[1:]}]),),
             (lines([{"kvs": [{"key": each["key"], "value": each.get("value")} for each in KVS]}]),),
             (lines(KVS),),
-            (lines(KVS).replace(b"mod_revision", b"other"),),
+            (lines(KVS).replace(b"mod_revision", b"other"), "--format=etcd"),
+            (lines(CONSUL).replace(b"NTQz", rb"NTQz\r\n"),),
             (lines(KVS, indent=2),),
             (lines(KVS).replace(b"_revision", b"Revision"),),
             (lines([CONSUL], indent="\t"),),
@@ -129,32 +130,55 @@ class ImportTests(BackupCase):
             self.assertEqual(await self.text("kv", "import", "-", *options, stdin=content), "keys set: 3\n")
             self.assertEqual(self.held(), VALUES, content)
 
-    async def test_own_format_stays_text(self) -> None:
-        await self.text("kv", "import", "-", stdin=lines([{"key": "YQ==", "value": "YQ==", "version": 1, "flags": 0}]))
-        await self.text("kv", "import", "-", "--format=vbcast", stdin=lines([{"key": "b", "value": "b", "flags": 0}]))
-        self.assertEqual(self.held(), {"YQ==": b"YQ==", "b": b"b"})
-
-    async def test_lines_that_fail_as_a_foreign_export_are_all_imported_as_text(self) -> None:
-        for key, value, extra in (
-            ("a/b", "plain text", {"version": 3, "create_revision": 2}),
-            ("name", "test", {"create_revision": 2}),  # the base64 of a binary key
-            ("a/b", "test", {"create_revision": 2, "mod_revision": 2}),
-            ("a", "plain text", {"flags": 4}),
-            ("a", "b", {"kvs": [1]}),
+    async def test_text_that_cannot_be_another_format_needs_no_option(self) -> None:
+        for entries in (
+            [{"key": "YQ==", "value": "YQ==", "version": 1}, {"key": "b/", "value": "test", "version": 2}],
+            [{"key": "name", "value": "test", "version": 1}],
+            [{"key": "YQ==", "value": "YQ==", "version": 1, "export_start": True, "export_end": True}],
+            [{"key": "a", "value": "plain text"}, {"key": "name", "value": ""}],
+            [{"key": "a", "value": "", "version": 1}],
         ):
             self.node.kv.restore_rows({}, 0)
-            content = lines([{**extra, "key": "YQ==", "value": "Yg=="}, {**extra, "key": key, "value": value}])
-            code, out, err = await self.run_here("kv", "import", "-", stdin=content)
-            self.assertEqual((code, out, self.held()), (0, b"keys set: 2\n", {"YQ==": b"Yg==", key: value.encode()}))
-            self.assertIn("read as plain text", err)
-            await self.fails(2, "kv", "import", "-", "--format=etcd", stdin=content, says="nothing was changed")
+            await self.text("kv", "import", "-", stdin=lines(entries))
+            self.assertEqual(self.held(), {each["key"]: each["value"].encode() for each in entries})
 
-    async def test_dropped_leases_and_flags_and_a_partial_range_are_reported(self) -> None:
-        content = lines([{**RESPONSE, "kvs": [{**KVS[0], "lease": 7}], "more": True}, [{**CONSUL[1], "flags": 4}]])
-        code, _, err = await self.run_here("kv", "import", "-", stdin=content)
-        self.assertEqual(code, 0)
-        for warning in ("never expire: 1", "flags were dropped: 1", "without --limit"):
-            self.assertIn(warning, err)
+    async def test_ambiguous_file_needs_its_format(self) -> None:
+        bare = {"key": "YQ==", "value": "Yg=="}
+        for content in (
+            lines([bare]),
+            lines([[bare]]),
+            lines([{**bare, "value": ""}]),
+            lines([{**bare, "version": 1}]),
+            lines([{**bare, "key": "a", "version": 1, "create_revision": 2}]),
+            lines([{"key": "a", "value": "text!"}, {**bare, "key": "b"}]),
+            lines([[CONSUL[0], {**bare, "key": "b"}]]),
+        ):
+            await self.fails(2, "kv", "import", "-", "--force", stdin=content, says="specify --format vbcast")
+        self.assertEqual(self.node.asked, [])
+        for form, held in (("vbcast", {"YQ==": b"Yg=="}), ("consul", {"YQ==": b"b"}), ("etcd", {"a": b"b"})):
+            self.node.kv.restore_rows({}, 0)
+            await self.text("kv", "import", "-", "--format", form, stdin=lines([bare]))
+            self.assertEqual(self.held(), held)
+
+    async def test_import_that_loses_something_needs_force(self) -> None:
+        keys_only = [{"key": each["key"], "mod_revision": 2} for each in KVS]
+        leased = sealed(database({buckets.KEYS: [put(2, b"a", b"1", lease=5)], buckets.LEASES: [lease(5, 60)]}))
+        for content, loss in (
+            (lines([{**RESPONSE, "kvs": [{**KVS[0], "lease": 7}]}]), "never expire: 1;"),
+            (leased, "never expire: 1;"),
+            (lines([[{"Key": "a", "Flags": 0, "Value": None, "Session": "adf4"}]]), "never expire: 1;"),
+            (lines([[{**CONSUL[1], "flags": 4}]]), "Consul flags: 1"),
+            (lines([{**RESPONSE, "more": True}]), "without --limit"),
+            (lines([{"header": {}, "count": 3}]), "--count-only"),
+            (lines([RESPONSE, {**RESPONSE, "kvs": keys_only}]), "without --keys-only"),
+            (lines(keys_only), "without --keys-only"),
+        ):
+            self.node.asked.clear()
+            self.assertIn("add --force", await self.fails(2, "kv", "import", "-", stdin=content, says=loss))
+            self.assertEqual(self.node.asked, [])
+            code, _, err = await self.run_here("kv", "import", "-", "--force", stdin=content)
+            self.assertEqual(code, 0)
+            self.assertIn(loss, err)
 
     async def test_bad_file_is_rejected_and_nothing_is_written(self) -> None:
         for content, reason in (
@@ -162,7 +186,7 @@ class ImportTests(BackupCase):
             (lines([CONSUL], indent=1)[:-2], "line 17: the file is truncated"),
             (lines([CONSUL], indent=1).replace(b'"b",', b'"b"'), "line 9: invalid JSON"),
             (lines([[CONSUL[0], {**CONSUL[1], "value": "text!"}]]), 'entry 2: "value" is not base64'),
-            (lines([KVS[0], {**KVS[1], "key": "/w=="}]), "'vbcast restore'"),
+            (lines([CONSUL[0], {**CONSUL[1], "value": "text!"}]), 'line 2: "value" is not base64'),
             (recorded("txvbcast-0.1.db")[:-1], "may be truncated"),
             (self.data, "use 'vbcast restore'"),
         ):

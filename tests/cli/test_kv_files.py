@@ -25,6 +25,8 @@ from txvbcast.api.listeners.http_channel import ApiChannel
 from txvbcast.cli.kv import bulk_writer
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown
 from txvbcast.wire.kv import encode_result, encode_snapshot, put_payload
+from txvbcast.wire.kv_operations import DeleteRangeOp, GrantLease, PutOp, encode_command
+from txvbcast.wire.messages import LEVEL
 
 #: Keys and values with awkward characters, encodings and sizes.
 VALUES = {
@@ -50,13 +52,17 @@ class ExportTests(CliCase):
 
     async def test_each_key_is_one_line_in_order_with_the_fields_of_kv_get(self) -> None:
         self.put(b="grün".encode(), a=b"\xff")
-        expected = '{"key": "a", "value_b64": "/w==", "version": 2}\n{"key": "b", "value": "grün", "version": 1}\n'
+        expected = (
+            '{"key": "a", "value_b64": "/w==", "version": 2, "export_start": true}\n'
+            '{"key": "b", "value": "grün", "version": 1, "export_end": true}\n'
+        )
         for words in ((), ("-",), ("--json",), ("--consistency", "local")):
             self.assertEqual(await self.text("kv", "export", *words), expected)
-        self.assertEqual(await self.text("kv", "export", "--prefix", "b"), expected.splitlines(keepends=True)[1])
+        only = '{"key": "b", "value": "grün", "version": 1, "export_start": true, "export_end": true}\n'
+        self.assertEqual(await self.text("kv", "export", "--prefix", "b"), only)
         self.assertEqual(await self.text("kv", "export", "--prefix", "c"), "")
         for line in expected.splitlines():
-            item = json.loads(line)
+            item = {name: each for name, each in json.loads(line).items() if not name.startswith("export_")}
             self.assertEqual(await self.to_json("kv", "get", item["key"]), {**item, "applied": 2})
 
     async def test_only_linearizable_export_uses_a_read_barrier(self) -> None:
@@ -97,6 +103,7 @@ class ExportTests(CliCase):
             code, out, err = await self.run_here("kv", "export", node=self.canned(head + end))
             self.assertEqual((code, out.count(b"\n")), (3, 2))
             self.assertIn("the output is incomplete, with only 2 keys", err)
+            await self.fails(2, "kv", "import", "-", stdin=out, says="the file is truncated")
             await self.fails(3, "kv", "export", str(path), node=self.canned(head + end))
             self.assertEqual((path.read_bytes(), list(path.parent.iterdir())), (b"before", [path]))
 
@@ -145,9 +152,9 @@ class ImportTests(CliCase):
         cases = {
             b"{": "invalid JSON: Expecting property name enclosed in double quotes at character 2",
             b'["key", "value"]': 'expected a JSON object, got ["key", "value"]',
-            b'{"value": "v"}': '"key" is missing',
+            b'{"value": "v"}': 'expected exactly one of "key" (text) and "key_b64" (base64)',
             b'{"key": 5, "value": "v"}': '"key" must be a string, got 5',
-            b'{"key": "", "value": "v"}': "key must be 1 to 512 characters, got 0",
+            b'{"key": "", "value": "v"}': "the key is empty",
             b'{"key": "k"}': 'expected exactly one of "value" (text) and "value_b64" (base64)',
             b'{"key": "k", "value": "v", "value_b64": "dg=="}': "expected exactly one of",
             b'{"key": "k", "value": 5}': '"value" must be a string, got 5',
@@ -172,6 +179,17 @@ class ImportTests(CliCase):
         await self.fails(2, "kv", "import", "-", stdin=codecs.BOM_UTF16_LE + b"x", says="save it as UTF-8")
         self.assertEqual(self.node.asked, [])
 
+    async def test_export_that_is_cut_between_lines_needs_force(self) -> None:
+        for key in "abc":
+            await self.text("kv", "put", key, "1")
+        a, b, c = (await self.text("kv", "export")).encode().splitlines(keepends=True)
+        self.node.kv.restore(encode_snapshot(()), 0)
+        for content, missing in ((a, "last"), (a + b, "last"), (b + c, "first"), (a + a + b + c, "last")):
+            await self.fails(2, "kv", "import", "-", stdin=content, says=f"the {missing} line of the export is missing")
+        self.assertEqual(self.held(), {})
+        for content, *options in ((a + b, "--force"), (b,), (c + b + a,), (a + c + a + c,)):
+            self.assertEqual((await self.run_here("kv", "import", "-", *options, stdin=content))[0], 0)
+
     async def test_last_line_for_a_key_wins(self) -> None:
         content = b"".join(b'{"key": "%c", "value": "%d"}\n' % (97 + n % 2, n) for n in range(40))
         out = await self.text("kv", "import", "-", stdin=content)
@@ -188,7 +206,7 @@ class ImportTests(CliCase):
         self.assertEqual(await self.to_json("kv", "import", "-", "--if-absent", stdin=content), expected)
 
     async def test_value_over_the_cluster_limit_fails_before_any_write(self) -> None:
-        content = b'{"key": "a", "value": "1"}\n{"key": "b", "value": "%b"}' % (b"x" * 5000)
+        content = b'{"key": "a", "value": "1"}\n{"key": "b", "value": "%b"}' % (b"-" * 5000)
         message = await self.fails(2, "kv", "import", "-", stdin=content, says="line 2, key b: value: the payload is")
         self.assertIn("the limit is 4096; 0 of 2 keys are set", message)
         self.assertEqual(self.held(), {})
@@ -290,6 +308,44 @@ class ImportTests(CliCase):
         await until(lambda: not any(thread.is_alive() for thread in started))
         self.assertEqual((code, len(self.held())), (130, 1))
         self.assertIn("interrupted; 1 of 100 keys are set", err)
+
+
+class RoundTripTests(CliCase):
+    KEYS = (b"\xff\x01", b"app/\xc3", b"\\xff", b"\0", b"k" * 513, b"..", b".", b"//", b"YQ==")
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.node.kv.on_level(LEVEL, 1)
+        status = self.node.status
+        self.patch(self.node, "status", lambda *given, **named: {**status(), "kv_stores": [self.node.kv.to_json()]})
+
+    def put(self, key: bytes, value: bytes, lease: int = 0) -> None:
+        self.node.submit("kv", encode_command(PutOp(key, value, lease)))
+
+    async def exported(self) -> list[dict[str, Any]]:
+        return [{**json.loads(line), "version": 0} for line in (await self.text("kv", "export")).splitlines()]
+
+    async def test_binary_and_long_keys_are_restored(self) -> None:
+        for key in self.KEYS:
+            self.put(key, key[:9] + b"\xfe")
+        content, before = (await self.text("kv", "export")).encode(), await self.exported()
+        self.assertEqual(len(before), len(self.KEYS))
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"\0", None)))
+        self.put(self.KEYS[0], b"mine")
+        out = await self.text("kv", "import", "-", "--if-absent", stdin=content)
+        self.assertEqual(out, f"keys set: {len(self.KEYS) - 1}; existing keys skipped: 1\n")
+        self.assertEqual((await self.exported())[-1]["value"], "mine")
+        await self.text("kv", "import", "-", stdin=content)
+        self.assertEqual(await self.exported(), before)
+
+    async def test_leased_key_needs_force(self) -> None:
+        self.node.submit("kv", encode_command(GrantLease(7, 60)))
+        self.put(b"lock", b"holder", 7)
+        content = (await self.text("kv", "export")).encode()
+        await self.fails(2, "kv", "import", "-", stdin=content, says="lose their lease and never expire: 1;")
+        self.assertEqual((await self.exported())[0]["lease"], 7)
+        self.assertEqual((await self.run_here("kv", "import", "-", "--force", stdin=content))[0], 0)
+        self.assertNotIn("lease", (await self.exported())[0])
 
 
 @extended

@@ -37,14 +37,11 @@ def peek(file: IO[bytes], count: int) -> tuple[bytes, IO[bytes]]:
 
 
 @contextmanager
-def seekable(file: IO[bytes], memory_bytes: int = 0) -> Iterator[IO[bytes]]:
-    """Provide ``file`` itself if it is seekable, and otherwise a private temporary copy.
-
-    :param memory_bytes: the size up to which the copy stays in memory, and needs no writable temporary directory.
-    """
+def seekable(file: IO[bytes]) -> Iterator[IO[bytes]]:
+    """Provide ``file`` itself if it is seekable, and otherwise a private temporary copy."""
     if file.seekable():
         yield file
         return
-    with tempfile.SpooledTemporaryFile(memory_bytes) if memory_bytes else tempfile.TemporaryFile() as copy:
+    with tempfile.TemporaryFile() as copy:
         shutil.copyfileobj(file, copy)
         yield copy

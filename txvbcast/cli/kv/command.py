@@ -197,9 +197,11 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
     """Export keys and values as JSON Lines to FILE or stdout.
 
     Each line is {"key": ..., "value": ..., "version": N}, in key order. A key or value that is not UTF-8 is written as
-    base64 in "key_b64" or "value_b64", and a leased key also has "lease". The export is a consistent view of one point
-    in time, and is streamed, so its size is not limited. FILE is replaced only when the export is complete.
-    A new FILE gets mode 0600.
+    base64 in "key_b64" or "value_b64", and a leased key also has "lease". The first line has "export_start" and the
+    last "export_end", so that an import notices a truncation.
+
+    The export is a consistent view of one point in time, and is streamed, so its size is not limited. FILE is replaced
+    only when the export is complete. A new FILE gets mode 0600.
     """
     from txvbcast.cli.atomic_file import data_file  # imported late: these are slow to load
     from txvbcast.cli.kv.jsonl import listed
@@ -223,21 +225,24 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
 @kv.command(name="import")
 @click.argument("file")
 @click.option("--if-absent", is_flag=True, help="Skip keys that already exist.")
+@click.option("--force", is_flag=True, help="Import even if FILE is truncated, lacks values, or has leases or flags.")
 @click.option(
     "--format",
     "form",
     type=click.Choice(["vbcast", "etcd", "consul"]),
-    help="Format of the JSON entries. Default: recognized by their fields.",
+    help="Format of the JSON entries. Required if their fields do not show whether they are base64.",
 )
 @timeout_option
 @node_command
-def import_keys(session: CommandSession, file: str, if_absent: bool, form: str | None, timeout: float) -> None:
+def import_keys(
+    session: CommandSession, file: str, if_absent: bool, force: bool, form: str | None, timeout: float
+) -> None:
     """Import keys from FILE, or from stdin (-).
 
     FILE is the output of vbcast kv export, etcdctl get -w json or consul kv export, whole or with one entry per line,
-    or an etcd snapshot. In the first format, each line needs "key", and either "value" or "value_b64". Imported keys
-    get new versions and have no leases. If a key occurs more than once, its last entry wins. Keys that are not in FILE
-    are kept.
+    or an etcd snapshot. In the first format, each line needs "key" or "key_b64", and "value" or "value_b64". Imported
+    keys get new versions and have no leases. If a key occurs more than once, its last entry wins. Keys that are not in
+    FILE are kept.
 
     All entries are validated and copied to a temporary file before the first key is set. --timeout applies to each key.
     If --node lists several nodes and the current one fails, the import continues on another. An import that fails
@@ -247,9 +252,12 @@ def import_keys(session: CommandSession, file: str, if_absent: bool, form: str |
     from txvbcast.cli.kv.import_file import open_import
 
     with open_import(file, form) as found:
+        if (losses := found.losses()) and not force:
+            detail = "\n".join(["nothing was changed; to import the file despite these losses, add --force", *losses])
+            raise CommandError("bad-request", detail, {"losses": losses}, ExitCode.USAGE)
         writer = KeyWriter(session.nodes, timeout, if_absent)
         writer.write(found.largest_first(), found.keys)
-    for warning in found.warnings():
+    for warning in losses:
         click.echo(f"vbcast: warning: {warning}", err=True)
     repeated = found.repeated
     text = f"keys set: {writer.written}"

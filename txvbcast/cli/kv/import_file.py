@@ -19,23 +19,21 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.etcd.dbfile.reader import is_snapshot, open_snapshot
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.kv import jsonl
-from txvbcast.cli.kv.import_formats import Entry, UnsupportedKey, entry_of, etcd_entry
+from txvbcast.cli.kv.import_formats import CHOOSE_FORMAT, Entry, entry_of
 from txvbcast.cli.kv.json_stream import JsonStream
 from txvbcast.errors import StoreError
 from txvbcast.node.formats.backup_format import compression_of
-from txvbcast.wire.kv import put_payload
 
 #: Maximum number of invalid entries that are listed. The rest are only counted.
 LISTED_MAX: Final = 10
 
 _HEAD_BYTES: Final = 4096
-_SPOOLED_BYTES: Final = 16 << 20
 _UTF16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 #: The start of JSON that does not have one entry per line: an array, an indented object, or a response of etcd.
 _DOCUMENT: Final = re.compile(r'[\s\ufeff]*(\[|\{[ \t\r]*\n|\{\s*"(header|kvs|count|more)")')
 _SCHEMA: Final = """
     PRAGMA journal_mode = OFF;
-    CREATE TABLE keys (key BLOB PRIMARY KEY, size INTEGER, place TEXT, value BLOB);
+    CREATE TABLE keys (key BLOB PRIMARY KEY, size INTEGER, place TEXT, value BLOB, lease INTEGER, flags INTEGER);
     CREATE INDEX by_size ON keys (size);
 """
 
@@ -80,8 +78,6 @@ class ImportFile:
         self._database = database
         self._counts: Counter[str] = Counter()
         self._problems: list[str] = []
-        self._has_more = False
-        self._why_text = ""
         database.execute(_SCHEMA).fetchall()
         database.execute("BEGIN")
         try:
@@ -89,26 +85,43 @@ class ImportFile:
         except StoreError as error:
             raise CommandError("bad-request", f"{name}: nothing was changed: {error}", code=ExitCode.USAGE) from error
         database.execute("COMMIT")
+        if not self._problems and self._is_true_of_all("may_be_etcd"):
+            self._reject(f"cannot tell whether the keys and values are encoded; {CHOOSE_FORMAT}")
         if self._problems:
             raise self._rejection(name)
-        ((self.keys,),) = database.execute("SELECT count(*) FROM keys")
+        ((self.keys, self._leases, self._flags),) = database.execute(
+            "SELECT count(*), sum(lease), sum(flags) FROM keys"
+        )
         self.repeated: int = self._counts["entries"] - self.keys
 
     def largest_first(self) -> Iterator[jsonl.KeyLine]:
-        """Yield the last entry of each key, in descending order of transaction size."""
+        """Yield the last entry of each key, in descending order of size."""
         for place, key, value in self._database.execute("SELECT place, key, value FROM keys ORDER BY size DESC"):
-            yield jsonl.KeyLine(place, key.decode(), value)
+            yield jsonl.KeyLine(place, key, value)
 
-    def warnings(self) -> list[str]:
-        """Describe what the file holds, but an import does not carry over."""
-        leases, flags = self._counts["leases"], self._counts["flags"]
+    def losses(self) -> list[str]:
+        """Describe what the file lacks, and what it holds that an import does not carry over."""
+        counts = self._counts
+        starts, ends = counts["starts_export"], counts["ends_export"]
         candidates = (
-            (leases, f"keys that had a lease in etcd and now never expire: {leases}; 'vbcast restore' keeps leases"),
-            (flags, f"keys whose Consul flags were dropped: {flags}"),
-            (self._has_more, "etcd had more keys than the file holds; export them without --limit"),
-            (self._why_text, f"read as plain text, because it is not etcd's or Consul's format ({self._why_text})"),
+            (starts > ends, "the file is truncated: the last line of the export is missing"),
+            (starts < ends, "the file is truncated: the first line of the export is missing"),
+            (counts["omits_keys"], "the file is truncated: etcd had more keys; export without --limit or --count-only"),
+            (
+                counts["omits_values"] or self._is_true_of_all("may_lack_value"),
+                "etcd's response has no values, so the keys become empty; export without --keys-only",
+            ),
+            (
+                self._leases,
+                f"keys that lose their lease and never expire: {self._leases}; 'vbcast restore' keeps leases",
+            ),
+            (self._flags, f"keys that lose their Consul flags: {self._flags}"),
         )
         return [text for applies, text in candidates if applies]
+
+    def _is_true_of_all(self, fact: str) -> bool:
+        """Return whether there are entries, and the attribute ``fact`` is true for each."""
+        return 0 < self._counts[fact] == self._counts["entries"]
 
     def _read(self, file: IO[bytes]) -> None:
         head, file = peek(file, _HEAD_BYTES)
@@ -118,18 +131,14 @@ class ImportFile:
             raise StoreError(f"it is {compressed} file; unpack it first")
         if is_snapshot(head):
             self._read_snapshot(file)
-            return
-        with seekable(file, _SPOOLED_BYTES) as copy:
-            self._read_json(head, copy)
+        else:
+            self._read_json(head, file)
 
     def _read_json(self, head: bytes, file: IO[bytes]) -> None:
-        file.seek(0)
         encoding, errors = ("utf-16", "strict") if head.startswith(_UTF16) else ("utf-8", "surrogateescape")
         text = io.TextIOWrapper(file, encoding, errors, newline="\n")
         try:
             (self._read_documents if _DOCUMENT.match(head.decode(encoding, "ignore")) else self._read_lines)(text)
-            if self._form is None and self._counts["problems"] > self._counts["unsupported"]:
-                self._reread_as_text(text)
         except UnicodeDecodeError as error:
             raise click.UsageError(
                 f"the file starts with a UTF-16 byte order mark but is not UTF-16: {error.reason}; save it as UTF-8"
@@ -137,25 +146,10 @@ class ImportFile:
         finally:
             text.detach()
 
-    def _reread_as_text(self, text: IO[str]) -> None:
-        """Read a rejected file again as vbcast's own lines, whose extra fields may have the names of another format's.
-
-        All lines are read again, because some text is valid base64. If this fails too, the first errors stand.
-        """
-        counts, problems = self._counts, self._problems
-        self._form, self._counts, self._problems, self._has_more = "vbcast", Counter(), [], False
-        self._database.execute("DELETE FROM keys")
-        text.seek(0)
-        self._read_lines(text)
-        if self._problems:
-            self._counts, self._problems = counts, problems
-        else:
-            self._why_text = problems[0]
-
     def _read_snapshot(self, file: IO[bytes]) -> None:
         with seekable(file) as copy, open_snapshot(copy) as snapshot:
             for number, record in enumerate(snapshot.keys(), 1):
-                self._add(f"etcd snapshot entry {number}", partial(etcd_entry, record.key, record.value, record.lease))
+                self._add(f"etcd snapshot entry {number}", partial(Entry, record.key, record.value, bool(record.lease)))
 
     def _read_documents(self, text: IO[str]) -> None:
         stream = JsonStream(text)
@@ -166,7 +160,7 @@ class ImportFile:
             raise
         except ValueError as error:
             self._reject(f"line {stream.line}: {error}")
-        self._has_more = stream.has_more
+        self._counts.update(omits_keys=int(stream.omits_keys), omits_values=int(stream.omits_values))
 
     def _read_lines(self, text: IO[str]) -> None:
         for number, line in enumerate(iter(partial(text.readline, jsonl.ENTRY_CHARS_MAX), ""), 1):
@@ -183,14 +177,14 @@ class ImportFile:
     def _add(self, place: str, parse: Callable[[], Entry]) -> None:
         try:
             entry = parse()
-            size = len(put_payload(entry.key, entry.value, 0))  # validates the key by the store's own rules
+            if not entry.key:
+                raise ValueError("the key is empty")
         except ValueError as error:
-            self._counts["unsupported"] += isinstance(error, UnsupportedKey)
             self._reject(f"{place}: {error}")
             return
-        self._counts.update(entries=1, leases=entry.has_lease, flags=entry.has_flags)
-        row = entry.key.encode(), size, place, entry.value
-        self._database.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?)", row)
+        self._counts.update(["entries", *(fact for fact, holds in entry._asdict().items() if holds is True)])
+        row = entry.key, len(entry.key) + len(entry.value), place, entry.value, entry.has_lease, entry.has_flags
+        self._database.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?)", row)
 
     def _reject(self, problem: str) -> None:
         self._counts["problems"] += 1

@@ -21,11 +21,12 @@ _decoder = json.JSONDecoder(object_pairs_hook=reject_duplicates)
 class JsonStream:
     """A parser for a sequence of JSON documents, which holds only about one entry in memory.
 
-    :ivar has_more: whether a response of etcd says that its range has more keys.
+    :ivar omits_keys: whether a response of etcd says that its range has more keys.
+    :ivar omits_values: whether a response of etcd has keys, but no value.
     """
 
     def __init__(self, file: IO[str]) -> None:
-        self.has_more = False
+        self.omits_keys = self.omits_values = False
         self._file = file
         self._buffer = ""
         self._at = 0
@@ -56,6 +57,7 @@ class JsonStream:
 
     def _object(self) -> Iterator[Any]:
         fields: list[tuple[str, Any]] = []
+        has_values: set[bool] = set()
         for _ in self._items("{", "}"):
             name = self._value()
             if not isinstance(name, str) or len(fields) == _FIELDS_MAX:
@@ -63,6 +65,7 @@ class JsonStream:
             self._take(":")
             if name == "kvs" and self._peek() == "[":
                 for item in self._array():
+                    has_values.add(isinstance(item, dict) and bool(item.get("value")))
                     yield {"mod_revision": 0, **item} if isinstance(item, dict) else item
                 fields.append((name, None))
             else:
@@ -71,7 +74,9 @@ class JsonStream:
         if "key" in document or not document.keys() & {"header", "kvs"}:
             yield document
         else:
-            self.has_more |= document.get("more") is True
+            has_only_count = "kvs" not in document and document.get("count") not in (None, 0, "0")
+            self.omits_keys |= document.get("more") is True or has_only_count
+            self.omits_values |= has_values == {False}
 
     def _items(self, opening: str, closing: str) -> Iterator[None]:
         """Consume the punctuation of an array or object, and yield wherever the caller has to read an item."""

@@ -13,6 +13,10 @@ from txvbcast.cli.connection.failover import Failover
 #: Maximum length of one key with its value in an import file.
 ENTRY_CHARS_MAX = 64 << 20
 
+#: The fields that are true in the first and in the last line of an export, so that an import notices a truncation.
+#: They need no lines of their own, so every line is a key, as filters and earlier versions expect.
+EXPORT_START, EXPORT_END = "export_start", "export_end"
+
 TOO_LONG = f"the entry is longer than {ENTRY_CHARS_MAX >> 20}MiB"
 TOO_DEEP = "JSON is nested too deeply"
 
@@ -21,7 +25,7 @@ class KeyLine(NamedTuple):
     """A key and value from an import file, with their place in it, such as ``line 3``."""
 
     place: str
-    key: str
+    key: bytes
     value: bytes
 
 
@@ -41,18 +45,21 @@ def listed(nodes: Failover, query: Mapping[str, Any], silence_s: float) -> Itera
         return api, lines
 
     api, lines = nodes.call(begin)
+    marks = {EXPORT_START: True}
     for line in lines:
         if line.startswith(b"]"):
             return
         if line != b"\n":
-            yield _exported(api, line)
+            is_last = line.endswith(b"}\n")  # every other item is followed by a comma
+            yield _exported(api, line, {**marks, EXPORT_END: True} if is_last else marks)
+            marks = {}
     raise CommandError("unreachable", f"{api.url} sent an incomplete listing")
 
 
-def _exported(api: Api, line: bytes) -> bytes:
+def _exported(api: Api, line: bytes, marks: Mapping[str, bool]) -> bytes:
     try:
-        item = json.loads(line.rstrip(b",\n"))
-    except ValueError:
+        item = {**json.loads(line.rstrip(b",\n")), **marks}
+    except (ValueError, TypeError):
         raise _not_a_listing(api) from None
     return json.dumps(item, ensure_ascii=False).encode() + b"\n"
 
