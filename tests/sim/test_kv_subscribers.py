@@ -1,4 +1,4 @@
-"""The check of invariant 42 excuses only the writes that a watch cannot get from a trimmed revision."""
+"""The check of invariant 42 lets a watch in a trimmed revision neither miss a write nor end without cause."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watches.cursor import REVISION, Batch
 from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.workloads.kv_subscribers import OVERWRITTEN_WRITE, Subscriber
+from txvbcast.sim.workloads.kv_subscribers import Subscriber
 from txvbcast.sim.world import World
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_operations import DeleteRangeOp, PutOp, TxnCommand, encode_command
@@ -46,23 +46,36 @@ class OverwrittenWriteTests(unittest.SynchronousTestCase):
         for number in range(3 * CHANGES):
             self.write(PutOp(b"other", b"%d" % number))
 
-    def subscriber(self):
-        """Return a watch on the key, from the transaction's revision, that has not received anything."""
+    def subscriber(self, offset=0, has_previous=False):
+        """Return a watch on the key that has not received anything. ``offset`` counts from the transaction."""
         node = self.world.nodes[1]
         lessor, later = node.assembled.leases, node.assembled.environment.turn.at_end
         service = KeyValueService(node.driver, node.kv_managers[0], node.clock, lessor, later)
         self.start, service.watches.start = service.watches.start, lambda watch: None
-        return Subscriber(self.check, node, service, KeyRange(b"a", b"a\0"), REVISION, self.revision)
+        self.oldest, keys = service.watches.oldest(REVISION), KeyRange(b"a", b"a\0")
+        return Subscriber(self.check, node, service, keys, REVISION, self.revision + offset, has_previous)
 
-    def test_watch_from_the_trimmed_revision_gets_the_last_put_and_is_counted(self):
+    def test_watch_from_the_trimmed_revision_is_cancelled(self):
         self.trim()
         subscriber = self.subscriber()
         self.start(subscriber._watch)
         self.world.run(0.1)
-        self.assertEqual((subscriber.missing, subscriber.has_ended, self.violations), (None, False, []))
-        self.assertEqual(self.world.exemptions, {OVERWRITTEN_WRITE: 1})
+        self.assertEqual((subscriber.has_ended, self.violations), (True, []))
 
-    def test_omission_from_a_retained_revision_is_a_violation(self):
+    def test_cancellation_of_a_watch_that_misses_nothing_is_a_violation(self):
+        self.trim()
+        self.subscriber(1).on_compacted(self.oldest)
+        self.assertEqual([each.invariant for each in self.violations], [42])
+
+    def test_omission_of_a_requested_previous_value_is_a_violation(self):
+        self.write(PutOp(b"a", b"third"))
+        later = self.check.model.events[-1].after
+        self.trim()
+        self.subscriber(1, has_previous=True).on_batch(Batch([KeyEvent("a", later, None)], revision=later.modified))
+        self.assertEqual([each.invariant for each in self.violations], [42])
+
+    def test_omission_from_a_trimmed_revision_is_a_violation(self):
+        self.trim()
         self.subscriber().on_batch(Batch([KeyEvent("a", self.last.after, None)], revision=self.revision))
         self.assertEqual([each.invariant for each in self.violations], [42])
 

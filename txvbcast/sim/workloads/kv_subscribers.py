@@ -9,7 +9,7 @@ from typing import Final
 
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Batch, Cursor, Unit
-from txvbcast.kv.watches.subscription import WatchSet
+from txvbcast.kv.watches.subscription import OpenGate, WatchSet
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.node import SimNode
@@ -20,8 +20,6 @@ from txvbcast.wire.kv_values import KeyEvent
 POLL_INTERVAL_S: Final = 0.3
 #: A reading client must receive an event within this many polls of its node's clock after that node has applied it.
 STALLED_POLLS_MAX: Final = 8
-#: The name under which a campaign counts a limit that ``docs/reference/etcd-api.md`` states.
-OVERWRITTEN_WRITE: Final = "an overwritten write in a trimmed revision"
 
 
 class Subscriber:
@@ -29,22 +27,33 @@ class Subscriber:
 
     Implements :class:`txvbcast.kv.watches.subscription.WatchSink`.
 
+    :param has_previous: whether the client asks for previous values.
     :ivar next: the revision or seq from which a client would resume, given the events and the progress it has seen.
     :ivar has_ended: whether the watch was cancelled, or has reported a gap.
     """
 
     def __init__(
-        self, check: KvCheck, node: SimNode, service: KeyValueService, keys: KeyRange, unit: Unit, first: int
+        self,
+        check: KvCheck,
+        node: SimNode,
+        service: KeyValueService,
+        keys: KeyRange,
+        unit: Unit,
+        first: int,
+        has_previous: bool = False,
     ) -> None:
         self.node, self.keys, self.unit, self.next = node, keys, unit, first
         self.is_full = self.has_ended = False
         self._check = check
         self._service = service
         self._first = first
+        self._has_previous = has_previous
         self._position = bisect_left(check.model.events, first, key=unit.number_of)
         self._stalled_polls = 0
         self._watch_set = WatchSet()
-        self._watch = service.watches.add(keys, Cursor(unit, first), self, watch_set=self._watch_set)
+        gate = OpenGate()
+        gate.has_previous = has_previous
+        self._watch = service.watches.add(keys, Cursor(unit, first), self, gate, self._watch_set)
         service.watches.start(self._watch)
         self._poll()
 
@@ -74,8 +83,6 @@ class Subscriber:
         """Check that a batch holds exactly the next events, and that it splits no unit without saying so."""
         if self.has_ended:
             self._fail("received a batch after its end")
-        if batch.events:
-            self._skip_overwritten(batch.events[0])
         expected = list(islice(self._expected(), len(batch.events)))
         for event, due in zip_longest(batch.events, [event for _, event in expected]):
             if event != due and not self._lacks_compacted_value(event, due):
@@ -90,12 +97,14 @@ class Subscriber:
         self.request_progress()
 
     def on_compacted(self, oldest: int) -> None:
-        """Check that the history from the client's position on is really incomplete."""
+        """Check that the history from the client's position on is really incomplete, and leaves the watch in doubt."""
         self.has_ended, events = True, self._check.model.events
         position = bisect_left(events, self.next, key=self.unit.number_of)
         next_revision = events[position - 1].after.modified + 1 if position else self._check.first_revision + 1
         if not self._check.is_compacted(self.next if self.unit is REVISION else next_revision):
             self._fail(f"was ended at {self.next}, although the history from there on is complete")
+        elif self._watch.starts_in_gap and self._can_resume(oldest):
+            self._fail(f"was ended, although its key's value before revision {oldest} shows that it misses nothing")
 
     def request_progress(self) -> None:
         """Obtain progress notifications in the ways of the ports, and check that they overtake no event."""
@@ -111,19 +120,23 @@ class Subscriber:
             if self.unit is REVISION and not self._watch_set.behind:  # as for a stream with several watches
                 self._on_progress(watches.synced_revision(self._watch_set))
 
-    def _skip_overwritten(self, event: KeyEvent) -> None:
-        """Excuse the earlier writes of a key in the trimmed revision whose last put a watch on that key receives."""
-        revision, is_eligible = event.after.modified, self.unit is REVISION and self.keys.is_single
-        if is_eligible and event.before is None and event.after.writes and self._check.is_compacted(revision):
-            writes = list(takewhile(lambda each: each[1].after.modified == revision, self._expected()))
-            if len(writes) > 1 and writes[-1][1].after == event.after:
-                self._position = writes[-1][0]
-                self._check.world.exemptions[OVERWRITTEN_WRITE] += 1
+    def _can_resume(self, oldest: int) -> bool:
+        """Return whether the key's value before revision ``oldest`` has all that the watch needs of the gap."""
+        model, first = self._check.model, self._first
+        if self.unit is not REVISION or not self.keys.is_single or self._check.is_explicitly_compacted(first):
+            return False
+        if not model.rows(self.keys, model.position_after(oldest - 1)):
+            return False
+        missed = [event for _, event in takewhile(lambda each: each[1].after.modified < oldest, self._expected())]
+        if [event.after.modified for event in missed] == [first]:
+            return missed[0].before is None or not self._has_previous
+        return not missed
 
     def _lacks_compacted_value(self, event: KeyEvent, due: KeyEvent | None) -> bool:
-        """Return whether an event differs only in its previous value, which a compaction has discarded."""
+        """Return whether an event differs only in a previous value that the watch cannot expect any more."""
         is_same_write = due is not None and (event.name, event.after) == (due.name, due.after)
-        return is_same_write and self._check.is_compacted(event.after.modified - 1)
+        is_gone = self._check.is_explicitly_compacted if self._has_previous else self._check.is_compacted
+        return is_same_write and is_gone(event.after.modified - 1)
 
     def _on_progress(self, number: int) -> None:
         self.next = max(self.next, number + 1)
