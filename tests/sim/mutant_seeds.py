@@ -75,7 +75,11 @@ MAIN = (
     *(name for name, each in MUTANTS.items() if each.profile in DIFFERENCE_PROFILES),
     # the choice of the master, and the key-value store
     *(name for name, each in MUTANTS.items() if 49 in each.trips and name not in SUBTLE),
-    *(name for name, each in MUTANTS.items() if each.profile in ("key-value clients", "aimed faults")),
+    *(
+        name
+        for name, each in MUTANTS.items()
+        if each.profile in ("key-value clients", "short key history", "aimed faults")
+    ),
 )
 
 

@@ -71,7 +71,7 @@ class KvClients(Watcher):
         self._commands = RandomCommands(random, self._model)
         self.services: dict[SimNode, KeyValueService] = {}
         self._subscribers: list[Subscriber] = []
-        self._crowd_members: list[Subscriber] = []
+        self._brief_subscribers: list[Subscriber] = []
         self._outstanding: dict[Deferred[None], SimNode] = {}
         self._request_ids = map("kv#{}".format, count(1))
         self._acknowledged: list[tuple[bytes, str, Committed]] = []
@@ -118,7 +118,7 @@ class KvClients(Watcher):
 
     def close(self) -> None:
         """End all watches."""
-        for subscriber in (*self._subscribers, *self._crowd_members):
+        for subscriber in (*self._subscribers, *self._brief_subscribers):
             subscriber.cancel()
 
     def stop(self) -> None:
@@ -342,6 +342,7 @@ class KvClients(Watcher):
         subscribers = self._subscribers = [each for each in self._subscribers if not each.has_ended]
         if node.driver.applied <= self._check.first_seq:
             return
+        self._resume_in_gap(node)
         for _ in range(WATCHES_PER_NODE - sum(each.node is node for each in subscribers)):
             subscribers.append(self._watch(node, random.choice([self._commands.keys(), EVERYTHING])))
         old = random.choice([each for each in subscribers if not each.is_open] or subscribers)
@@ -354,10 +355,23 @@ class KvClients(Watcher):
             old.node.deliver(old.set_full, random.random() < 0.3)
             old.node.deliver(old.request_progress)
 
+    def _resume_in_gap(self, node: SimNode) -> None:
+        """Watch each key from its last write that a node has trimmed, or from just after it."""
+        store, model, random = node.kv_managers[0].store, self._model, self._random
+        if store.watched_from > store.uncompacted_from:
+            for name, value in model.rows(ALL_KEYS, model.position_after(store.watched_from - 1)):
+                keys = KeyRange(key_of(name), key_of(name) + b"\0")
+                first = max(value.modified + random.choice([0, 0, 1]), self._check.first_revision + 1)
+                service, has_previous = self.services[node], random.random() < 0.3
+                self._watch_briefly(Subscriber(self._check, node, service, keys, REVISION, first, has_previous))
+
     async def _crowd(self, node: SimNode) -> None:
         for _ in range(CROWD_WATCHES if node.driver.applied > self._check.first_seq else 0):
-            self._crowd_members.append(self._watch(node, ALL_KEYS))
-            node.clock.callLater(CROWD_S, self._crowd_members[-1].cancel)
+            self._watch_briefly(self._watch(node, ALL_KEYS))
+
+    def _watch_briefly(self, subscriber: Subscriber) -> None:
+        self._brief_subscribers.append(subscriber)
+        subscriber.node.clock.callLater(CROWD_S, subscriber.cancel)
 
     def _watch(self, node: SimNode, keys: KeyRange) -> Subscriber:
         """Open a watch that starts in the recent past or the near future."""
