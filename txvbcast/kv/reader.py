@@ -76,6 +76,11 @@ class KvReader:
         return self._kv.store.revision
 
     @property
+    def oldest_revision(self) -> int:
+        """The earliest revision at which the store can be read, or -1 if every revision can."""
+        return self._kv.store.compacted
+
+    @property
     def position(self) -> int:
         """The history position after the latest key event."""
         return self._store.history.end
@@ -103,6 +108,10 @@ class KvReader:
     def row(self, key: bytes) -> StoredValue | None:
         """Return a key's value and metadata, or None if it does not exist."""
         return self._kv.store.values.get(name_of(key))
+
+    def current_values(self, names: Iterable[str]) -> Iterator[StoredValue | None]:
+        """Return the current value for each of the store's key names, or None if that key does not exist."""
+        return map(self._kv.store.values.get, names)
 
     def lease_ids(self) -> Sequence[int]:
         """Return the IDs of all leases."""
