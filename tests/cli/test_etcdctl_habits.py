@@ -107,10 +107,19 @@ class WatchTests(KeyCase):
         for value in ("$(one)", b"\0", "x" * (VARIABLE_BYTES_MAX + 1)):
             self.put("k", value)
         self.node.submit("kv", delete_payload("k"))
-        code, _, error = await self.run_here("kv", "watch", "k", "--from", "0", *self.recorder("5"))
+        code, _, error = await self.run_here("kv", "watch", "k", "--stdin", "--from", "0", *self.recorder("5"))
         self.assertEqual((code, error), (9, "vbcast: 'sh' exited with 9; resume with --from 5\n"))
         runs = ["2 put k $(one) 6", "3 put k unset 1", f"4 put k unset {VARIABLE_BYTES_MAX + 1}", "5 delete k  0"]
         self.assertEqual(self.runs.read_text().splitlines(), runs)
+
+    async def test_watch_stops_at_a_value_that_the_variable_cannot_hold(self) -> None:
+        for value in ("x" * VARIABLE_BYTES_MAX, b"\0", "x" * (VARIABLE_BYTES_MAX + 1)):
+            self.put("k", value)
+        command = ("--", "sh", "-c", 'echo ${#VBCAST_WATCH_VALUE} >>"$0"', str(self.runs))
+        for first, seq, why in (("0", 3, "contains NUL"), ("4", 4, "is 130049 bytes, more than 127 KiB")):
+            code, _, error = await self.run_here("kv", "watch", "k", "--from", first, *command)
+            self.assertEqual((code, self.runs.read_text()), (126, f"{VARIABLE_BYTES_MAX}\n"))
+            self.assertRegex(error, f"the value of 'k', which {why}; .* --stdin --from {seq}\n")
 
     async def test_command_is_told_of_a_gap(self) -> None:
         node = self.canned(STREAM + b'data: {"kind": "gap", "asked": 4, "oldest": 90}\n\n')

@@ -82,9 +82,15 @@ class _WatchCommand(click.Command):
 @click.argument("key", required=False)
 @click.option("--prefix", metavar="[PREFIX]", help="Watch the keys that start with PREFIX, or with KEY.")
 @click.option("--from", "first", type=SEQ, metavar="SEQ", help="Start at this log position.")
+@click.option("--stdin", "reads_stdin", is_flag=True, help="CMD reads the value from stdin, so run it for any value.")
 @node_command
 def watch(
-    session: CommandSession, key: str | None, prefix: str | None, first: int | None, command: Sequence[str]
+    session: CommandSession,
+    key: str | None,
+    prefix: str | None,
+    first: int | None,
+    reads_stdin: bool,
+    command: Sequence[str],
 ) -> None:
     """Print changes to KEY, or to all keys, until Ctrl-C.
 
@@ -94,9 +100,10 @@ def watch(
     on another. If no node has a quorum, it waits.
 
     CMD runs once for each change, with $VBCAST_WATCH_EVENT (put or delete), $VBCAST_WATCH_KEY and $VBCAST_WATCH_SEQ,
-    and with the value on stdin. The value is also in $VBCAST_WATCH_VALUE, unless it exceeds 32 KiB or contains NUL. If
-    changes were missed, CMD runs once with the event gap. If CMD fails, the watch ends with CMD's exit code. With
-    --json, CMD's output goes to stderr.
+    and with the value both on stdin and in $VBCAST_WATCH_VALUE. That variable cannot hold a value that exceeds 127 KiB
+    or contains NUL. The watch then ends with 126, or with --stdin, runs CMD without the variable. If changes were
+    missed, CMD runs once with the event gap. If CMD fails, the watch ends with CMD's exit code. With --json, CMD's
+    output goes to stderr.
     """
     if key is not None and prefix:
         raise click.UsageError("specify either KEY or --prefix PREFIX")
@@ -108,14 +115,16 @@ def watch(
         while True:
             events.has_begun = False
             try:
-                session.nodes.call(partial(_print_events, session, events, command))
+                session.nodes.call(partial(_print_events, session, events, command, reads_stdin))
             except CommandError as failed:
                 if failed.kind != "no-quorum" and not (events.has_begun and session.nodes.has_others):
                     raise failed.with_detail(f"{failed.message}{_resume_hint(events)}") from failed
             time.sleep(RETRY_S)
 
 
-def _print_events(session: CommandSession, events: KeyEvents, command: Sequence[str], api: Api) -> NoReturn:
+def _print_events(
+    session: CommandSession, events: KeyEvents, command: Sequence[str], reads_stdin: bool, api: Api
+) -> NoReturn:
     """Print the events from one node, and run ``command`` for them, until its stream ends.
 
     :raises CommandError: always, when the stream ends or fails.
@@ -126,7 +135,7 @@ def _print_events(session: CommandSession, events: KeyEvents, command: Sequence[
         if command:
             from txvbcast.cli.kv.watch_command import run_for_event  # imported late: slow to load
 
-            run_for_event(command, event, session.json)
+            run_for_event(command, event, session.json, reads_stdin)
     raise CommandError("unreachable", f"{api.url} ended the watch: the node is shutting down")
 
 
