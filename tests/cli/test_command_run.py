@@ -23,7 +23,7 @@ import signal, sys
 from txvbcast.cli.child import command_run
 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
     signal.signal(number, signal.SIG_DFL)
-options = {"grace_s": float(sys.argv[1]), "ends_leftovers": sys.argv[2] == "True"}
+options = {"grace_s": float(sys.argv[1]), "keeps_background": sys.argv[2] != "True"}
 sys.exit(command_run.CommandRun(("/bin/sh", "-c", sys.argv[3]), **options).run())
 """
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PATH": os.defpath}

@@ -1,4 +1,4 @@
-"""Tests of how the command of ``vbcast kv lead`` is ended with all its descendants, with real processes."""
+"""Tests of how a command under a lock is ended with all its descendants, with real processes."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
@@ -21,15 +22,26 @@ from tests.tiers import extended
 #: Runs a shell script. The arguments are the time until SIGKILL, the script, and Python code to run first.
 RUNNER = """
 import os, signal, sys
-from txvbcast.cli.child import command_run, descendants
-exec(sys.argv[3])
+from txvbcast.cli.child import command_run, descendants, process_table
 warn = lambda message: print(message, file=sys.stderr, flush=True)
-options = {"grace_s": float(sys.argv[1]), "ends_leftovers": True, "ends_descendants": True, "warn": warn}
+options = {"grace_s": float(sys.argv[1]), "tracks_descendants": True, "keeps_background": False, "warn": warn}
+options["on_background"] = lambda left: warn(f"left {left}")
+exec(sys.argv[3])
 sys.exit(command_run.CommandRun(("/bin/sh", "-c", sys.argv[2]), **options).run())
 """
 PROGRAM = f"exec {shlex.quote(sys.executable)} -S {shlex.quote(spawning_program.__file__)}"
 #: Prints its ID from a session of its own, and keeps no pipe open.
 DETACHED = "setsid sh -c 'echo $$; exec sleep 120 >&- 2>&-'"
+#: Makes /proc seem to hide every ``sleep``, as the mount option hidepid does with a process that is not dumpable.
+HIDE_SLEEP = """
+def is_hidden(pid):
+    try:
+        return open(f"/proc/{pid}/comm").read() == "sleep\\n"
+    except OSError:
+        return True
+descendants.read_processes = lambda: [each for each in process_table.read_processes() if not is_hidden(each.pid)]
+process_table.hides_processes = lambda: True
+"""
 
 
 def exists(pid: int) -> bool:
@@ -38,6 +50,13 @@ def exists(pid: int) -> bool:
 
 def is_running(pid: int) -> bool:
     return exists(pid) and ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    until_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < until_s, "timed out"
+        time.sleep(0.01)
 
 
 @extended
@@ -93,11 +112,39 @@ class DescendantTests(SynchronousTestCase):
         self.assertEqual(code, 137)
         self.assertRegex(warnings, r"\Asent SIGKILL to .* 0.5 s after SIGTERM \(--kill-after\)\n\Z")
 
-    def test_other_terminating_signal_reaches_a_job_under_timeout(self) -> None:
-        process = self.start("trap : USR1; timeout 120 sh -c 'echo ready; exec sleep 120'; exit 3")
-        process.stdout.readline()
-        process.send_signal(signal.SIGUSR1)
+    def test_parent_stops_its_worker_in_another_group_undisturbed(self) -> None:
+        """The worker's own orphan shares its group, and is signalled alone."""
+        worker = "(sleep 120 >&- & echo $!); echo ready; read line; echo finished"
+        script = f"trap 'echo stopping' TERM; exec 3<&0; setsid sh -c {shlex.quote(worker)} <&3 & wait; wait; exit 3"
+        process = self.start(script)
+        orphan = self.read_pid(process)
+        self.assertEqual(process.stdout.readline(), b"ready\n")
+        process.terminate()
+        self.assertEqual(process.stdout.readline(), b"stopping\n")
+        wait_until(lambda: not exists(orphan))
+        process.stdin.close()
+        self.assertEqual(self.ended(process), (3, ["finished"], ""))
+
+    def test_group_gets_sigterm_when_it_becomes_an_orphan_while_the_command_runs(self) -> None:
+        process = self.start(f"trap '' TERM; (trap - TERM; {DETACHED}; :); read line; exit 3")
+        job = self.read_pid(process)
+        process.terminate()
+        wait_until(lambda: not exists(job))
+        process.stdin.close()
         self.assertEqual(self.ended(process)[0], 3)
+
+    def test_worker_of_a_parent_that_does_not_stop_is_killed_with_it(self) -> None:
+        process = self.start(f"trap : TERM; {DETACHED}; :", "0.1")
+        worker = self.read_pid(process)
+        process.terminate()
+        self.assertEqual((self.ended(process)[0], exists(worker)), (137, False))
+
+    def test_other_terminating_signal_reaches_an_orphan(self) -> None:
+        daemon = "trap 'echo reloaded; exit' USR1; echo $$; while :; do sleep 0.05 & wait; done"
+        process = self.start(f"trap '' TERM; (setsid sh -c {shlex.quote(daemon)} &); echo $$; read line")
+        self.read_pid(process), self.read_pid(process)
+        process.send_signal(signal.SIGUSR1)
+        self.assertEqual(self.ended(process)[:2], (128 + signal.SIGUSR1, ["reloaded"]))
 
     def test_clean_up_that_starts_after_sigterm_may_finish_after_the_command(self) -> None:
         job = "trap 'timeout 120 sh -c \"sleep 0.5; echo clean\"; exit' TERM; echo ready; while :; do sleep 0.1; done"
@@ -110,15 +157,19 @@ class DescendantTests(SynchronousTestCase):
         process = self.start(f"{DETACHED} & read line; exit 7")
         daemon = self.read_pid(process)
         process.stdin.close()
-        warning = f"the command has exited and left process {daemon} behind; it must stay in the foreground\n"
-        self.assertEqual((self.ended(process), exists(daemon)), ((7, [], warning), False))
+        self.assertEqual((self.ended(process), exists(daemon)), ((7, [], f"left process {daemon}\n"), False))
+
+    def test_daemon_that_is_to_be_kept_survives_an_exit_but_not_a_signal(self) -> None:
+        for is_signalled in (False, True):
+            process = self.start(f"{DETACHED} & read line; exit 7", setup="options['keeps_background'] = True")
+            daemon = self.read_pid(process)
+            process.terminate() if is_signalled else process.stdin.close()
+            self.assertEqual((process.wait(WAIT_S), exists(daemon)), (143, False) if is_signalled else (7, True))
 
     def test_orphans_are_reaped_while_the_command_runs(self) -> None:
         process = self.start("for n in 1 2 3; do (true & echo $!); done; read line; exit 7")
-        orphans, until_s = [int(process.stdout.readline()) for _ in range(3)], time.monotonic() + WAIT_S
-        while any(map(exists, orphans)):
-            self.assertLess(time.monotonic(), until_s)
-            time.sleep(0.01)
+        orphans = [int(process.stdout.readline()) for _ in range(3)]
+        wait_until(lambda: not any(map(exists, orphans)))
         process.stdin.close()
         self.assertEqual(self.ended(process), (7, [], ""))
 
@@ -144,27 +195,58 @@ class DescendantTests(SynchronousTestCase):
         self.assertEqual(process.wait(WAIT_S), 143)
         self.assertEqual([is_running(pid) for pid in (own, *spared)], [False, True, True, True])
 
-    def test_process_of_another_user_is_named_and_not_awaited(self) -> None:
+    def assert_awaited(self, process: subprocess.Popen[bytes], pid: int, why: str, code: int) -> None:
+        """Check that the runner names a process that it cannot end, and exits only after that process."""
+        warning = f"cannot end process {pid} of the command: {why}; waiting".encode()
+        self.assertTrue(any(line.startswith(warning) for line in process.stderr))
+        self.assertRaises(subprocess.TimeoutExpired, process.wait, 0.5)
+        os.kill(pid, signal.SIGKILL)
+        self.assertEqual(process.wait(WAIT_S), code)
+
+    def test_process_of_another_user_is_named_and_awaited_even_if_it_is_hidden(self) -> None:
         if os.geteuid():
             raise SkipTest("needs root")
         setup = "command_run.CommandRun._resume = lambda _: (os.read(0, 1), os.setuid(65534), print(flush=True))"
-        process = self.start(f"{DETACHED} &", setup=setup)
-        daemon = self.read_pid(process)
-        process.stdin.close()
-        self.assertEqual(process.wait(WAIT_S), 0)
-        self.assertIn(f"cannot signal process {daemon} of the command", process.stderr.read().decode())
+        for hiding in ("", HIDE_SLEEP):
+            process = self.start(f"{DETACHED} &", "0.1", setup=setup + hiding)
+            daemon = self.read_sleeping(process)
+            process.stdin.close()
+            self.assert_awaited(process, daemon, "permission denied", 0)
 
-    def test_process_that_survives_sigkill_is_named_and_given_up(self) -> None:
-        """No test can make a system call stall, so the runner's signals are dropped instead."""
-        process = self.start(f"{DETACHED}; :", "0.1", setup="descendants.Descendants.signal = lambda *_, but: set()")
+    def test_process_that_survives_sigkill_is_named_and_awaited(self) -> None:
+        """No test can make a system call stall, so the runner's signals to other groups are dropped instead."""
+        setup = "descendants.Descendants._targets = lambda *_: set(); command_run.KILLED_S = 0.1"
+        process = self.start(f"{DETACHED}; :", "0.1", setup=setup)
         survivor = self.read_pid(process)
         process.terminate()
-        self.assertEqual(process.wait(WAIT_S), 143)
-        self.assertIn(f"giving up on process {survivor} of the command", process.stderr.read().decode())
+        self.assert_awaited(process, survivor, "still there 0.1 s after SIGKILL", 143)
+
+    def read_sleeping(self, process: subprocess.Popen[bytes]) -> int:
+        """Read the ID of a process like :meth:`read_pid`, and wait until it has executed ``sleep``."""
+        pid = self.read_pid(process)
+        wait_until(lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n")
+        return pid
+
+    def test_hidden_orphan_is_ended_and_earlier_processes_are_spared(self) -> None:
+        for earlier in ("sleep 120 >&- 2>&-", "tail -f /dev/null >/dev/null 2>&1"):
+            process = self.start(f"{DETACHED}; :", before=f"{earlier} & echo $!", setup=HIDE_SLEEP)
+            spared, hidden = self.read_pid(process), self.read_sleeping(process)
+            process.terminate()
+            self.assertEqual((process.wait(WAIT_S), exists(hidden), is_running(spared)), (143, False, True))
+
+    def test_hidden_orphan_is_found_after_the_ids_may_have_wrapped_around(self) -> None:
+        setup = f"{HIDE_SLEEP}process_table.pids_assigned = lambda: None"
+        process = self.start(f"{DETACHED}; :", setup=setup)
+        hidden = self.read_sleeping(process)
+        process.terminate()
+        self.assertEqual((process.wait(WAIT_S), exists(hidden)), (143, False))
 
     def test_only_the_group_is_ended_without_subreapers(self) -> None:
         setup = "descendants._PR_SET_CHILD_SUBREAPER = -1"  # the kernel rejects it, like one that lacks the feature
         process = self.start(f"sleep 120 & {DETACHED} & read line; exit 7", setup=setup)
         daemon = self.read_pid(process)
-        self.assertEqual((process.communicate(timeout=WAIT_S), process.returncode), ((b"", b""), 7))
+        process.stdin.close()
+        code, lines, warnings = self.ended(process)
+        self.assertEqual((code, lines), (7, []))
+        self.assertRegex(warnings, r"\Aleft process \d+\n\Z")
         self.assertTrue(is_running(daemon))

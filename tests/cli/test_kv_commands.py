@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from pathlib import Path
@@ -10,6 +11,8 @@ from types import SimpleNamespace
 
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, fail
+from twisted.web.resource import Resource
+from twisted.web.server import NOT_DONE_YET
 
 from tests import ROOT
 from tests.api.fake_node import Revisions
@@ -234,6 +237,13 @@ class LeaseTests(KeyCase):
         await self.fails(2, "kv", "lease", "show", "abc", says="expected the id of a lease, a number that vbcast kv")
 
 
+class Silence(Resource):
+    """A resource that never responds."""
+
+    def render(self, request: object) -> int:
+        return NOT_DONE_YET
+
+
 @extended
 class LockTests(KeyCase):
     """Tests of ``vbcast kv lock``, as a process."""
@@ -266,6 +276,47 @@ class LockTests(KeyCase):
         for options, output in (((), b""), (("--keep-background",), b"alive\n")):
             child = self.start("kv", "lock", *options, "backup", "/bin/sh", "-c", script)
             self.assertEqual((await child.done, child.out, self.keys()), (0, output, []))
+
+    async def test_next_holder_starts_only_when_a_job_under_timeout_has_ended(self) -> None:
+        """The next holder's command fails if the job still has the lock on a file."""
+        path = os.path.abspath(self.mktemp())
+        script = f"timeout 120 flock {path} sh -c 'echo held; exec sleep 120'; :"
+        holder = self.start("kv", "lock", "backup", "/bin/sh", "-c", script)
+        await until(lambda: holder.out)
+        waiter = self.start("kv", "lock", "backup", "flock", "--nonblock", path, "true")
+        await until(lambda: len(self.keys()) == 2)
+        holder.transport.signalProcess("TERM")
+        self.assertEqual((await waiter.done, await holder.done), (0, 143))
+
+    async def test_command_that_succeeds_after_an_unnoticed_loss_fails(self) -> None:
+        script = f'{sys.executable} -m txvbcast.cli.main kv delete "$VBCAST_LOCK_KEY"'
+        child = self.start("kv", "lock", "--json", "--ttl", "1h", "backup", "/bin/sh", "-c", script)
+        self.assertEqual((await child.done, lease_times(self.node.kv)), (1, {}))
+        document = json.loads(child.out)
+        self.assertEqual((document["exit_code"], "was deleted" in document["lost"]), (1, True))
+        self.assertIn(b"the lock backup was lost while the command ran", child.err)
+
+    async def test_busy_lock_has_an_exit_code_of_its_own_on_request(self) -> None:
+        words = ("kv", "lock", "--wait", "0s", "--busy-exit-code", "75", "--json", "backup")
+        self.assertEqual(await self.start(*words, "false").done, 1)
+        holder = await self.hold()
+        child = self.start(*words, "true")
+        self.assertEqual((await child.done, json.loads(child.out)["lock"]), (75, "backup"))
+        self.node.failure = NoQuorum("cut off")
+        child = self.start(*words, "true")
+        self.assertEqual((await child.done, b"cut off" in child.err), (3, True))
+        await self.end(holder)
+
+    async def test_frozen_node_is_skipped(self) -> None:
+        """The node passes the health check, and responds to nothing else."""
+        frozen = HttpApi(self.node, 2, reactor, self.node.service(reactor))
+        find = frozen.site.getResourceFor
+        frozen.site.getResourceFor = lambda request: find(request) if request.method == b"GET" else Silence()
+        port = reactor.listenTCP(0, frozen.site, interface="127.0.0.1")
+        self.addCleanup(port.stopListening)
+        self.addCleanup(frozen.close)
+        child = self.start("kv", "lock", "--node", f"127.0.0.1:{port.getHost().port},{self.url}", "backup", *self.SHOW)
+        self.assertEqual((await child.done, child.err), (7, b""))
 
     async def test_signalled_command_is_killed_after_the_given_time(self) -> None:
         script = "trap '' TERM; echo held; sleep 9"  # it would end before the default time
@@ -333,7 +384,7 @@ class LockTests(KeyCase):
         (lease,) = lease_times(self.node.kv)
         self.node.submit("kv", encode_command(RevokeLease(lease)))
         self.assertEqual(await child.done, 5)
-        by_renewal_or_read = rb"(lease \d+ not found|the key .* was deleted, or lease \d+ has expired or was revoked)"
+        by_renewal_or_read = rb"(the key .* was deleted, or )?lease \d+ has expired or was revoked"
         self.assertRegex(child.err, rb"the lock backup was lost while the command ran: " + by_renewal_or_read)
 
     async def test_deleted_key_terminates_the_command(self) -> None:
@@ -369,7 +420,7 @@ class LockTests(KeyCase):
         await until(lambda: len(self.keys()) == 2)
         self.node.submit("kv", encode_command(RevokeLease(list(lease_times(self.node.kv))[-1])))
         self.assertEqual(await child.done, 1)
-        self.assertRegex(child.err, rb"cannot acquire lock 'backup': lease \d+ not found")
+        self.assertRegex(child.err, rb"cannot acquire lock 'backup': lease \d+ has expired or was revoked")
         await self.end(holder)
 
     async def test_waiter_whose_key_is_deleted_is_told_so(self) -> None:
@@ -410,6 +461,7 @@ class UnappliedLogTests(CliCase):
 
     async def test_lease_lock_txn_and_watch_are_rejected(self) -> None:
         await self.fails(1, "kv", "lease", "grant", "5s", says="not available yet: this node has not caught up")
-        await self.fails(1, "kv", "lock", "x", "true", says="not available yet: this node has not caught up")
+        lock = self.start("kv", "lock", "x", "true")  # it handles signals, which needs the main thread
+        self.assertEqual((await lock.done, b"not available yet: this node has not caught up" in lock.err), (1, True))
         await self.fails(1, "kv", "txn", "-", says="not available yet: this node has not caught up", stdin=b"{}")
         await self.fails(1, "kv", "watch", says="not available yet: this node has not caught up")

@@ -7,7 +7,6 @@ from pathlib import Path
 from twisted.internet import reactor
 from twisted.trial import unittest
 
-from txvbcast.runtime.threads import wait_interruptibly
 from txvbcast.store.sqlite import SqliteStore
 
 
@@ -25,24 +24,3 @@ class SignalMaskTests(unittest.TestCase):
         started = set(threading.enumerate()) - before
         self.assertEqual({blocks_sigterm(thread.native_id) for thread in started}, {True})
         self.assertFalse(blocks_sigterm(threading.get_native_id()))
-
-
-class WaitTests(unittest.SynchronousTestCase):
-    def test_handler_runs_when_the_signal_was_delivered_to_another_thread(self):
-        def interrupt(*_):
-            raise InterruptedError
-
-        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, interrupt))
-        event = threading.Event()
-        sender = threading.Timer(0.05, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGUSR1))
-        with self.assertRaises(InterruptedError):
-            sender.start()
-            wait_interruptibly(event, None)
-        sender.join()
-
-    def test_wait_ends_with_the_event_or_the_timeout(self):
-        event = threading.Event()
-        wait_interruptibly(event, 0.01)
-        threading.Timer(0, event.set).start()
-        wait_interruptibly(event, None)
-        self.assertTrue(event.is_set())

@@ -4,11 +4,6 @@ from __future__ import annotations
 
 import signal
 import threading
-import time
-from typing import Final
-
-#: The longest time for which :func:`wait_interruptibly` delays a signal handler.
-_SIGNAL_DELAY_S: Final = 0.2
 
 
 def start_thread(thread: threading.Thread) -> None:
@@ -23,14 +18,3 @@ def start_thread(thread: threading.Thread) -> None:
         thread.start()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
-
-
-def wait_interruptibly(event: threading.Event, timeout_s: float | None) -> None:
-    """Wait for ``event`` in the main thread, for at most ``timeout_s`` unless that is None.
-
-    ``Event.wait`` is not woken by a signal that arrives just before it blocks, or that the kernel delivers to another
-    thread. The handler would then not run until the wait ends.
-    """
-    until_s = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
-    while not event.is_set() and (left_s := until_s - time.monotonic()) > 0:
-        event.wait(min(left_s, _SIGNAL_DELAY_S))

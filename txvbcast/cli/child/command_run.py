@@ -15,14 +15,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext, suppress
-from pathlib import Path
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any, Final
 
 import click
 
-from txvbcast.cli.child.descendants import Descendants, ProcessInfo, adopting_orphans
+from txvbcast.cli.child.descendants import CommandGroup, adopting_orphans
 from txvbcast.cli.child.kill_after import GRACE_S
+from txvbcast.cli.child.process_table import ProcessInfo
+from txvbcast.cli.child.watchdog import Watchdog
 from txvbcast.cli.terminal import Terminal
 
 #: The shell's exit codes for a command that is not found or not executable.
@@ -30,9 +31,9 @@ NOT_FOUND: Final = 127
 NOT_RUNNABLE: Final = 126
 #: The time from SIGTERM to SIGKILL for a command that should have stopped already.
 OVERDUE_GRACE_S: Final = 2.0
-#: The interval at which the group is checked, since only the command's own exit is signalled.
+#: The interval at which the processes are checked, since only the exit of a child is signalled.
 POLL_S: Final = 0.1
-#: How long a process may survive SIGKILL, as in a stalled system call, before it is no longer waited for.
+#: How long a process may survive SIGKILL, as in a stalled system call, before a warning names it.
 KILLED_S: Final = 2.0
 #: The number of process IDs that a warning lists.
 _PIDS_MAX: Final = 20
@@ -65,11 +66,13 @@ class CommandRun:
 
     :param output_on_stderr: redirect the command's stdout to stderr.
     :param environment: variables to add to this process's environment.
-    :param ends_leftovers: end the rest of the group even if the command exits of its own accord.
     :param grace_s: may be infinite. It does not apply to :meth:`end`.
-    :param ends_descendants: where the system has subreapers, end and wait for every process that the command has
-        started, also outside its group, and even if the command exits of its own accord.
-    :param warn: receives a message about SIGKILL, and about descendants that were left behind or cannot be ended.
+    :param tracks_descendants: where the system has subreapers, also end the processes outside the command's group, and
+        wait for all without a time limit. An orphan is signalled like the command. A process whose parent still runs is
+        left to that parent until SIGKILL.
+    :param keeps_background: leave the other processes running if the command exits of its own accord.
+    :param warn: receives a message about SIGKILL, and about processes that cannot be ended.
+    :param on_background: receives a phrase that names the processes which are ended because the command has exited.
     :ivar was_signalled: whether a terminating signal for this process, or Ctrl-C, arrived during :meth:`run`.
     :ivar was_ended: whether the command had been sent SIGTERM when it exited.
     """
@@ -79,30 +82,32 @@ class CommandRun:
         command: Sequence[str],
         output_on_stderr: bool = False,
         environment: Mapping[str, str] | None = None,
-        ends_leftovers: bool = False,
         grace_s: float = GRACE_S,
-        ends_descendants: bool = False,
+        tracks_descendants: bool = False,
+        keeps_background: bool = True,
         warn: Callable[[str], None] = lambda message: None,
+        on_background: Callable[[str], None] = lambda processes: None,
     ) -> None:
         self._command = command
         self._output = sys.stderr if output_on_stderr else None
         self._environment = {**os.environ, **(environment or {})}
-        self._ends_leftovers = ends_leftovers
         self._grace_s = grace_s
-        self._ends_descendants = ends_descendants
+        self._tracks_descendants = tracks_descendants
+        self._keeps_background = keeps_background
         self._warn = warn
-        self._descendants: Descendants | None = None
-        self._terminated: set[int] = set()  # the other groups that have been sent SIGTERM
+        self._on_background = on_background
+        self._terminated: set[int] = set()  # the orphans, and their groups, that have been sent SIGTERM
+        self._reported: set[int] = set()  # the processes that a warning has named as impossible to end
         #: Signals to act on, each with the longest time until SIGKILL.
         self._signals: queue.SimpleQueue[tuple[int, float]] = queue.SimpleQueue()
         self._sent: set[int] = set()
-        self._kill_s = math.inf
+        self._kill_s = self._killed_s = math.inf
         self._kill_reason = ""
         self._group = 0
         self.was_signalled = self.was_ended = False
 
     def end(self, within_s: float | None) -> None:
-        """Send SIGTERM to the command's group, and SIGKILL after ``within_s``. This is thread-safe.
+        """Send SIGTERM to the command, and SIGKILL after ``within_s``. This is thread-safe.
 
         :param within_s: None if the command should have stopped already.
         """
@@ -114,25 +119,26 @@ class CommandRun:
         with (
             _handling(handled, self._on_signal),
             closing(Terminal()) as self._terminal,
-            _watchdog() as (watchdog, guard),
-            adopting_orphans(watchdog) if self._ends_descendants else nullcontext() as self._descendants,
+            closing(Watchdog()) as watchdog,
+            adopting_orphans(watchdog) if self._tracks_descendants else nullcontext(CommandGroup()) as self._processes,
         ):
             try:
                 child = subprocess.Popen(self._command, stdout=self._output, env=self._environment, process_group=0)
             except OSError as error:
                 click.echo(f"vbcast: cannot run {self._command[0]!r}: {error.strerror}", err=True)
                 return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
-            self._group = child.pid
-            guard(self._group)
+            self._processes.command, self._group = child, child.pid
+            watchdog.guard(self._group)
             code = self._supervise(child)
+            watchdog.dismiss()
         return code if code >= 0 else 128 - code
 
     def _supervise(self, child: subprocess.Popen[bytes]) -> int:
         self._resume()
         while (code := child.poll()) is None:
-            if self._descendants is not None:
-                self._descendants.reap(but=child.pid)
-                self._descendants.follow_spared()
+            self._processes.follow()
+            if self._sent & {signal.SIGTERM, signal.SIGKILL}:
+                self._pursue()
             self._follow_stop()
             self._handle_next_signal()
         self.was_ended = signal.SIGTERM in self._sent
@@ -140,45 +146,46 @@ class CommandRun:
             self.was_signalled = True
             with _handling({-code}, signal.SIG_IGN):
                 os.killpg(0, -code)  # Ctrl-C was also meant for the script that runs vbcast
-        if self._descendants is not None:
-            self._end_descendants(self._descendants, has_quit=code >= 0 and not (self.was_ended or self.was_signalled))
-        elif self._ends_leftovers or code < 0 or self._sent & terminating_signals():
-            if signal.SIGTERM not in self._sent:
-                self._terminate(signal.SIGTERM, self._grace_s)
-            while signal.SIGKILL not in self._sent and _is_running(self._group):
-                self._handle_next_signal()
+        has_quit = code >= 0 and not (self.was_ended or self.was_signalled)
+        if not (has_quit and self._keeps_background):
+            self._end_the_rest(has_quit)
         return code
 
-    def _end_descendants(self, descendants: Descendants, has_quit: bool) -> None:
+    def _end_the_rest(self, has_quit: bool) -> None:
         """End the processes that have outlived the command, and wait for them.
 
         :param has_quit: whether the command has exited of its own accord.
         """
-        descendants.reap()
-        if has_quit and (left := descendants.find()):
-            self._warn(f"the command has exited and left {_named(left)} behind; it must stay in the foreground")
+        if has_quit and (left := [each for each in self._processes.find() if not each.has_exited]):
+            self._on_background(_named(left))
         if signal.SIGTERM not in self._sent:
             self._terminate(signal.SIGTERM, self._grace_s)
-        give_up_s = math.inf
-        while True:
-            descendants.reap()
-            left = descendants.find()
-            if signal.SIGKILL in self._sent:
-                descendants.signal(left, signal.SIGKILL, but=())
-                give_up_s = min(give_up_s, time.monotonic() + KILLED_S)
-            else:  # a new process that still has its parent may be part of that parent's clean-up
-                orphans = [each for each in left if each.is_child]
-                self._terminated |= descendants.signal(orphans, signal.SIGTERM, but={self._group, *self._terminated})
-            # A child that has exited since it was last reaped may have left new processes.
-            can_end = any(each.is_child if each.has_exited else each.accepts_signals for each in left)
-            if not can_end or time.monotonic() >= give_up_s:
-                break
+        while not self._processes.have_ended(self._pursue(), signal.SIGKILL in self._sent):
             self._handle_next_signal()
-        running = [each for each in left if not each.has_exited]
-        if denied := [each for each in running if not each.accepts_signals]:
-            self._warn(f"cannot signal {_named(denied)} of the command: permission denied; stop such processes by hand")
-        if can_end and (stuck := [each for each in running or left if each not in denied]):
-            self._warn(f"giving up on {_named(stuck)} of the command, still there {KILLED_S:g} s after SIGKILL")
+
+    def _pursue(self) -> list[ProcessInfo]:
+        """Send SIGTERM to new orphans, or SIGKILL to everything once the time is up. Return the processes found."""
+        found = self._processes.find()
+        if signal.SIGKILL in self._sent:
+            self._processes.signal(self._processes.targets(found), signal.SIGKILL)
+        else:
+            orphans = self._processes.orphan_targets(found)
+            self._signal_orphans(orphans - self._terminated, signal.SIGTERM)
+            self._terminated = orphans | self._terminated & {-each.group for each in found}
+        self._report_stuck([each for each in found if each.is_child and not each.has_exited])
+        return found
+
+    def _report_stuck(self, children: Sequence[ProcessInfo]) -> None:
+        self._reported &= {each.pid for each in children}
+        new = [each for each in children if each.pid not in self._reported]
+        if stuck := [each for each in new if not each.accepts_signals]:
+            why = "permission denied"
+        elif stuck := new if time.monotonic() >= self._killed_s + KILLED_S else []:
+            why = f"still there {KILLED_S:g} s after SIGKILL"
+        else:
+            return
+        self._reported |= {each.pid for each in stuck}
+        self._warn(f"cannot end {_named(stuck)} of the command: {why}; waiting, so stop such processes by hand")
 
     # --- signals -----------------------------------------------------------------------------------
 
@@ -190,10 +197,9 @@ class CommandRun:
     def _handle_next_signal(self) -> None:
         """Wait briefly for a signal and act on it. Kill the group if its time is up."""
         if time.monotonic() >= self._kill_s:
-            self._kill_s = math.inf
+            self._kill_s, self._killed_s = math.inf, min(self._killed_s, time.monotonic())
             self._send(signal.SIGKILL)  # at once, because the search for the others takes time on a large machine
-            if self._descendants is not None:
-                self._descendants.signal(self._descendants.find(), signal.SIGKILL, but=())
+            self._pursue()
             self._warn(f"sent SIGKILL to the command's processes, which were still running {self._kill_reason}")
         try:
             number, within_s = self._signals.get(timeout=max(0.0, min(POLL_S, self._kill_s - time.monotonic())))
@@ -212,22 +218,21 @@ class CommandRun:
         if (kill_s := time.monotonic() + within_s) < self._kill_s:
             cause = "--kill-after" if within_s == self._grace_s else "the lock was lost"
             self._kill_s, self._kill_reason = kill_s, f"{within_s:.3g} s after {_signal_name(number)} ({cause})"
-        self._send_to_all(number)
-        self._send_to_all(signal.SIGCONT)  # a stopped process would not handle the signal
-
-    def _send_to_all(self, number: int) -> None:
-        """Signal the command's group, and its other descendants if they are tracked."""
-        found = [] if self._descendants is None else self._descendants.find()  # before a handler starts its clean-up
         self._send(number)
-        if self._descendants is not None:
-            groups = self._descendants.signal(found, number, but={self._group})
-            if number == signal.SIGTERM:
-                self._terminated |= groups
+        self._send(signal.SIGCONT)
+        orphans = self._processes.orphan_targets(self._processes.find())
+        self._signal_orphans(orphans, number)
+        if number == signal.SIGTERM:
+            self._terminated |= orphans
+
+    def _signal_orphans(self, targets: set[int], number: int) -> None:
+        self._processes.signal(targets, number)
+        self._processes.signal(targets, signal.SIGCONT)  # a stopped process would not handle the signal
 
     def _send(self, number: int) -> None:
         self._sent.add(number)
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._group, number)
+        if self._processes.has_group:
+            self._processes.signal([-self._group], number)
 
     # --- job control -------------------------------------------------------------------------------
 
@@ -285,36 +290,3 @@ def _suspend(number: int, whole_group: bool) -> bool:
         if not continued:
             time.sleep(POLL_S)  # another thread may have received SIGCONT
     return bool(continued)
-
-
-@contextmanager
-def _watchdog() -> Iterator[tuple[int, Callable[[int], None]]]:
-    """Start a watchdog that kills a process group if this process dies in the block, even by SIGKILL.
-
-    A shell in a session of its own reads the group's ID from a pipe, and kills the group if no second line follows.
-    Yield the shell's process ID, and a function that names the group.
-    """
-    words = ("/bin/sh", "-c", 'read group && [ "$group" ] && ! read finished && kill -s KILL -- "-$group"')
-    with subprocess.Popen(words, 0, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True) as shell:
-
-        def guard(group: int) -> None:
-            assert shell.stdin is not None
-            with suppress(BrokenPipeError):
-                shell.stdin.write(b"%d\n" % group)
-
-        yield shell.pid, guard
-        shell.communicate(b"\n")
-
-
-def _is_running(group: int) -> bool:
-    """Return whether a process group has a member that is not a zombie. In a container, nothing may reap zombies."""
-    try:
-        os.killpg(group, 0)
-    except (ProcessLookupError, PermissionError):
-        return False
-    for path in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, ValueError):
-            state, _, its_group = (path / "stat").read_bytes().rpartition(b")")[2].split()[:3]
-            if int(its_group) == group and state != b"Z":
-                return True
-    return False

@@ -35,10 +35,10 @@ def lead(
 
     Start it on several machines. One copy runs CMD, and the others wait. While the cluster is unreachable, it retries.
 
-    When the member in --runs-on announces an absence and another copy can take over, CMD and every process that it has
-    started get SIGTERM, and SIGKILL after --kill-after. The lock is released only when they have ended. If the lock is
-    lost, they are stopped within the time that vbcast kv lock allows. In both cases, this process contends again.
-    Outside Linux, only CMD's process group is ended.
+    When the member in --runs-on announces an absence and another copy can take over, CMD's processes are ended as by
+    vbcast kv lock: with SIGTERM, and SIGKILL after --kill-after. The lock is released only when all have ended. If the
+    lock is lost, they are stopped within the time that vbcast kv lock allows. In both cases, this process contends
+    again.
 
     CMD must stay in the foreground: when it ends by itself, its remaining processes are ended, and this process exits
     with CMD's exit code. A terminating signal, including SIGHUP and SIGUSR1, ends CMD, releases the lock and exits, so
@@ -54,7 +54,7 @@ def lead(
         lock_name(name)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    code = LeaderProcess(command, session.json, kill_after).run(session.nodes, name, int(ttl), runs_on)
+    code = LeaderProcess(session.nodes, command, session.json, kill_after).run(name, int(ttl), runs_on)
     if session.json:
         session.emit({"lock": name, "command": list(command), "exit_code": code}, "")
     return code

@@ -1,20 +1,20 @@
-"""The requests of a leader over the HTTP API."""
+"""The lock client of ``vbcast kv lock`` and ``vbcast kv lead``, over the HTTP API."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import STREAM_SILENCE_S, Api, ApiResponse
 from txvbcast.cli.connection.async_failover import AsyncFailover
 from txvbcast.cli.connection.failover import RETRY_S, Failover
-from txvbcast.cli.kv.leased_lock import WATCH_S_MAX, listed_queue
 from txvbcast.cli.kv.watch import KeyEvents
 from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id
@@ -22,18 +22,24 @@ from txvbcast.client import recipes
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.asyncio_loop import AsyncioLoop
 from txvbcast.client.failures import BadRequest
-from txvbcast.client.kv_results import KeyInfo
+from txvbcast.client.kv_results import FoundKeys, KeyInfo
 from txvbcast.client.lead_requests import RM, TIMEOUT_S, OnEvent
 from txvbcast.client.recipe_runner import RecipeRunner
 from txvbcast.errors import Aborted, NoQuorum
 from txvbcast.runtime.randomness import new_lease_id
-from txvbcast.wire.client_messages import AskLease, LeaseLeft
+from txvbcast.wire.client_messages import AskChanges, AskLease, LeaseLeft
+
+#: The longest time for which a waiter keeps one watch open. It is less than the interval of the stream's keep-alives,
+#: so that the read timeout ends the watch.
+WATCH_S_MAX: Final = 10.0
 
 
 class HttpRequests(AsyncioLoop, RecipeRunner):
-    """The :class:`txvbcast.client.lead_requests.LeadRequests` of ``vbcast kv lead``.
+    """An implementation of :class:`txvbcast.client.lead_requests.LeadRequests`, and of the steps of a lock's recipes.
 
     The HTTP API is not bound to a generation, so a leader continues with a restored cluster that trusts it.
+
+    A method's ``limit_s`` is the time for the attempts on all nodes together.
     """
 
     def __init__(self, nodes: Failover, loop: asyncio.AbstractEventLoop) -> None:
@@ -48,15 +54,16 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
     def new_lease(self, ttl_s: int) -> Lease:
         return Lease(self, new_lease_id(), ttl_s, TIMEOUT_S, RM)
 
-    async def grant(self, lease: Lease) -> None:
+    async def grant(self, lease: Lease, limit_s: float = TIMEOUT_S) -> None:
+        error = Aborted(f"lease {lease.id} has expired or was revoked")
         try:
-            await self._send("POST", "/v1/leases", {"ttl_s": lease.ttl, "lease": lease.id})
-        except Aborted as error:
-            if isinstance(error.__cause__, CommandError) and error.__cause__.kind == "not-found":
-                raise BadRequest(error.reason) from error.__cause__  # the cluster has no key-value store
-            if not (await self._renew(lease.id, TIMEOUT_S)).full_s:  # or else an earlier attempt has granted it
-                raise
-        await lease.keep_alive()
+            await self._send("POST", "/v1/leases", {"ttl_s": lease.ttl, "lease": lease.id}, limit_s=limit_s)
+        except Aborted as refused:
+            if isinstance(refused.__cause__, CommandError) and refused.__cause__.kind == "not-found":
+                raise BadRequest(refused.reason) from refused.__cause__  # the cluster has no key-value store
+            error = refused  # unless an earlier attempt has granted the lease
+        if not (await self._renew(lease.id, TIMEOUT_S, limit_s)).full_s:
+            raise error
 
     async def revoke(self, lease: Lease) -> None:
         send = partial(self._send, "DELETE", f"/v1/leases/{lease.id}", None, TIMEOUT_S)
@@ -67,27 +74,37 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
                     return
             await send()
 
-    async def join(self, claim: recipes.LockClaim, only_if_empty: bool) -> bool:
+    async def join(self, claim: recipes.LockClaim, only_if_empty: bool, limit_s: float = TIMEOUT_S) -> bool:
         body = {
             "if": [{"prefix": f"{claim.name}/", "create_revision": 0}] if only_if_empty else [],
             "then": [{"put": claim.key, "value": claim.holder, "lease": claim.lease}],
         }
-        return (await self._send("POST", "/v1/kv", body, request_id=new_request_id())).field("succeeded", bool)
+        response = await self._send("POST", "/v1/kv", body, request_id=new_request_id(), limit_s=limit_s)
+        return response.field("succeeded", bool)
 
-    async def read_queue(self, name: str) -> tuple[int, list[KeyInfo]]:
+    async def read_queue(self, name: str, limit_s: float = TIMEOUT_S) -> tuple[int, list[KeyInfo]]:
         def read(api: Api) -> tuple[int, list[KeyInfo]]:
             body = {"then": [{"list": f"{name}/"}]}
             response = api.send("POST", "/v1/kv", {"timeout_ms": to_ms(TIMEOUT_S)}, body, TIMEOUT_S, changes=False)
-            queue = sorted(listed_queue(response, name), key=lambda each: each.create_revision)
+            queue = sorted(_listed_queue(response, name), key=lambda each: each.create_revision)
             return response.field("seq", int), queue
 
-        return await self._nodes.call(read, TIMEOUT_S)
+        return await self._nodes.call(read, limit_s)
+
+    async def is_held(self, held: recipes.HeldLock, timeout_s: float, limit_s: float) -> bool:
+        """Return whether a linearizable read finds a lock's key with its token."""
+        body = {"if": [{"key": held.claim.key, "create_revision": held.token}]}
+        response = await self._send("POST", "/v1/kv", body, timeout_s, changes=False, limit_s=limit_s)
+        return response.field("succeeded", bool)
 
     async def await_change(self, name: str, seq: int, longest_s: float) -> None:
+        await self._await_change(f"{name}/", seq + 1, longest_s)
+
+    async def _await_change(self, prefix: str, first: int | None, longest_s: float) -> None:
         def watch(api: Api) -> None:
             began_s = time.monotonic()
             with suppress(CommandError):
-                for _ in KeyEvents(api, f"{name}/", seq + 1, silence_s=min(longest_s, WATCH_S_MAX)):
+                for _ in KeyEvents(api, prefix, first, silence_s=min(longest_s, WATCH_S_MAX)):
                     return
             time.sleep(max(0.0, began_s + RETRY_S - time.monotonic()))  # the watch has failed: do not ask again at once
 
@@ -144,26 +161,35 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
     def watch_closing(self, on_closed: Callable[[], None]) -> Callable[[], None]:
         return lambda: None  # there is no connection to close
 
-    # --- the steps of a renewal ---
+    # --- the steps of recipes ---
 
     def _execute(self, step: recipes.RecipeStep) -> Awaitable[Any]:
         match step:
             case recipes.QueryStep(message=AskLease(lease=lease), timeout_s=float(timeout_s)):
-                return self._renew(lease, timeout_s)
+                return self._renew(lease, timeout_s, timeout_s)
+            case recipes.QueryStep(message=AskChanges(prefix=prefix, first=first)) if step.timeout_s is not None:
+                return self._await_change(prefix, first, step.timeout_s)
+            case recipes.LockQueueStep():
+                return self._list_queue(step)
             case recipes.LockCheckStep():
-                return self._is_held(step)
+                return self.is_held(step.held, step.timeout_s, step.timeout_s)
+            case recipes.SleepStep():
+                return self._sleep(step.delay_s)
         raise TypeError(f"cannot execute {step} over HTTP")
 
-    async def _renew(self, lease: int, timeout_s: float) -> LeaseLeft:
+    async def _list_queue(self, step: recipes.LockQueueStep) -> tuple[int, FoundKeys]:
+        if step.joins:
+            await self.join(step.claim, only_if_empty=False, limit_s=math.inf)
+        seq, queue = await self.read_queue(step.claim.name, math.inf)
+        return seq, FoundKeys(tuple(queue), more=False)
+
+    async def _renew(self, lease: int, timeout_s: float, limit_s: float) -> LeaseLeft:
+        path = f"/v1/leases/{lease}/keep"
         try:
-            response = await self._send("POST", f"/v1/leases/{lease}/keep", b"", timeout_s, changes=False)
+            response = await self._send("POST", path, b"", timeout_s, changes=False, limit_s=limit_s)
         except Aborted:
             return LeaseLeft(1, 0, 0)
         return LeaseLeft(1, response.field("ttl_s", int), response.field("left_ms", int))
-
-    async def _is_held(self, step: recipes.LockCheckStep) -> bool:
-        body = {"if": [{"key": step.held.claim.key, "create_revision": step.held.token}]}
-        return (await self._send("POST", "/v1/kv", body, step.timeout_s, changes=False)).field("succeeded", bool)
 
     async def _send(
         self,
@@ -173,6 +199,7 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
         timeout_s: float = TIMEOUT_S,
         changes: bool = True,
         request_id: str | None = None,
+        limit_s: float | None = None,
     ) -> ApiResponse:
         query = {"timeout_ms": to_ms(timeout_s), "request_id": request_id}
 
@@ -181,4 +208,22 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
             response.to_json()  # another server's response is a failure of this node
             return response
 
-        return await self._nodes.call(send, timeout_s)
+        return await self._nodes.call(send, timeout_s if limit_s is None else limit_s)
+
+
+def _listed_queue(response: ApiResponse, name: str) -> list[KeyInfo]:
+    """Return the keys in the response to a transaction that lists the queue of the lock ``name``.
+
+    :raises CommandError: if the listing is incomplete.
+    """
+    listed = response.objects("results")[-1]
+    if listed.get("more"):
+        raise CommandError("overloaded", f"too many clients are waiting for the lock {name!r}: try again later")
+    return list(map(_key_info, listed["items"]))
+
+
+def _key_info(item: Mapping[str, Any]) -> KeyInfo:
+    key, value = item.get("key", item.get("key_b64")), item.get("value", "").encode()
+    return KeyInfo(
+        key, value, item["version"], item["revision"], item["create_revision"], item["writes"], item.get("lease", 0)
+    )
