@@ -46,6 +46,7 @@ class ActionsManager:
 
     name = ACTIONS_MANAGER
     row_type = ActionRow
+    required_mode = "broadcast"
 
     def __init__(self) -> None:
         self.applied_seq = 0

@@ -56,3 +56,5 @@ ACTION_POLICIES_LEVEL = 17
 EXACT_VERSIONS_LEVEL = 17
 #: A forgotten request ID without a number leaves a fingerprint.
 FINGERPRINTS_LEVEL = 17
+#: A label records that nobody has asked for its transactions' vote.
+DEFAULT_VOTE_LEVEL = 17
