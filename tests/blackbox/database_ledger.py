@@ -32,6 +32,8 @@ class View:
 class DatabaseLedger:
     """A ledger that answers every call in a later reactor turn."""
 
+    required_mode = "broadcast"
+
     def __init__(self, name):
         self.name, self.applied_seq, self._ledger = name, 0, Ledger(name)
 

@@ -32,6 +32,8 @@ def parse_records(snapshot: bytes | str) -> list[Record]:
 class Ledger:
     """A list of transactions. A payload is a name padded with spaces, and its result is the record's checksum."""
 
+    required_mode = "broadcast"
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.applied_seq = 0

@@ -16,6 +16,7 @@ from zope.interface import implementer
 from tests.cluster.ledger import flight_with, item
 from tests.core.samples import entry
 from txvbcast.builtin import loader
+from txvbcast.builtin.external import votes as external_votes
 from txvbcast.builtin.external import work as external_work
 from txvbcast.builtin.external.grace import GRACE_S, ReturnGrace
 from txvbcast.builtin.external.manager import ExternalManager
@@ -398,6 +399,31 @@ class HomeTests(unittest.SynchronousTestCase):
         self.assertEqual((answer, {Refused("no")}), (Refused("no"), {answer}))
         self.assertNotEqual(Refused("no", retry=True), answer)
 
+    def prepare_if_served(self) -> Deferred[Any]:
+        tx = Tx("journal", b"even", Mode.TWO_PHASE, f"1.1.{next(self.flights)}", 0)
+        return maybeDeferred(self.manager.prepare_if_served, tx)
+
+    def test_default_vote_is_yes_once_the_last_voter_has_left(self) -> None:
+        first, second = self.manager.register("", "first"), self.manager.register("", "second")
+        vote = self.prepare_if_served()
+        self.manager.leave(first, "first")
+        self.assertNoResult(vote)
+        self.manager.leave(second, "second")
+        self.assertIs(self.successResultOf(vote), True)
+
+    def test_new_client_first_prepares_what_the_node_has_accepted_without_it(self) -> None:
+        self.assertIs(self.successResultOf(self.prepare_if_served()), True)
+        client, vote = self.manager.register("", "client"), self.prepare()
+        self.assertEqual([each.vote.tx.flight for each in client.instructions], ["1.1.1"])
+        self.manager.abort(Tx("journal", b"even", Mode.TWO_PHASE, "1.1.1", 0))
+        self.vote_yes(client)
+        self.assertIs(self.successResultOf(vote), True)
+
+    def test_default_vote_above_the_limit_is_retried(self) -> None:
+        self.patch(external_votes, "VOTES_MAX", 1)
+        self.prepare_if_served()
+        self.assertTrue(self.successResultOf(self.prepare_if_served()).retry)
+
     def test_unknown_value_of_the_guests_option_is_rejected(self) -> None:
         config = PluginConfig(name="journal", plugin="program", options={"guests": True})
         self.assertIn("expected 'follow' or 'vote'", str(self.assertRaises(ConfigError, loader.load, config)))
@@ -437,7 +463,7 @@ class OptionTests(unittest.TestCase):
             ({"away": "maybe"}, "away: expected 'refuse' or 'wait', got 'maybe'"),
             ({"keep": "1KiB"}, "keep: expected a size of at least 1MiB, got '1KiB'"),
             ({"keep": 5}, "keep: expected a size of at least 1MiB, got 5"),
-            ({"kept": "1MiB"}, "unknown option kept; the options are 'away', 'guests' and 'keep'"),
+            ({"kept": "1MiB"}, "unknown option kept; the options are 'away', 'default_mode', 'guests' and 'keep'"),
         ):
             with self.assertRaises(ConfigError) as caught:
                 loader.load(PluginConfig("journal", "program", options))

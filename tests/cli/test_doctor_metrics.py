@@ -40,7 +40,7 @@ CONDITIONS: dict[str, list[str]] = {
         "member_linked", "member_disk_registered", "member_linked", "member_standing", "member_linked", "member_voter",
     ],
     "cluster_checks.of_settings": ["missing_managers"],
-    "cluster_checks._differing_setting": ["settings_differences"] * 4,
+    "cluster_checks._differing_setting": ["settings_differences"] * 5,
     "data_checks._overdue": ["database_comparison_overdue"],
     "data_checks._refusing": ["corruption_detected"],
     "data_checks.of_incidents": ["database_incidents_total"],

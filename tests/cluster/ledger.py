@@ -24,6 +24,8 @@ class Ledger:
     :ivar told: the method name and the payload of each call.
     """
 
+    required_mode = "broadcast"
+
     def __init__(self, name: str = "ledger", applied_seq: int = 0) -> None:
         self.name = name
         self.applied_seq = applied_seq

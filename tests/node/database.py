@@ -54,6 +54,7 @@ class Table:
     """Appends each payload to its database."""
 
     name = "table"
+    required_mode = "broadcast"
 
     def __init__(self, database: Database) -> None:
         self.database = database

@@ -16,6 +16,7 @@ class Database:
     """Accepts everything, and never finishes a commit once it ``hangs``."""
 
     name, applied_seq, hangs = "database", 0, False
+    required_mode = "broadcast"
 
     def start(self, status):
         pass

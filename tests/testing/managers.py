@@ -139,6 +139,8 @@ class StoresTheTime(Tally):
 
 
 class IsRandomOnlyInBroadcasts(Tally):
+    required_mode = "broadcast"
+
     def amount(self, tx: Tx) -> int:
         return super().amount(tx) + (0 if tx.mode.voted else random.randrange(1000))
 
@@ -181,6 +183,8 @@ class HasEmptySnapshot(Tally):
 
 
 class RaisesWithoutPrepare(Tally):
+    required_mode = "broadcast"
+
     def amount(self, tx: Tx) -> int:
         return self.reserved.pop((tx.flight, tx.index))
 

@@ -61,6 +61,7 @@ LATER_FIELDS = {
     "Inactive.continues",
     "Inactive.fault",
     "Inactive.owner",
+    "Label.default_vote",
     "Label.since",
     "LogSummary.tentative",
     "PeerSettings.duplicates",

@@ -104,6 +104,7 @@ class UsersManager:
 
     name = USERS_MANAGER
     row_type = AccountRow
+    required_mode = "broadcast"
 
     def __init__(self, users: Users) -> None:
         self.applied_seq = 0

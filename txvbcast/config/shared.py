@@ -25,6 +25,9 @@ NAMED_SECTIONS: Final = (MANAGERS, "actions")
 
 #: The section under which members compare the digests of their databases' initial rows, which are no settings.
 INITIAL_ROWS: Final = "initial_rows"
+#: The section under which members compare the modes that their managers' code or options declare. It is apart from
+#: ``MANAGERS``, whose values must equal those of a node that does not report it.
+DEFAULT_MODE: Final = "default_mode"
 
 
 def cluster_wide_values(config: Config) -> dict[str, Any]:
@@ -61,6 +64,9 @@ def shared_settings(config: Config) -> dict[str, Any]:
     """
     values, stated = cluster_wide_values(config), stated_defaults(config)
     changed = {key.partition(".")[0] for key, value in values.items() if value != DEFAULTS.get(key) or stated.get(key)}
+    for manager in values[MANAGERS] if MANAGERS in changed else ():
+        if manager["required_mode"] == "broadcast":  # it has no effect, and would read as if it prevented the vote
+            del manager["required_mode"]
     return nested({key: values[key] for key in values if key.partition(".")[0] in changed and stated.get(key, True)})
 
 

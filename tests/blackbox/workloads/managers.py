@@ -165,7 +165,9 @@ class Managers(Workload):
                 written += (await client.submit_many("kv", puts)).committed
             names = [(rm, f"sliced{next(self.numbers)}".encode()) for rm in 2 * _MANAGERS]
             calls = [*names[:2], ("kv", encode_command(DeleteRangeOp(b"bulk/", b"bulk0"))), *names[2:]]
-            outcomes = await asyncio.gather(*(client.submit(*call) for call in calls), return_exceptions=True)
+            # An entry has one mode, and the external ledger's default vote raises that to 2pc.
+            sent = (client.submit(rm, payload, "broadcast" if rm == "external" else "2pc") for rm, payload in calls)
+            outcomes = await asyncio.gather(*sent, return_exceptions=True)
         for (rm, payload), outcome in zip(calls, outcomes, strict=True):
             if isinstance(outcome, BaseException):
                 raise outcome

@@ -48,6 +48,7 @@ class ExternalManager:
     :param keep_bytes: the outbox size above which a client is asked to upload a snapshot.
     :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
     :param guests_vote: whether clients whose home is another node are also asked to vote.
+    :param default_vote: whether clients also vote on a transaction for which nobody has asked for a vote.
     :ivar state: the companion resource manager through which clients upload their snapshots.
     :ivar votes: the clients' registrations and votes.
     """
@@ -56,8 +57,17 @@ class ExternalManager:
     #: A smaller limit on the transactions in one response, for simulations.
     work_bytes: int | None = None
 
-    def __init__(self, name: str, keep_bytes: int = KEEP_BYTES, waits: bool = False, guests_vote: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        keep_bytes: int = KEEP_BYTES,
+        waits: bool = False,
+        guests_vote: bool = False,
+        default_vote: bool = True,
+    ) -> None:
         self.name = name
+        if not default_vote:
+            self.required_mode = "broadcast"
         self.applied_seq = 0
         self._outbox = ExternalOutbox()
         self.state = ExternalSnapshot(name, keep_bytes, self._outbox)
@@ -144,6 +154,10 @@ class ExternalManager:
         """Ask the clients that are connected to this node to vote."""
         return self.votes.ask(tx)
 
+    def prepare_if_served(self, tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
+        """Like :meth:`prepare`, but vote yes if no client is there to vote."""
+        return self.votes.ask(tx, needs_client=False)
+
     def commit(self, tx: Tx) -> bytes:
         """Add ``tx`` to the outbox. The result is empty, because the commit does not wait for the clients."""
         self._outbox.add(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id, tx.seq))
@@ -213,18 +227,23 @@ class ExternalManagerFactory:
 
         :raises ValueError: an option is unknown or invalid.
         """
-        unknown = sorted(options.keys() - {"away", "guests", "keep"})
+        unknown = sorted(options.keys() - {"away", "default_mode", "guests", "keep"})
         if unknown:
-            raise ValueError(f"unknown option {', '.join(unknown)}; the options are 'away', 'guests' and 'keep'")
+            raise ValueError(
+                f"unknown option {', '.join(unknown)}; the options are 'away', 'default_mode', 'guests' and 'keep'"
+            )
         away = options.get("away", "refuse")
         if away not in ("refuse", "wait"):
             raise ValueError(f"away: expected 'refuse' or 'wait', got {away!r}")
         guests = options.get("guests", "follow")
         if guests not in ("follow", "vote"):
             raise ValueError(f"guests: expected 'follow' or 'vote', got {guests!r}")
+        mode = options.get("default_mode", "2pc")
+        if mode not in ("2pc", "broadcast"):
+            raise ValueError(f"default_mode: expected '2pc' or 'broadcast', got {mode!r}")
         keep_bytes = _size(options["keep"]) if "keep" in options else KEEP_BYTES
         manager: IResourceManager = ExternalManager(
-            name, keep_bytes, waits=away == "wait", guests_vote=guests == "vote"
+            name, keep_bytes, waits=away == "wait", guests_vote=guests == "vote", default_vote=mode == "2pc"
         )
         return manager
 

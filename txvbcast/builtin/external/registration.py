@@ -24,6 +24,7 @@ TxKey = tuple[str, int]
 class PendingVote:
     """A transaction on which clients are voting.
 
+    :ivar needs_client: whether the node votes yes only if a client does.
     :ivar asked: the clients that may have prepared it.
     :ivar due: the clients whose votes are missing.
     :ivar prepared: the clients whose yes votes count.
@@ -33,6 +34,7 @@ class PendingVote:
     """
 
     tx: ExternalTx
+    needs_client: bool = True
     answer: Deferred[PrepareAnswer] = attrs.field(factory=Deferred)
     asked: set[Registration] = attrs.field(factory=set)
     due: set[Registration] = attrs.field(factory=set)

@@ -58,6 +58,7 @@ class ExternalSnapshot:
     """
 
     row_type = SnapshotRow
+    required_mode = "broadcast"
 
     def __init__(self, rm: str, keep_bytes: int, outbox: ExternalOutbox) -> None:
         self.name = state_manager(rm)

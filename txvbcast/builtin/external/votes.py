@@ -4,6 +4,7 @@ The node's yes vote is binding, but the reservations behind it are in the client
 the node from voting yes on two transactions that exclude each other:
 
 - The node votes yes when all connected voters have done so. The vote of a client that has left does not count.
+- Only a **default vote**, for which nobody has asked, needs no voter. A missing client is then like an absent member.
 - A vote request is sent after the transactions that were committed before it.
 - A client that begins to vote first receives a **replay**: a vote request for each undecided transaction that has the
   node's yes. It is asked about nothing else until it has prepared each of them, or that one is decided.
@@ -107,25 +108,32 @@ class ExternalVotes:
 
     # --- votes ---
 
-    def ask(self, tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
-        """Ask all connected voters to vote on ``tx``. A single refusal rejects it."""
+    def ask(self, tx: Tx, needs_client: bool = True) -> PrepareAnswer | Deferred[PrepareAnswer]:
+        """Ask all connected voters to vote on ``tx``. A single refusal rejects it.
+
+        :param needs_client: if false, the node votes yes as soon as no voter is connected.
+        """
         voters = [registration for registration in self.connected if self._is_voter(registration)]
-        if not (voters or self._waits or self._expects_clients):
+        if needs_client and not (voters or self._waits or self._expects_clients):
             return BuiltinRefusal(self._no_client())
         if len(self._open) >= VOTES_MAX:
             return BuiltinRefusal(
-                f"{VOTES_MAX} transactions are waiting for the clients that serve {self._name!r} at this node"
+                f"{VOTES_MAX} transactions are waiting for the clients that serve {self._name!r} at this node",
+                retry=not needs_client,
             )
         if (tx.flight, tx.index) in self._open:
             return BuiltinRefusal(
                 f"the clients that serve {self._name!r} are still voting on an earlier flight with the ID {tx.flight}, "
                 "which a reverted node has reused; submit the transaction again"
             )
-        vote = PendingVote(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id), due=set(voters))
+        vote = PendingVote(
+            ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id), needs_client, due=set(voters)
+        )
         self._open[vote.key] = vote
         for registration in voters:
             if not registration.lacking:
                 self._request_vote(vote, registration)
+        self._check_complete(vote)
         self._notify()
         return vote.answer
 
@@ -221,7 +229,7 @@ class ExternalVotes:
         for vote in missing:
             if vote.is_over:  # as a consequence of an earlier answer in this loop
                 continue
-            if self._waits or self._expects_clients:
+            if self._waits or self._expects_clients or not vote.needs_client:
                 self._check_complete(vote)
             else:
                 self._refuse(vote, BuiltinRefusal(f"a client that serves {self._name!r} disconnected before it voted"))
@@ -245,7 +253,7 @@ class ExternalVotes:
             registration.replays[vote.key] = instruction
 
     def _check_complete(self, vote: PendingVote) -> None:
-        if vote.prepared and not vote.due:
+        if (vote.prepared or not vote.needs_client) and not vote.due:
             vote.is_answered = True
             self._yes_count += 1
             vote.answer.callback(True)

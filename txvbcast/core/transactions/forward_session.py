@@ -55,4 +55,6 @@ class ForwardSession:
         self.next_number = first + label.count
         self.firsts.setdefault(ticket, first)
         done = next(iter(self.firsts.values())) - 1
-        return Label(label.count, label.rm, first=first, done=done, forward_session=self.name)
+        return Label(
+            label.count, label.rm, first=first, done=done, forward_session=self.name, default_vote=label.default_vote
+        )

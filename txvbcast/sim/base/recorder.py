@@ -33,6 +33,7 @@ class Recorder:
     """
 
     name = "recorder"
+    required_mode = "broadcast"
 
     def __init__(self) -> None:
         self.applied_seq = 0

@@ -56,6 +56,7 @@ class Manager:
 
     name = "recorder"
     applied_seq = 0
+    required_mode = "broadcast"
 
     def __init__(self, refused: frozenset[bytes]) -> None:
         self._refused = refused

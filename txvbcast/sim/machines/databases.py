@@ -106,6 +106,7 @@ class Ledger:
     """A resource manager that adds a row for each transaction. :meth:`attach` must precede its start."""
 
     name = "ledger"
+    required_mode = "broadcast"
 
     def __init__(self) -> None:
         self.applied_seq = 0

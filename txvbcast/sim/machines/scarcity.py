@@ -94,6 +94,7 @@ class Ballast:
     """A resource manager that discards its transactions, and whose snapshot is always ``state``."""
 
     name = "ballast"
+    required_mode = "broadcast"
 
     def __init__(self, state: bytes) -> None:
         self.applied_seq = 0
