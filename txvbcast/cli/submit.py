@@ -23,7 +23,7 @@ mode_option = click.option(
     type=click.Choice(MODES),
     default="broadcast",
     show_default=True,
-    help="broadcast commits without a vote; 2pc lets every node vote first; "
+    help="broadcast commits without a vote, unless the resource manager needs one; 2pc lets every node vote first; "
     "3pc also waits until every node has the transaction.",
 )
 timeout_option = click.option("--timeout", type=TIMEOUT, default="5s", show_default=True, help="Request timeout.")
