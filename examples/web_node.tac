@@ -18,6 +18,7 @@ from txvbcast.monotonic import use_monotonic_time
 
 class Visits:
     name, applied_seq, count = "visits", 0, 0
+    required_mode = "broadcast"  # no visit is refused, so none needs a vote
 
     def prepare(self, tx: Tx) -> bool:
         return True

@@ -17,7 +17,7 @@ def amount(tx: Tx) -> int | None:
 @implementer(IResourceManager)
 class Counter:
     plugin = "counter"
-    required_mode = "3pc"  # no client can skip the vote
+    required_mode = "3pc"  # instead of 2pc
 
     @classmethod
     def make(cls, name: str, options: Mapping[str, object]) -> "Counter":
@@ -40,7 +40,8 @@ class Counter:
         changes = [change, *self.prepared.values()]  # each prepared transaction may still commit or abort
         lowest, highest = (self.value + sum(side(0, each) for each in changes) for side in (min, max))
         if lowest < 0 or highest > self.limit:
-            return Refused(f"the counter is {self.value} and must stay from 0 to {self.limit}")
+            fits_alone = 0 <= self.value + change <= self.limit  # then only undecided transactions are in the way
+            return Refused(f"the counter is {self.value} and must stay from 0 to {self.limit}", retry=fits_alone)
         self.prepared[tx.flight, tx.index] = change
         return True
 
