@@ -77,7 +77,7 @@ class HangTests(LockCase):
         self.assertEqual([lock.locked for lock in locks], [False] * 3)
 
     def test_broadcast_that_meets_a_lock_hangs(self) -> None:
-        self.assert_mistake(locking.AllowsBroadcasts, "hang", r"commit\(b'.'\).*set required_mode", timeout=HANG_S)
+        self.assert_mistake(locking.AllowsBroadcasts, "hang", r"commit\(b'.'\).*remove required_mode", timeout=HANG_S)
 
 
 class ReservationTests(LockCase):

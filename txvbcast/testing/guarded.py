@@ -340,7 +340,7 @@ class Guard:
         if method.startswith("prepare"):
             return f"{text}; never wait for a lock in prepare(), but return Refused(reason, retry=True)"
         if isinstance(subject, (Tx, Run)) and subject.mode is Mode.BROADCAST:
-            return f'{text}; broadcast mode has no vote, so set required_mode = "2pc"'
+            return f'{text}; broadcast mode has no vote, so remove required_mode = "broadcast"'
         return f"{text}; it must not wait for the locks of prepared transactions"
 
 
