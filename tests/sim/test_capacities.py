@@ -35,6 +35,7 @@ EXEMPT = {
         kv.executor COMPARED_KEYS_MAX COPIED_BYTES_MAX
         kv.limits ALARMS_MAX
         kv.revision_jump REVISION_JUMP SMALL_REVISION_LIMIT
+        kv.rewrites ALL_KINDS DELETES PUTS
         kv.validation _NIL
         node.formats.backup_format VERSION
         node.formats.snapshot_format FRAME_BYTES FRAME_BYTES_MAX FRAME_ROWS VERSION
