@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from txvbcast.errors import Settlement
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.watch import Watcher
@@ -13,7 +14,7 @@ from txvbcast.wire.messages import Standing
 
 class SmallTables(Watcher):
     def on_world(self, world: Cluster) -> None:
-        world.dedup_limits = DedupLimits(results=4, sessions=2)
+        world.dedup_limits = DedupLimits(results=4, sessions=2, fingerprints=4)
 
 
 class SmallTableTests(unittest.SynchronousTestCase):
@@ -42,4 +43,16 @@ class SmallTableTests(unittest.SynchronousTestCase):
         world.network.break_link(1, 3, "for the test")
         world.run_until(lambda: outcome.kind != "waiting", 5.0, "the response")
         self.assertEqual([payload for _, payload in world.nodes[1].recorder.applied], [b"a", b"b", b"c"])
-        self.assertIn("may have forgotten", str(outcome.answer))
+        self.assertIn("was applied earlier", str(outcome.answer))
+
+    def test_settlement_without_since_reports_only_what_is_certain(self) -> None:
+        world = World(watchers=[SmallTables()])
+        for name in "abcdefgh":
+            outcome = world.submit(1, name.encode(), request_id=name)
+            world.run_until(lambda outcome=outcome: outcome.kind != "waiting", 5.0, "the response")
+        answers = []
+        for name in ("h", "e", "a", "never used"):
+            settled = world.nodes[2].driver.settle(name).addErrback(lambda failure: failure.value.code)
+            world.run_until(lambda settled=settled: settled.called, 5.0, "the settlement")
+            answers.append(self.successResultOf(settled))
+        self.assertEqual(answers, [Settlement(True, outcome.answer), Settlement(True), *["session-forgotten"] * 2])

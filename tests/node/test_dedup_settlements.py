@@ -89,14 +89,13 @@ class ForgottenSessionTests(unittest.SynchronousTestCase):
     def test_request_that_was_forgotten_after_since_is_unknown(self):
         self.log.submit("order")
         self.log.use_sessions(2)
-        self.assertTrue(self.log.table.has_forgotten(Request.parse("order")))
         self.assertEqual(kind(self.log.settle("order", self.since)), FORGOTTEN)
 
-    def test_session_that_is_used_again_is_still_known_to_have_been_forgotten(self):
+    def test_request_is_unknown_although_its_forgotten_session_is_used_again(self):
         self.log.submit("order#1")
         self.log.use_sessions(2)
         self.log.submit("order#2")
-        self.assertTrue(self.log.table.has_forgotten(Request.parse("order#1")))
+        self.assertEqual(kind(self.log.settle("order#1", self.since)), FORGOTTEN)
 
     def test_settlement_without_since_misleads_no_caller_that_has_it(self):
         self.log.submit("order")

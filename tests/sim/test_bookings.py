@@ -7,6 +7,7 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import bookings
 from tests.tiers import cpu_bound
+from txvbcast.core.base.effects import LevelReached
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement, Vetoed
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
@@ -17,6 +18,7 @@ from txvbcast.sim.bookings.options import Hosting
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
+from txvbcast.wire.levels import FINGERPRINTS_LEVEL
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode
 
 UNKNOWN, VETOED = OutcomeUnknown("no response"), Aborted(taken_by(9))
@@ -27,7 +29,8 @@ class CheckTests(unittest.SynchronousTestCase):
         self.ages, self.seq, self.violated = SessionAges(), 0, []
         self.check = BookingCheck(self.ages)
         self.world = World(1, 1, watchers=[self.ages, self.check])
-        self.world.dedup_limits = DedupLimits(sessions=3)
+        self.world.dedup_limits = DedupLimits(sessions=3, fingerprints=5)
+        self.ages.on_step(self.world.nodes[1], None, [LevelReached(level=FINGERPRINTS_LEVEL, seq=0)])
         self.world.violated = lambda violation: self.violated.append(violation.invariant)
 
     def attempt(self, answer, seat=7, buyer=1):
@@ -95,7 +98,7 @@ class CheckTests(unittest.SynchronousTestCase):
         self.assertEqual(self.violated, [4])
 
     def test_retry_may_be_applied_again_only_at_the_limit_of_other_sessions(self):
-        for others, expected in ("abab", [53]), ("abc", []):
+        for others, expected in ("abab", [53]), ("abcda", [53]), ("abcde", []):
             self.setUp()
             self.commit(self.attempt(UNKNOWN, seat=0))
             self.use_sessions(*others)
@@ -115,7 +118,7 @@ class CheckTests(unittest.SynchronousTestCase):
         self.check.check(request)
 
     def test_commit_after_a_settlement_is_a_violation_while_the_session_is_remembered(self):
-        for others, expected in ("abab", [57]), ("abc", []):
+        for others, expected in ("abab", [57]), ("abcda", [57]), ("abcde", []):
             self.setUp()
             booking = self.attempt(UNKNOWN)
             self.settle(Settlement(applied=False))
@@ -123,13 +126,13 @@ class CheckTests(unittest.SynchronousTestCase):
             self.commit(booking)
             self.assertEqual(self.violated, expected)
 
-    def test_only_a_settlement_without_since_may_miss_a_forgotten_request(self):
-        for others, has_since, expected in ("ab", False, [57]), ("abc", True, [57]), ("abc", False, []):
+    def test_no_settlement_may_miss_a_forgotten_request(self):
+        for others, has_since in ("ab", False), ("abc", True), ("abc", False):
             self.setUp()
             self.commit(self.attempt(UNKNOWN))
             self.use_sessions(*others)
             self.settle(Settlement(applied=False), has_since)
-            self.assertEqual(self.violated, expected)
+            self.assertEqual(self.violated, [57])
 
     def test_settlement_with_a_result_that_no_manager_has_seen_is_a_violation(self):
         self.attempt(UNKNOWN)

@@ -33,7 +33,11 @@ class DedupForecast:
         earlier = self._numbers.setdefault(name, set())
         if min(self._free_sessions, self._free_results) < 0 or 0 < label.first <= floor:
             return False
-        if not earlier.isdisjoint(numbers) or self._table.duplicates((label,), voted):
+        if (
+            not earlier.isdisjoint(numbers)
+            or self._table.duplicates((label,), voted)
+            or self._table.has_fingerprint(label)
+        ):
             return False
         earlier.update(numbers)
         self._floors[name] = max(floor, label.done)

@@ -261,5 +261,5 @@ class Callers(Watcher):
     def _is_dropped(self, error: SubmissionError) -> bool:
         """Return whether a small table has dropped the result, so that no further attempt can learn it."""
         if error.code == FailureCode.ALREADY_APPLIED:
-            return self._options.dedup_bytes < DEDUP_LIMITS.result_bytes
+            return self._options.dedup_limits != DEDUP_LIMITS
         return error.code == FailureCode.RESULT_DROPPED and self._options.dedup_results < DEDUP_LIMITS.results

@@ -7,9 +7,10 @@ voters are, what is in doubt or what it remembers.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Sequence
 
+from txvbcast.core.base.effects import Effect, LevelReached
+from txvbcast.core.base.inputs import Input
 from txvbcast.core.transactions.retries import FIRST_DELAY_S, MARGIN_S
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, Vetoed
 from txvbcast.interfaces import Tx
@@ -26,7 +27,8 @@ from txvbcast.sim.bookings.history import (
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.labels import Request, labels_of
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.levels import FINGERPRINTS_LEVEL
+from txvbcast.wire.messages import INT64_MAX, Entry
 from txvbcast.wire.problems import FailureCode
 
 #: Parts of the reasons for a manager's veto, for a node's veto in place of its instances, and for a deadline.
@@ -36,12 +38,19 @@ LATE_RETURN = "a return too late for a retry"
 
 
 class SessionAges(Watcher):
-    """A record of the seqs at which so many other sessions had been used that a session could be forgotten."""
+    """A record of the seqs at which so many other sessions and IDs had been used that a request could be forgotten."""
 
     def __init__(self) -> None:
         self._seq = 0
         self._recent: dict[str, None] = {}  # least recently used first
         self._outlived: dict[str, list[int]] = defaultdict(list)
+        self._unnumbered: list[tuple[int, str]] = []  # each use of an ID without a number, with its seq
+        self._fingerprints_seq = INT64_MAX  # the entries after it leave fingerprints
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        for effect in effects if self._fingerprints_seq == INT64_MAX else ():
+            if type(effect) is LevelReached and effect.level >= FINGERPRINTS_LEVEL:
+                self._fingerprints_seq = effect.seq
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         if entry.seq <= self._seq or entry.flight is None or dead:
@@ -51,6 +60,8 @@ class SessionAges(Watcher):
             if label.session is not None:
                 self._recent.pop(label.session, None)
                 self._recent[label.session] = None
+                if not label.first:
+                    self._unnumbered.append((entry.seq, label.session))
         while len(self._recent) > self.world.dedup_limits.sessions:
             oldest = next(iter(self._recent))
             del self._recent[oldest]
@@ -58,8 +69,12 @@ class SessionAges(Watcher):
 
     def may_be_forgotten(self, request_id: str | None, applied_seq: int, before_seq: int) -> bool:
         """Return whether the nodes were free to forget a request between two entries."""
-        seqs = self._outlived[Request.parse(request_id).session] if request_id else []
-        return any(applied_seq <= seq < before_seq for seq in seqs)
+        request = Request.parse(request_id or "")
+        seqs = [seq for seq in self._outlived[request.session] if applied_seq <= seq < before_seq]
+        if not seqs or request.number or seqs[0] <= self._fingerprints_seq:
+            return bool(seqs)
+        others = {name for seq, name in self._unnumbered if applied_seq <= seq < before_seq} - {request_id}
+        return len(others) >= self.world.dedup_limits.fingerprints
 
 
 class BookingCheck(Watcher):
@@ -97,7 +112,7 @@ class BookingCheck(Watcher):
         if booking in request.applied and not booking.seat:
             self._fail(f"invariant 53: an automatic resend was applied again at seq {tx.seq}", request)
         elif request.seqs and not self._ages.may_be_forgotten(tx.request_id, request.seqs[-1], tx.seq):
-            others = f"fewer than {self.world.dedup_limits.sessions} other sessions were used"
+            others = f"too few other IDs were used to exceed {self.world.dedup_limits}"
             self._fail(f"invariant 53: a retry was applied again at seq {tx.seq}, although {others}", request)
         request.applied[booking] = position
         if booking.seat and booking.seat in self.owners:
@@ -135,11 +150,8 @@ class BookingCheck(Watcher):
             self._fail("invariant 52: a request was reported as vetoed, but no manager has vetoed it", request)
 
     def _is_excused(self, request: BookingRequest, settlement: SeenSettlement, applied_seq: int) -> bool:
-        """Return whether a forgotten session explains that a request which was applied is settled as not applied."""
-        may_be_forgotten = partial(self._ages.may_be_forgotten, request.request_id)
-        if may_be_forgotten(settlement.began_at_seq, applied_seq):  # the settlement came first
-            return True
-        return not settlement.has_since and may_be_forgotten(applied_seq, settlement.ended_at_seq + 1)
+        """Return whether a request was applied only after the nodes were free to forget its settlement."""
+        return self._ages.may_be_forgotten(request.request_id, settlement.began_at_seq, applied_seq)
 
     def on_end(self) -> None:
         """Check each reported commit. An external manager may apply it long after the response."""

@@ -46,6 +46,7 @@ class BookingOptions:
     dedup_sessions: int = DEDUP_LIMITS.sessions
     dedup_results: int = DEDUP_LIMITS.results
     dedup_bytes: int = DEDUP_LIMITS.result_bytes
+    dedup_fingerprints: int = DEDUP_LIMITS.fingerprints
     group_commit: bool = False
 
     @classmethod
@@ -62,11 +63,13 @@ class BookingOptions:
         if random.random() < 0.5:
             return options
         sessions = random.choice([3, 8, 20])
+        results = sessions * random.choice([2, 4])
         return attrs.evolve(
             options,
             payment_rate=8.0,
             dedup_sessions=sessions,
-            dedup_results=sessions * random.choice([2, 4]),
+            dedup_results=results,
+            dedup_fingerprints=results // 2,
             dedup_bytes=random.choice([100, DEDUP_LIMITS.result_bytes]),
         )
 
@@ -78,4 +81,4 @@ class BookingOptions:
     @property
     def dedup_limits(self) -> DedupLimits:
         """The limits of every node's deduplication table."""
-        return DedupLimits(self.dedup_results, self.dedup_sessions, self.dedup_bytes)
+        return DedupLimits(self.dedup_results, self.dedup_sessions, self.dedup_bytes, self.dedup_fingerprints)

@@ -25,7 +25,7 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.levels import SAFE_EVICTION_LEVEL
+from txvbcast.wire.levels import FINGERPRINTS_LEVEL, SAFE_EVICTION_LEVEL
 from txvbcast.wire.messages import Entry
 
 
@@ -59,7 +59,7 @@ class KvCheck(Watcher):
         self.has_jumped = False
         self.commands: dict[bytes, CommandRecord] = defaultdict(CommandRecord)
         self._changed_seq = 0
-        self._level: LevelReached | None = None
+        self._levels: dict[int, int] = {}  # the seq that has reached each feature level
         self._compared: dict[SimNode, int] = {}
 
     @cached_property
@@ -68,9 +68,9 @@ class KvCheck(Watcher):
         return DedupTable(limits=limits), ForwardDedupTable(limits=limits)
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        for effect in effects if self._level is None else ():
+        for effect in () if FINGERPRINTS_LEVEL in self._levels else effects:
             if type(effect) is LevelReached and effect.level >= SAFE_EVICTION_LEVEL:
-                self._level = effect
+                self._levels.setdefault(effect.level, effect.seq)
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         if not node.kv_managers:
@@ -113,8 +113,9 @@ class KvCheck(Watcher):
         if (flight := entry.flight) is not None:
             labels, duplicates = labels_of(flight), frozenset[int]()
             for table in self._dedup_tables:
-                if self._level is not None and self._level.seq < entry.seq:
-                    table.on_level(self._level.level, self._level.seq)
+                for level, seq in self._levels.items():
+                    if seq < entry.seq:
+                        table.on_level(level, seq)
                 duplicates |= table.take(labels, voted_since(flight))
                 table.keep(entry.seq, flight.items, flight.items)
             for _, run in runs_of(flight, entry.seq, labels, duplicates):

@@ -21,6 +21,8 @@ def state_of(node: SimNode) -> State:
     """Return everything that a full snapshot of an idle node would hold, apart from the data of further managers."""
     managers = node.driver.resource_managers
     tables: dict[str, Any] = {"requests": managers._dedup.rows(), "forwarded requests": managers._forwards.rows()}
+    if managers._dedup.fingerprints is not None:
+        tables["fingerprints"] = managers._dedup.fingerprints.all_rows()
     tables["recorder"] = [("", node.recorder.applied)]
     for kv in node.kv_managers:
         tables |= {f"{kv.name} {name}": table.all_rows() for name, table in {"keys": kv, **kv.tables}.items()}

@@ -1,0 +1,122 @@
+"""Recognize the request IDs without a number whose sessions the deduplication table has forgotten.
+
+Each such ID leaves a **fingerprint**: a hash of the ID, and one byte that describes its record. Fingerprints are kept
+in the order of their eviction, in immutable rows, so a delta snapshot needs only the latest rows. A million Python
+objects would be too large, so an index of byte strings finds an ID's row. Both take 15 bytes per ID.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from hashlib import blake2b
+from struct import Struct
+from typing import Final
+
+from txvbcast.interfaces import Row
+from txvbcast.runtime.steps import Steps
+
+#: The last byte of the fingerprint of an ID that was settled as not applied.
+SETTLED_MARK: Final = 0
+
+_HASH_BYTES: Final = 9
+#: The start of a hash selects a bucket of the index, and the next bytes are its tag there.
+_FINGERPRINT: Final = Struct("!H2s6x")
+_BUCKET_SHIFT: Final = 4
+#: An element of a bucket: a tag, and the low bits of the number of a row that has it.
+_POINTER: Final = Struct("!2sH")
+_ROW_MASK: Final = 0xFFFF
+_ROW_FINGERPRINTS: Final = 250
+_ROWS_PER_STEP: Final = 16
+_HORIZON_ROW: Final = "horizon"
+
+
+def _hash(request_id: str) -> bytes:
+    return blake2b(request_id.encode(), digest_size=_HASH_BYTES).digest()
+
+
+class Fingerprints:
+    """The fingerprints of the most recently forgotten request IDs.
+
+    :param limit: the number of fingerprints to keep. Older ones are dropped a row at a time.
+    :ivar horizon: the latest seq at which an ID was forgotten that has no fingerprint here, or 0.
+    """
+
+    def __init__(self, limit: int, horizon: int) -> None:
+        self.horizon = horizon
+        self._row_size = max(1, min(_ROW_FINGERPRINTS, limit // 4))
+        self._limit = limit
+        self._rows: list[tuple[int, bytes]] = []  # each with the seq of its latest eviction
+        self._index: defaultdict[int, bytearray] = defaultdict(bytearray)
+        self._begin = self._end = 0  # positions among all fingerprints that were ever added
+        self._saved = range(0)  # the positions that the latest snapshot holds
+
+    def add(self, request_id: str, mark: int, seq: int) -> None:
+        """Record that entry ``seq`` has evicted a request ID. ``mark`` is the byte that :meth:`find` returns."""
+        fingerprint = _hash(request_id) + bytes((mark,))
+        number, offset = divmod(self._end, self._row_size)
+        self._rows.append((seq, self._rows.pop()[1] + fingerprint if offset else fingerprint))
+        self._add_to_index(number, fingerprint)
+        self._end += 1
+        if self._end - self._begin >= self._limit + self._row_size:
+            self.horizon, oldest = self._rows.pop(0)
+            self._begin += self._row_size
+            for key, _ in _FINGERPRINT.iter_unpack(oldest):
+                del self._index[key >> _BUCKET_SHIFT][: _POINTER.size]
+
+    def _add_to_index(self, number: int, fingerprints: bytes) -> None:
+        index, pack, number = self._index, _POINTER.pack, number & _ROW_MASK
+        for key, tag in _FINGERPRINT.iter_unpack(fingerprints):
+            index[key >> _BUCKET_SHIFT] += pack(tag, number)
+
+    def find(self, request_id: str) -> int | None:
+        """Return the mark of a request ID, or None if it has no fingerprint."""
+        if not self._rows:
+            return None
+        hashed = _hash(request_id)
+        key, tag = _FINGERPRINT.unpack(hashed + b"\0")
+        bucket, at = self._index.get(key >> _BUCKET_SHIFT, b""), -1
+        while (at := bucket.find(tag, at + 1)) >= 0:
+            if at % _POINTER.size == 0:
+                _, number = _POINTER.unpack_from(bucket, at)
+                _, row = self._rows[(number - self._begin // self._row_size) & _ROW_MASK]
+                if (found := row.find(hashed)) >= 0 and found % _FINGERPRINT.size == 0:
+                    return row[found + _HASH_BYTES]
+        return None
+
+    def all_rows(self) -> list[tuple[str, Row | None]]:
+        """Return the rows of a full snapshot."""
+        return self._rows_of(range(self._begin, self._end))
+
+    def changed_rows(self) -> list[tuple[str, Row | None]]:
+        """Return the rows that were added, extended or dropped since the last call. A dropped row is None."""
+        saved, self._saved = self._saved, range(self._begin, self._end)
+        dropped = self._numbers(range(saved.start, min(saved.stop, self._begin)))
+        added = range(max(saved.stop, self._begin), self._end)
+        return [*((str(number), None) for number in dropped), *self._rows_of(added)]
+
+    def _numbers(self, positions: range) -> Iterable[int]:
+        return range(positions[0] // self._row_size, positions[-1] // self._row_size + 1) if positions else ()
+
+    def _rows_of(self, positions: range) -> list[tuple[str, Row | None]]:
+        first = self._begin // self._row_size
+        rows = ((str(number), self._rows[number - first]) for number in self._numbers(positions))
+        return [(_HORIZON_ROW, (self.horizon,)), *rows]
+
+    @classmethod
+    def load(cls, limit: int, rows: Mapping[str, Row]) -> Steps[Fingerprints | None]:
+        """Index the rows of a snapshot, in short steps. The result is None if there are no rows."""
+        if not rows:
+            return None
+        self = cls(limit, *rows[_HORIZON_ROW])
+        numbers = sorted(map(int, rows.keys() - {_HORIZON_ROW}))
+        self._begin = self._end = numbers[0] * self._row_size if numbers else 0
+        for number in numbers:
+            seq, fingerprints = rows[str(number)]
+            self._rows.append((seq, fingerprints))
+            self._add_to_index(number, fingerprints)
+            self._end += len(fingerprints) // _FINGERPRINT.size
+            if len(self._rows) % _ROWS_PER_STEP == 0:
+                yield
+        self._saved = range(self._begin, self._end)
+        return self
