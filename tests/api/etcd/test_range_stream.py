@@ -1,20 +1,23 @@
-"""RangeStream returns what Range returns, in several messages, and a stalled reader costs no more than one of Range."""
+"""RangeStream returns what Range returns, in several messages, and a slow reader harms no other client."""
 
 from __future__ import annotations
 
 import sys
+import tracemalloc
+from copy import copy
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc.in_memory_port import COMPACT, DELETE, PUT, RANGE
-from txvbcast.api.etcd import metrics, ranges, rpcs, server
+from txvbcast.api.etcd import metrics, pinned_ranges, ranges, rpcs, server
+from txvbcast.api.etcd.pinned_ranges import CHECK_S
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse, RangeStreamResponse
 from txvbcast.api.grpc.calls import Code
-from txvbcast.api.grpc.streamed import UNREAD_S
 from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.response_budget import STALL_S, ResponseBudget
+from txvbcast.wire.kv import put_payload
 
 STREAM = rpcs.RANGE_STREAM.path
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -28,6 +31,8 @@ class StreamCase(SynchronousTestCase):
         self.patch(response_budget, "BUDGET_BYTES", LISTING_BYTES // 2)
         self.patch(ranges, "CHUNK_KEYS", 2)
         self.patch(ranges, "ROWS_AT_ONCE", 7)
+        self.patch(pinned_ranges, "BLOCK_KEYS", 4)
+        self.patch(pinned_ranges, "STEP_KEYS", 7)
         self.patch(server, "ResponseBudget", self.make_budget)
         self.side = StoredSide()
         self.client = StoredClient(self.side, WINDOW_BYTES)
@@ -95,7 +100,7 @@ class StalledReaderTests(StreamCase):
     def setUp(self) -> None:
         super().setUp()
         self.whole = self.client.ask(RANGE, **ALL)
-        self.client.h2.increment_flow_control_window(1 << 24)
+        self.client.h2.increment_flow_control_window(1 << 30)
         self.client.acknowledges = False
 
     def read(self, stream: int, size_bytes: int = 1 << 24) -> None:
@@ -109,11 +114,21 @@ class StalledReaderTests(StreamCase):
     def assert_released(self) -> None:
         self.assertEqual((self.budget.used_bytes, self.side.clock.getDelayedCalls()), (0, []))
 
+    def compact(self) -> None:
+        self.client.ask(COMPACT, revision=self.client.ask(PUT, key=b"other").header.revision)
+
+    def assert_too_slow(self, stream: int) -> None:
+        self.read(stream)
+        code, message = self.client.status(stream)
+        self.assertEqual(code, Code.RESOURCE_EXHAUSTED)
+        self.assertIn("was read too slowly", message)
+
     def test_stream_keeps_its_revision_through_writes_and_a_compaction(self) -> None:
         stream = self.start()
-        revision = self.client.ask(DELETE, **ALL).header.revision
-        self.client.ask(COMPACT, revision=revision)
-        self.advance(UNREAD_S, 10 * STALL_S)
+        self.client.ask(DELETE, key=b"25", range_end=b"\0")
+        self.client.ask(PUT, key=b"20")
+        self.compact()
+        self.advance(CHECK_S, 10 * STALL_S)
         self.read(stream)
         self.assertEqual(self.merged(stream), self.whole)
         self.assert_released()
@@ -133,29 +148,108 @@ class StalledReaderTests(StreamCase):
     def test_slow_reader_delays_nobody(self) -> None:
         slow = self.start()
         while self.client.status(slow) is None:
-            self.advance(UNREAD_S / 2)
+            self.advance(STALL_S)
             self.read(other := self.start(path=RANGE))
             self.assertEqual(self.client.status(other), OK)
             self.read(slow, WINDOW_BYTES)
         self.assertEqual(self.merged(slow), self.whole)
 
-    def test_stalled_reader_is_charged_and_reset_like_one_of_range(self) -> None:
-        charged = {}
+    def test_hundred_stalled_readers_delay_nobody_and_keep_their_streams_across_a_compaction(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", 100 * 3 * VALUE_BYTES)
+        streams = [self.start() for _ in range(100)]
+        self.client.ask(DELETE, **ALL)
+        self.client.ask(PUT, key=b"large", value=bytes(LISTING_BYTES))
+        self.compact()
+        self.advance(CHECK_S, 10 * STALL_S)
         for path in RANGE, STREAM:
-            stalled = self.start(path=path)
-            self.advance(UNREAD_S, 10 * STALL_S)
-            charged[path] = self.budget.used_bytes
-            self.assertEqual(self.merged(self.start(limit=3)).count, KEYS)
-            self.read(waiting := self.start())
-            self.assertEqual((self.client.reset_code(stalled), self.client.body(waiting)), (None, b""))
-            self.advance(STALL_S)
-            self.assertEqual((self.client.reset_code(stalled), self.merged(waiting)), (11, self.whole))
-            self.assert_released()
-        self.assertTrue(LISTING_BYTES - WINDOW_BYTES <= charged[STREAM] <= charged[RANGE], charged)
+            self.read(other := self.start(path=path))
+            self.assertEqual(self.client.status(other), OK)
+        for stream in streams:
+            self.read(stream)
+            self.assertEqual(self.merged(stream), self.whole)
+            del self.client.events[stream]
+        self.assert_released()
+
+    def test_large_value_is_neither_copied_nor_charged_and_ends_whole(self) -> None:
+        self.client.ask(PUT, key=b"00", value=bytes(range(250)) * 4000)
+        self.client.ask(PUT, key=b"zz", value=bytes(500_000))
+        finished, expired = self.start(), self.start(("grpc-timeout", "5S"))
+        self.assertLess(self.budget.used_bytes, 3 * response_budget.SMALL_BYTES)
+        self.advance(5)
+        self.read(expired)
+        self.assertEqual(self.client.status(expired)[0], Code.DEADLINE_EXCEEDED)
+        while self.client.status(finished) is None:
+            self.read(finished, 100_000)
+        self.read(whole := self.start(path=RANGE))
+        self.assertEqual([self.merged(finished)], self.client.messages(whole, RangeResponse))
+        self.assertEqual(self.chunks(expired), self.chunks(finished)[:1])
+        self.assert_released()
+
+    def test_streams_share_their_references_to_unchanged_keys(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", 1 << 24)
+        self.patch(pinned_ranges, "BLOCK_KEYS", 64)
+        self.patch(pinned_ranges, "STEP_KEYS", 1000)
+        for number in range(20_000):
+            self.side.driver.submit("kv", put_payload(f"k{number}", ""))
+        self.start()
+        self.client.ask(PUT, key=b"05+")
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        self.start()
+        ours = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, pinned_ranges.__file__)])
+        self.assertLess(sum(each.size for each in ours.traces), 5 * 20_000)
+
+    def test_slowest_stream_is_ended_when_the_overwritten_values_exceed_the_budget(self) -> None:
+        halves = {"key": b"00", "range_end": b"20"}, {"key": b"20", "range_end": b"40"}
+        slowest, faster, keys = self.start(**halves[0]), self.start(**halves[1]), self.start(keys_only=True)
+        self.read(faster, WINDOW_BYTES)
+        self.client.ask(DELETE, key=b"00", range_end=b"20")
+        self.compact()
+        self.advance(2 * CHECK_S, 2 * CHECK_S)
+        self.assertEqual(self.budget.used_bytes // (2 * VALUE_BYTES), 2)
+        self.client.ask(DELETE, **ALL)
+        self.advance(2 * CHECK_S)
+        self.assert_too_slow(slowest)
+        self.read(faster)
+        self.assertEqual([*self.merged(faster).kvs], self.whole.kvs[20:])
+        self.assertEqual(len(self.merged(keys).kvs), KEYS)
+        self.assert_released()
+
+    def test_overwritten_values_count_only_once_they_have_left_the_key_history(self) -> None:
+        first, second = self.start(), self.start()
+        self.client.ask(DELETE, **ALL)
+        self.advance(2 * CHECK_S)
+        self.read(first)
+        self.assertEqual(self.merged(first), self.whole)
+        self.compact()
+        self.advance(2 * CHECK_S)
+        self.assert_too_slow(second)
+        self.assert_released()
+
+    def test_installed_snapshot_neither_ends_a_stream_nor_leaves_it_with_a_copy(self) -> None:
+        kv, stream = self.side.driver.kv, self.start()
+        self.compact()
+        kv.restore_rows({name: copy(value) for name, value in kv.store.values.items()}, kv.applied_seq)
+        value = kv.store.values["39"]
+        references = sys.getrefcount(value)
+        self.advance(2 * CHECK_S)
+        self.assertEqual(sys.getrefcount(value), references + 1)
+        self.read(stream)
+        self.assertEqual(self.merged(stream), self.whole)
+
+    def test_stalled_reader_is_reset_if_unsent_messages_use_up_the_budget(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", VALUE_BYTES)
+        stalled = self.start()
+        self.assertEqual(self.merged(self.start(limit=3)).count, KEYS)
+        self.read(waiting := self.start())
+        self.assertEqual((self.client.reset_code(stalled), self.client.body(waiting)), (None, b""))
+        self.advance(STALL_S)
+        self.assertEqual((self.client.reset_code(stalled), self.merged(waiting)), (11, self.whole))
+        self.assert_released()
 
     def test_reader_that_takes_a_message_in_small_pieces_is_not_reset(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", VALUE_BYTES)
         slow = self.start()
-        self.advance(UNREAD_S)
         waiting = self.start()
         for _ in range(6):
             self.advance(STALL_S / 2)
@@ -167,7 +261,7 @@ class StalledReaderTests(StreamCase):
 
     def test_deadline_ends_a_stream_with_an_error_after_whole_messages(self) -> None:
         stream = self.start(("grpc-timeout", "5S"))
-        self.advance(UNREAD_S, 5)
+        self.advance(CHECK_S, 5)
         self.assert_released()
         self.read(stream)
         self.assertEqual(self.client.status(stream)[0], Code.DEADLINE_EXCEEDED)
@@ -175,7 +269,7 @@ class StalledReaderTests(StreamCase):
 
     def test_cancelled_calls_release_their_memory(self) -> None:
         streams = [self.start(), self.start()]
-        self.advance(UNREAD_S)
+        self.advance(CHECK_S)
         for stream in self.start(), *streams:
             self.client.h2.reset_stream(stream)
         self.client.pump()

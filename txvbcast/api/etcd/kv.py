@@ -14,6 +14,7 @@ from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend, etcd_errors
 from txvbcast.api.etcd.convert import end_of, fill
 from txvbcast.api.etcd.method import EtcdMethod
+from txvbcast.api.etcd.pinned_ranges import PinnedRanges
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
     CompactionResponse,
@@ -79,6 +80,7 @@ class KvService:
         self._node = node
         self._clock = clock
         self._budget = budget
+        self._pins = PinnedRanges(node.kv, clock)
         self._txn_ops_max = node.settings.max_txn_ops
 
     def methods(self) -> Sequence[EtcdMethod]:
@@ -106,11 +108,12 @@ class KvService:
     async def range_stream(self, request: RangeRequest, caller: CallInfo) -> RangeStreamResponse | StreamedResponse:
         """Read a key range like :meth:`range`, but build its messages only as the client reads them."""
         check_range_stream(request)
-        steps = range_messages(request, await self._find(request), self._node.header())
-        first = next(steps)
-        if first is not None and first[0].range_response.HasField("header"):
-            return first[0]
-        return StreamedResponse(chain(iter([first]), steps), self._clock, self._budget)
+        found = await self._find(request)
+        messages = await self._node.kv.run(range_messages(request, found, self._node.header(), self._pins))
+        if messages.is_single and (single := messages.next_message()):
+            return single[0]
+        sending = partial(self._pins.sending, messages.pinned)
+        return StreamedResponse(messages.next_message, messages.pinned.size_bytes, sending, self._clock, self._budget)
 
     async def _find(self, request: RangeRequest) -> Listing:
         reader = await self._node.read(is_local=request.serializable, is_range=bool(request.range_end))

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Final, TypeVar, cast
 
-import msgspec
+import attrs
 
 from txvbcast.api.etcd.convert import fill
+from txvbcast.api.etcd.pinned_ranges import PinnedRange, PinnedRanges
 from txvbcast.api.etcd.proto.messages import KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader
 from txvbcast.kv.listing import Listing
 from txvbcast.kv.reader import Row
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import key_of
 
 #: The number of keys scanned per step, and the limits on the keys and bytes in one chunk. The allocator returns the
@@ -57,7 +58,8 @@ def range_chunks(request: RangeRequest, found: Listing, header: ResponseHeader) 
     Merging the chunks gives the whole response; see :class:`~txvbcast.api.grpc.calls.ChunkedResponse`.
     """
     count = len(found)
-    returned, has_more = yield from _returned_rows(request, found)
+    rows, length, has_more = yield from _returned_rows(request, found)
+    returned = [*rows] if length < ROWS_AT_ONCE else (yield from _collect(rows))
     del found
     last, has_values, rows = RangeResponse(), not request.keys_only, iter(returned)
     if fill_chunk(last.kvs.add, rows, has_values) < len(returned):
@@ -71,50 +73,44 @@ def range_chunks(request: RangeRequest, found: Listing, header: ResponseHeader) 
 
 
 def range_messages(
-    request: RangeRequest, found: Listing, header: ResponseHeader
-) -> Iterator[tuple[RangeStreamResponse, int] | None]:
-    """Yield the steps of the response to a RangeStream request; see :class:`~.grpc.streamed.StreamedResponse`.
+    request: RangeRequest, found: Listing, header: ResponseHeader, pins: PinnedRanges
+) -> Steps[RangeMessages]:
+    """Pin the keys of the response to a RangeStream request, given the keys found in its range."""
+    count = len(found)
+    rows, returned, has_more = yield from _without_chunks(_returned_rows(request, found))
+    revision = request.revision if request.revision > 0 else header.revision
+    pinned = yield from pins.pin(rows, revision, not request.keys_only)
+    is_single = returned <= CHUNK_KEYS and pinned.size_bytes < CHUNK_BYTES
+    return RangeMessages(pinned, is_single, RangeResponse(header=header, more=has_more, count=count))
+
+
+@attrs.define
+class RangeMessages:
+    """Builds the messages of a RangeStream response; see :class:`~txvbcast.api.grpc.streamed.StreamedResponse`.
 
     As in etcd, only the last message has the header, ``more`` and ``count``, and only an empty result has a message
-    without keys. Nothing is kept but the data that remains to be sent.
+    without keys.
+
+    :ivar is_single: whether the response is one small message.
     """
-    count = len(found)
-    returned, has_more = yield from _without_chunks(_returned_rows(request, found))
-    del found
-    rows: deque[Row] = deque()
-    left_bytes = 0
-    while returned:
-        run, returned[-ROWS_AT_ONCE:] = returned[-ROWS_AT_ONCE:], ()
-        if request.keys_only:
-            run = [(name, msgspec.structs.replace(value, value=b"")) for name, value in run]
-        left_bytes += sum(map(_size_of, run))
-        rows.extendleft(reversed(run))
-        del run
-        if returned:
-            yield None
 
-    def take() -> Iterator[Row]:
-        nonlocal left_bytes
-        while rows:
-            left_bytes -= _size_of(rows[0])
-            yield rows.popleft()
+    pinned: PinnedRange
+    is_single: bool
+    _ending: RangeResponse | None
 
-    while True:
+    def next_message(self) -> tuple[RangeStreamResponse, bytes] | None:
+        """Return the next message and its last value, which alone can be large. Return None after the last message."""
+        if self._ending is None:
+            return None
         message = RangeStreamResponse()
-        fill_chunk(message.range_response.kvs.add, take())
-        if not rows:
-            break
-        yield message, left_bytes
-    message.range_response.header.CopyFrom(header)
-    message.range_response.more, message.range_response.count = has_more, count
-    yield message, 0
+        fill_chunk(message.range_response.kvs.add, iter(self.pinned))
+        if self.pinned.is_empty:
+            message.range_response.MergeFrom(self._ending)
+            self._ending = None
+        return message, self.pinned.last_value
 
 
-def _size_of(row: Row) -> int:
-    return len(row[0]) + len(row[1].value)
-
-
-def _without_chunks(steps: Generator[RangeResponse, None, _Result]) -> Generator[None, None, _Result]:
+def _without_chunks(steps: Generator[RangeResponse, None, _Result]) -> Steps[_Result]:
     """Yield None in place of each empty chunk of ``steps``, and return its result."""
     try:
         while True:
@@ -124,8 +120,14 @@ def _without_chunks(steps: Generator[RangeResponse, None, _Result]) -> Generator
         return cast(_Result, end.value)
 
 
-def _returned_rows(request: RangeRequest, found: Listing) -> Generator[RangeResponse, None, tuple[list[Row], bool]]:
-    """Return the keys of a response, and whether its limit has cut off others. Yield an empty chunk after each step."""
+def _returned_rows(
+    request: RangeRequest, found: Listing
+) -> Generator[RangeResponse, None, tuple[Iterator[Row], int, bool]]:
+    """Return the keys of a response, their number, and whether its limit has cut off others.
+
+    Yield an empty chunk after each step. An open listing records every write, so the keys must be consumed before the
+    response can wait for its client.
+    """
     passed = len(found)
     rows: Iterable[Row]
     if request.count_only:
@@ -135,9 +137,7 @@ def _returned_rows(request: RangeRequest, found: Listing) -> Generator[RangeResp
     else:
         rows, passed = yield from _select(request, found)
     returned = min(passed, request.limit) if request.limit > 0 else passed
-    # An open listing records every write, so it is closed before the response can wait for its client.
-    rows = islice(rows, returned)
-    return [*rows] if returned < ROWS_AT_ONCE else (yield from _collect(rows)), returned < passed
+    return islice(rows, returned), returned, returned < passed
 
 
 def _collect(rows: Iterator[Row]) -> Generator[RangeResponse, None, list[Row]]:

@@ -1,24 +1,21 @@
 """Send the response to a single request as several messages, as fast as the client reads them.
 
-The data of the messages that are not built yet is shared with the store, and takes memory of its own only once it is
-overwritten. A client that keeps reading is therefore charged for one message. One that stops is charged for the whole
-rest, like the client of a large unary response, and loses its call in the same way if others have to wait.
+The budget for large responses is charged for one unsent message at a time. The data of the later ones is shared with
+the store, and so is a large value in that message.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any, Final, Protocol
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
+from txvbcast.api.grpc.calls import CallStatus
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget, Share
-
-#: How long a message may stay unread before the rest of its response is charged. With less, a slow client would delay
-#: the large responses of others for nothing. With more, stalled clients could keep more overwritten values.
-UNREAD_S: Final = 1.0
 
 
 class MessageSink(Protocol):
@@ -31,13 +28,19 @@ class MessageSink(Protocol):
 
     @property
     def unsent_bytes(self) -> int:
-        """The size of the send buffer."""
+        """The size of the part of the last message that has not been sent."""
 
-    def send_message(self, message: Any, /) -> None:
-        """Send a message, preceded by the response headers if it is the first."""
+    def send_message(self, message: Any, shared: bytes, /) -> int:
+        """Send a message, preceded by the response headers if it is the first. Return the memory that it takes.
+
+        :param shared: a value in the message that stays in memory anyway, and need not be copied.
+        """
 
     def end(self) -> None:
         """End the call with status OK."""
+
+    def interrupt(self, error: CallStatus, /) -> None:
+        """Fail the call after the last message, and cancel the rest of its response."""
 
     def abort(self) -> None:
         """Abandon the call, and discard its unsent data."""
@@ -47,28 +50,29 @@ class MessageSink(Protocol):
 class StreamedResponse:
     """A response of several messages, which only gRPC can carry.
 
-    :ivar steps: each message with the size of the data that follows it, or None for a step that has produced none.
+    :ivar next_message: returns the arguments for :meth:`MessageSink.send_message`, or None after the last message.
+    :ivar size_bytes: the approximate size of all messages.
+    :ivar sending: the context in which the messages are built, given a function that fails the call.
     :ivar clock: an IReactorTime provider.
     """
 
-    steps: Iterator[tuple[Any, int] | None]
+    next_message: Callable[[], tuple[Any, bytes] | None]
+    size_bytes: int
+    sending: Callable[[Callable[[CallStatus], None]], AbstractContextManager[None]]
     clock: Any
     budget: ResponseBudget
 
     async def send(self, to: MessageSink) -> None:
         """Send the messages, at most one in each reactor turn. A large response first waits for room in the budget."""
-        is_admitted = False
-        for step in self.steps:
-            if step is not None:
-                message, left_bytes = step
-                if not is_admitted and left_bytes > SMALL_BYTES:
-                    await self._admit(to)
-                    is_admitted = True
-                to.send_message(message)
-                del step, message
+        with self.sending(to.interrupt):
+            if self.size_bytes > SMALL_BYTES:
+                await self._admit(to)
+            while step := self.next_message():
+                held_bytes = to.send_message(*step)
+                del step
                 if to.unsent_bytes:
-                    await self._drain(to, left_bytes)
-            await deferLater(self.clock, 0.0)
+                    await self._drain(to, held_bytes)
+                await deferLater(self.clock, 0.0)
         to.end()
 
     async def _admit(self, to: MessageSink) -> None:
@@ -78,8 +82,8 @@ class StreamedResponse:
         finally:
             self.budget.release(share)
 
-    async def _drain(self, to: MessageSink, left_bytes: int) -> None:
-        """Wait until the client has read the last message, and hold memory in the budget meanwhile."""
+    async def _drain(self, to: MessageSink, held_bytes: int) -> None:
+        """Wait until the client has read the last message, and hold its memory in the budget meanwhile."""
         drained: Deferred[None] = Deferred()
         unsent_bytes = to.unsent_bytes
 
@@ -89,13 +93,10 @@ class StreamedResponse:
             unsent_bytes = to.unsent_bytes
 
         share = Share(to.abort, poll=poll)
-        self.budget.hold(share, unsent_bytes)
-        timer = self.clock.callLater(UNREAD_S, self.budget.hold, share, left_bytes)
+        self.budget.hold(share, held_bytes)
         to.on_ready = lambda: drained.callback(None)
         try:
             await drained
         finally:
             to.on_ready, share.poll = None, None
-            if timer.active():
-                timer.cancel()
             self.budget.release(share)

@@ -1,0 +1,216 @@
+"""Keep the unsent keys of RangeStream calls, and limit the memory that they take from the store.
+
+A stream refers to the store's own values, so it survives a compaction and costs writers nothing. Streams of the same
+keys also share those references. A value takes memory of its own only after it was overwritten and has left the key
+history. A periodic check counts such values, and ends the slowest streams if they exceed the limit. They are not
+charged to the budget for large responses, where other clients would have to wait for them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+import attrs
+from msgspec.structs import replace
+from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.task import deferLater
+
+from txvbcast.api.grpc.calls import CallStatus, Code
+from txvbcast.api.listeners import response_budget
+from txvbcast.kv.reader import KvReader, Row
+from txvbcast.kv.service import KeyValueService
+from txvbcast.runtime.steps import Steps, run
+from txvbcast.wire.kv_values import StoredValue
+
+#: The average number of keys in a block, and the number that one step pins or checks.
+BLOCK_KEYS: Final = 256
+STEP_KEYS: Final = 1000
+#: The memory of a kept value, in addition to its bytes and those of its key.
+VALUE_OVERHEAD_BYTES: Final = 200
+#: The pause between two checks, and what each checked key adds to it, so that checks take little of the CPU time.
+CHECK_S: Final = 1.0
+CHECK_KEY_S: Final = 2e-6
+
+
+@attrs.define(eq=False)
+class _Block:
+    """Consecutive keys with their values."""
+
+    names: list[str] = attrs.field(factory=list)
+    values: list[StoredValue] = attrs.field(factory=list)
+
+
+@attrs.define(eq=False)
+class PinnedRange:
+    """The keys that a stream has yet to send, as of ``revision``. Iterating over them releases each.
+
+    :ivar size_bytes: the size of all of its keys and values, including those that were sent.
+    """
+
+    revision: int
+    started_s: float
+    size_bytes: int = 0
+    sent_bytes: int = 0
+    _blocks: deque[_Block] = attrs.field(factory=deque)
+    _current: _Block = attrs.field(factory=_Block)  # a reversed copy of the block that is being sent
+    _last: Row | None = None
+
+    def __iter__(self) -> Iterator[Row]:
+        while not self.is_empty:
+            if not self._current.names:
+                block = self._blocks.popleft()
+                self._current = _Block(block.names[::-1], block.values[::-1])
+            names, values = self._current.names, self._current.values
+            while names:
+                name, value = self._last = names.pop(), values.pop()
+                self.sent_bytes += len(name) + len(value.value)
+                yield name, value
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether every key has been taken."""
+        return not (self._current.names or self._blocks)
+
+    @property
+    def last_value(self) -> bytes:
+        """The value that was taken last. It stays pinned, so that the transport can send it without a copy."""
+        return self._last[1].value if self._last else b""
+
+    @property
+    def blocks(self) -> list[_Block]:
+        """The keys that are still pinned."""
+        last = _Block([self._last[0]], [self._last[1]]) if self._last else _Block()
+        return [last, self._current, *self._blocks]
+
+    def add(self, block: _Block) -> None:
+        """Append keys."""
+        self._blocks.append(block)
+        self.size_bytes += sum(map(len, block.names)) + sum([len(each.value) for each in block.values])
+
+    def clear(self) -> None:
+        """Release all keys, without waiting for the garbage collector."""
+        self._blocks, self._current, self._last = deque(), _Block(), None
+
+
+class PinnedRanges:
+    """The pinned ranges of one key-value store.
+
+    :param clock: an IReactorTime provider.
+    """
+
+    def __init__(self, kv: KeyValueService, clock: Any) -> None:
+        self._kv = kv
+        self._clock = clock
+        self._latest: WeakValueDictionary[tuple[str, bool], _Block] = WeakValueDictionary()  # by their first key
+        self._streams: dict[PinnedRange, Callable[[CallStatus], None]] = {}
+        self._checking: Deferred[None] = succeed(None)
+        self._checked_keys = 0
+
+    def pin(self, rows: Iterable[Row], revision: int, has_values: bool) -> Steps[PinnedRange]:
+        """Pin the keys that were read at ``revision``."""
+        pinned, count = PinnedRange(revision, self._clock.seconds()), 0
+        for block in _blocks(rows):
+            if not has_values:
+                block.values = [replace(each, value=b"") for each in block.values]
+            other = self._latest.get((block.names[0], has_values))
+            if other is not None and (other.names, other.values) == (block.names, block.values):
+                block = other
+            self._latest[block.names[0], has_values] = block
+            pinned.add(block)
+            count += len(block.names)
+            if count >= STEP_KEYS:
+                count = 0
+                yield
+        return pinned
+
+    @contextmanager
+    def sending(self, pinned: PinnedRange, end: Callable[[CallStatus], None]) -> Iterator[None]:
+        """Count a range towards the limit during the block. ``end`` must make its stream leave the block."""
+        self._streams[pinned] = end
+        if len(self._streams) == 1:
+            self._checking = Deferred.fromCoroutine(self._check_periodically())
+            self._checking.addErrback(lambda failure: failure.trap(CancelledError))
+        try:
+            yield
+        finally:
+            pinned.clear()
+            del self._streams[pinned]
+            if not self._streams:
+                self._checking.cancel()
+
+    async def _check_periodically(self) -> None:
+        checked_at = None
+        while self._streams:
+            pause_s, self._checked_keys = CHECK_S + CHECK_KEY_S * self._checked_keys, 0
+            await deferLater(self._clock, pause_s)
+            reader = await self._kv.reader()
+            if checked_at != (reader.revision, reader.oldest_revision):
+                checked_at = reader.revision, reader.oldest_revision
+                await run(self._check(reader), self._clock)
+
+    def _check(self, reader: KvReader) -> Steps[None]:
+        """End each stream whose overwritten values do not fit in the limit beside those of the faster ones."""
+        limit_bytes, now_s = response_budget.BUDGET_BYTES, self._clock.seconds()
+        streams = [each for each in self._streams if each.revision < reader.oldest_revision]
+        streams.sort(key=lambda each: each.sent_bytes / (now_s - each.started_s + CHECK_S), reverse=True)
+        counted_blocks: set[_Block] = set()
+        counted: set[int] = set()  # the IDs of the values
+        kept_bytes = pause_at = 0
+        for pinned in streams:
+            blocks = [block for block in pinned.blocks if block not in counted_blocks]
+            added: list[int] = []
+            needed_bytes = kept_bytes
+            for block in blocks:
+                sizes = {key: size_bytes for key, size_bytes in _overwritten(block, reader) if key not in counted}
+                added += sizes
+                needed_bytes += sum(sizes.values())
+                self._checked_keys += len(block.names)
+                if self._checked_keys >= pause_at + STEP_KEYS:
+                    pause_at = self._checked_keys
+                    yield
+                if needed_bytes > limit_bytes:
+                    break
+            if needed_bytes <= limit_bytes:
+                kept_bytes = needed_bytes
+                counted.update(added)
+                counted_blocks.update(blocks)
+            elif pinned in self._streams:
+                self._streams[pinned](_too_slow(pinned.revision, limit_bytes))
+
+
+def _blocks(rows: Iterable[Row]) -> Iterator[_Block]:
+    """Split keys into blocks. Their names choose the boundaries, so that a new or deleted key changes one block."""
+    names: list[str] = []
+    values: list[StoredValue] = []
+    for name, value in rows:
+        if names and not hash(name) % BLOCK_KEYS or len(names) == STEP_KEYS:
+            yield _Block(names, values)
+            names, values = [], []
+        names.append(name)
+        values.append(value)
+    if names:
+        yield _Block(names, values)
+
+
+def _overwritten(block: _Block, reader: KvReader) -> Iterator[tuple[int, int]]:
+    """Yield the ID and the size of each value in a block that the store no longer has."""
+    rows = zip(block.names, block.values, reader.current_values(block.names), strict=True)
+    for offset, (name, value, current) in enumerate(rows):
+        if current is value:
+            continue
+        if current is None or current.mod_revision != value.mod_revision:
+            yield id(value), VALUE_OVERHEAD_BYTES + len(name) + len(value.value)
+        elif value.value:  # a snapshot has replaced the value with a copy
+            block.values[offset] = current
+
+
+def _too_slow(revision: int, limit_bytes: int) -> CallStatus:
+    return CallStatus(
+        Code.RESOURCE_EXHAUSTED,
+        f"etcdserver: the stream of revision {revision} was read too slowly: the overwritten values that this node "
+        f"keeps for streams exceed {limit_bytes} bytes; list the keys again, and read faster or in smaller ranges",
+    )
