@@ -22,7 +22,6 @@ from txvbcast.security.access import Action, Trust
 from txvbcast.security.passwords import is_bcrypt
 from txvbcast.security.permissions import ADMIN, ROOT
 from txvbcast.security.users import User
-from txvbcast.wire.etcd_offer import EtcdOffer
 
 log = Logger()
 
@@ -36,6 +35,9 @@ STALL_S: Final = 60.0
 BEHIND: Final = CallStatus(Code.UNAVAILABLE, "etcdserver: this node is behind the cluster; use another node")
 STALLED: Final = CallStatus(Code.DEADLINE_EXCEEDED, "etcdserver: the client stopped reading the snapshot")
 FAILED: Final = CallStatus(Code.INTERNAL, "etcdserver: cannot encode the snapshot; see the node's log")
+_NO_PASSWORD: Final = (
+    "the snapshot has no administrator's password, so an etcd restored from it would have authentication disabled"
+)
 
 
 class SnapshotService:
@@ -100,6 +102,10 @@ class Snapshot:
         else:
             roles = iter(())
             omitted = f"users and roles (the caller is not an administrator), {omitted}"
+        offer, settings = node.offer(), node.settings
+        has_auth = bool(settings.authentication if settings.has_policy else offer.kept_access and offer.had_auth)
+        if has_auth and not self._check_administrators(users if has_passwords else {}):
+            return
         log.info(
             "sending an etcd snapshot of revision {revision} to {client}; it omits {omitted}; "
             "use 'vbcast backup' for a complete backup",
@@ -109,8 +115,6 @@ class Snapshot:
             log.warn("the etcd snapshot for {client} may be stale: no quorum confirmed it", client=caller.peer)
         self._header = node.header(reader.revision)
         rows = iter(reader.range(b"", None))  # the listing closes once the iterator is exhausted
-        offer = node.offer()
-        has_auth = self._enables_auth(users if has_passwords else {}, offer)
         if has_auth and ADMIN in users and not is_bcrypt(users[ADMIN].password):
             del users[ADMIN]  # etcd would make root of any client whose certificate has this common name
         accounts = user_records(users, has_passwords), roles
@@ -119,23 +123,17 @@ class Snapshot:
         self._chunks = encode(Contents(reader.revision, rows, leases, *accounts, had_auth, offer.kept_access, has_auth))
         self.ready()
 
-    def _enables_auth(self, users: Mapping[str, User], offer: EtcdOffer) -> bool:
-        """Return whether a snapshot with these users' passwords enables authentication, and warn if it should.
+    def _check_administrators(self, users: Mapping[str, User]) -> bool:
+        """Return whether a snapshot with these users' passwords can enable authentication, and refuse it otherwise.
 
         Without an administrator's password, nobody could manage the restored etcd.
         """
-        settings, client = self._service.node.settings, self._stream.caller.peer
-        if not (settings.authentication if settings.has_policy else offer.kept_access and offer.had_auth):
-            return False
+        client = self._stream.caller.peer
         if not any(ADMIN in user.roles and is_bcrypt(user.password) for user in users.values()):
-            log.warn(
-                "the etcd snapshot for {client} has no administrator's password, so an etcd restored from it has "
-                "authentication disabled; {remedy}",
-                client=client,
-                remedy="set one with 'etcdctl user passwd'"
-                if users
-                else "log in as an administrator, on a node with etcd.authentication",
-            )
+            remedy = "log in as an administrator, on a node with etcd.authentication"
+            reason = f"{_NO_PASSWORD}; " + ("set one with 'etcdctl user passwd'" if users else remedy)
+            log.warn("refused an etcd snapshot for {client}: {reason}", client=client, reason=reason)
+            self._stream.end(CallStatus(Code.FAILED_PRECONDITION, f"etcdserver: {reason}"))
             return False
         if ADMIN not in users.get(ROOT, User()).roles:
             log.warn(

@@ -86,9 +86,7 @@ class SnapshotServiceTests(SynchronousTestCase):
         root = AuthContext(Trust.NAMED, "root")
         for policy, caller, password, expected in (
             (True, root, hashed, {"hashes", "enabled"}),
-            (True, root, b"scrypt", {"hashes", "warning"}),
-            (True, AuthContext(Trust.NAMED, "app"), hashed, {"warning"}),
-            (True, OPEN, hashed, {"warning"}),
+            (False, root, b"scrypt", {"hashes"}),
             (False, root, hashed, {"hashes"}),
             (False, AuthContext(Trust.ADMITTED, "root"), hashed, set()),
             (None, root, hashed, set()),
@@ -96,11 +94,30 @@ class SnapshotServiceTests(SynchronousTestCase):
             users.put("root", User(("admin",), password))
             self.service.node = attrs.evolve(self.service.node, settings=EtcdConfig(authentication=policy))
             self.read(stream := Stream(self.service, caller))
-            data, line = b"".join(each.blob for each in stream.sent), formatEvent(self.logged[-1])
+            data = b"".join(each.blob for each in stream.sent)
             with open_snapshot(io.BytesIO(data)) as file:
-                found = {"hashes": hashed in data, "enabled": file.has_auth, "warning": "disabled" in line}
+                found = {"hashes": hashed in data, "enabled": file.has_auth}
             self.assertEqual(set(filter(found.get, found)), expected, (policy, caller))
             self.assertNotIn(b"scrypt", data)
+
+    def test_snapshot_that_would_disable_authentication_is_refused_with_the_remedy(self) -> None:
+        users, hashed = self.service.node.access, bcrypt.hashpw(b"pw", bcrypt.gensalt(4))
+        users.put("app", User(("operate", "read"), hashed))
+        root, offer = AuthContext(Trust.NAMED, "root"), EtcdOffer(had_auth=True, kept_access=True)
+        for policy, caller, password, remedy in (
+            (True, root, b"scrypt", "set one with 'etcdctl user passwd'"),
+            (True, AuthContext(Trust.NAMED, "app"), hashed, "log in as an administrator"),
+            (True, OPEN, hashed, "log in as an administrator"),
+            (None, root, hashed, "on a node with etcd.authentication"),
+        ):
+            users.put("root", User(("admin",), password))
+            settings = EtcdConfig(authentication=policy)
+            self.service.node = attrs.evolve(self.service.node, settings=settings, offer=lambda: offer)
+            stream = Stream(self.service, caller)
+            (status,) = stream.ends
+            self.assertEqual((status.code.name, stream.sent), ("FAILED_PRECONDITION", []))
+            self.assertIn(remedy, status.message)
+            self.assertEqual(self.service.transfers, set())
 
     def test_file_with_authentication_has_the_user_admin_only_if_it_has_a_password(self) -> None:
         users, hashed = self.service.node.access, bcrypt.hashpw(b"pw", bcrypt.gensalt(4))
