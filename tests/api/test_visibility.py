@@ -45,11 +45,14 @@ class VisibilityCase(UsersCase):
         held = {"member": 3, "kind": "snapshot", "leases": 1, "keys": [SECRET]}
         hook = {"program": "p", "problem": "exited with code 1", "counters": {"done": 0, "dropped": 0, "failed": 1}}
 
+        adapter = {"adapter": "command", "state": "lost", "problem": f"exited with code 1; output: {SECRET}"}
+
         def status(with_output: bool = True) -> dict[str, Any]:
             shown = {**hook, "problem": f"exited with code 1; output: {SECRET}"} if with_output else hook
-            return {**real_status(), "leases": {"count": 3, "held": [held]}, "hooks": [shown]}
+            return {**real_status(), "leases": {"count": 3, "held": [held]}, "hooks": [shown], "adapters": [adapter]}
 
         self.patch(self.node, "status", status)
+        self.node.events.add("adapter_lost", 1, f"adapter command: {adapter['problem']}", adapter="command")
         self.report_held()
         allow(self.node, "k")
         self.authenticate_as(EVE)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-#: Precedes the output of a user's program in a message. Diagnostic bundles omit everything after it.
+#: Precedes the output of a user's program in a message. Diagnostic bundles and limited users get nothing after it.
 OUTPUT_MARK: Final = "; output: "
 
 
@@ -21,3 +21,8 @@ def printable_lines(text: str) -> str:
 def quote_output(problem: str, output: str) -> str:
     """Append a program's output, if it has any, to the description of its failure."""
     return f"{problem}{OUTPUT_MARK}{output}" if output else problem
+
+
+def without_output(problem: str) -> str:
+    """Remove what :func:`quote_output` has appended."""
+    return problem.partition(OUTPUT_MARK)[0]

@@ -8,9 +8,10 @@ from typing import Protocol
 import attrs
 
 from txvbcast.events import Event
+from txvbcast.runtime.text import without_output
 from txvbcast.security.access import Access, Action, AuthContext
 from txvbcast.security.requirements import key_range_of
-from txvbcast.wire.status import LeasesStatus, NodeStatus
+from txvbcast.wire.status import AdapterStatus, LeasesStatus, NodeStatus
 
 
 class StatusSource(Protocol):
@@ -48,17 +49,25 @@ class Visibility:
         return any(self.access.may(self.auth, action, key_range_of(name)) for name in names for action in actions)
 
     def status(self, node: StatusSource) -> NodeStatus:
-        """Return the part of a node's status that the caller may see. The output of hooks may quote keys."""
+        """Return the part of a node's status that the caller may see. The output of programs may quote secrets."""
         if self.sees_all_keys:
             return node.status()
         status = node.status(with_output=False)
-        return {**status, "leases": without_keys(status["leases"])}
+        leases, adapters = without_keys(status["leases"]), without_outputs(status["adapters"])
+        return {**status, "leases": leases, "adapters": adapters}
 
     def event(self, event: Event) -> Event:
-        """Return the part of an event that the caller may see. Only the reason of ``lease_held`` names keys."""
-        if event["kind"] != "lease_held" or self.sees_all_keys:
+        """Return the part of an event that the caller may see. Two kinds have a reason with keys or output."""
+        if event["kind"] not in ("lease_held", "adapter_lost") or self.sees_all_keys:
             return event
+        if event["kind"] == "adapter_lost":
+            return event | {"reason": without_output(event["reason"])}
         return event | {"reason": f"leases are suspended while node {event['member']} is absent"}
+
+
+def without_outputs(adapters: list[AdapterStatus]) -> list[AdapterStatus]:
+    """Return a copy of the ``adapters`` of a status, without the output that their problems quote."""
+    return [{**each, "problem": without_output(each["problem"])} for each in adapters]
 
 
 def without_keys(leases: LeasesStatus | None) -> LeasesStatus | None:
