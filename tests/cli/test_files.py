@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import gzip
-import io
 import os
 import stat
-from contextlib import redirect_stderr
 from pathlib import Path
 
 from twisted.trial import unittest
@@ -41,14 +39,13 @@ class DataFileTests(unittest.SynchronousTestCase):
         self.path = Path(self.mktemp())
 
     def written_mode(self) -> int:
-        with redirect_stderr(io.StringIO()) as errors, data_file(str(self.path)) as file:
+        with data_file(str(self.path)) as file:
             file.write(b"values")
-        self.assertEqual("every user can read" in errors.getvalue(), bool(self.path.stat().st_mode & stat.S_IROTH))
         return stat.S_IMODE(self.path.stat().st_mode)
 
-    def test_new_file_is_private_and_existing_file_keeps_its_mode_unless_anybody_can_write_it(self) -> None:
+    def test_new_file_is_private_and_existing_file_keeps_only_the_access_of_its_owner_and_group(self) -> None:
         self.assertEqual(self.written_mode(), 0o600)
-        for before, after in ((0o640, 0o640), (0o644, 0o644), (0o400, 0o400), (0o666, 0o600)):
+        for before, after in ((0o640, 0o640), (0o644, 0o640), (0o400, 0o400), (0o666, 0o600)):
             self.path.chmod(before)
             self.assertEqual(self.written_mode(), after)
 

@@ -52,12 +52,19 @@ class LogFileTests(unittest.TestCase):
         self.assertEqual(self.texts(), {"node1.log": "two\n", "old": ""})
         self.assertEqual(self.path.stat().st_mode & 0o777, 0o640)
 
-    def test_removed_file_is_recreated_with_the_same_mode(self) -> None:
-        self.path.chmod(0o604)
+    def test_other_users_get_no_access_to_a_new_or_an_existing_file(self) -> None:
+        self.addCleanup(os.umask, os.umask(0))
+        self.path.chmod(0o644)
+        for path in (self.path, self.folder / "new.log"):
+            self.addCleanup(os.close, LogFile(path)._file)
+            self.assertEqual(path.stat().st_mode & 0o777, 0o640)
+
+    def test_removed_file_is_recreated_with_the_same_mode_for_owner_and_group(self) -> None:
+        self.path.chmod(0o664)
         self.path.unlink()
         self.file.write("two\n")
         self.assertEqual(self.texts(), {"node1.log": "two\n"})
-        self.assertEqual(self.path.stat().st_mode & 0o777, 0o604)
+        self.assertEqual(self.path.stat().st_mode & 0o777, 0o660)
 
     def test_failure_to_recreate_is_logged_once_in_the_old_file(self) -> None:
         away = self.folder.with_name(f"{self.folder.name}-away")

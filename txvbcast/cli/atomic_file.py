@@ -12,11 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-import click
-
 from txvbcast.runtime.files import replacing, sync_directory, unique_draft
 from txvbcast.runtime.links import open_target, pinned_target
-from txvbcast.runtime.text import printable
 
 
 @contextmanager
@@ -47,7 +44,8 @@ def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
 def data_file(name: str) -> Iterator[IO[bytes]]:
     """Like :func:`atomic_write`, for a backup or an export. A new file gets mode 0600.
 
-    An existing file keeps its mode and group, unless another user owns it or anybody can write to it.
+    An existing file keeps the access of its owner and group, unless another user owns it or anybody can write to it.
+    Other users lose their access.
     """
     with atomic_write(name) as file:
         yield file
@@ -55,10 +53,7 @@ def data_file(name: str) -> Iterator[IO[bytes]]:
             before = path.lstat()
             if stat.S_ISREG(before.st_mode) and before.st_uid == os.geteuid() and not before.st_mode & stat.S_IWOTH:
                 os.fchown(file.fileno(), -1, before.st_gid)
-                os.fchmod(file.fileno(), before.st_mode & 0o777)
-                if before.st_mode & stat.S_IROTH:
-                    kept = f"{name} keeps its mode {before.st_mode & 0o777:04o}, so every user can read its data"
-                    click.echo(printable(f"Warning: {kept}; to prevent that, run chmod o-r on it"), err=True)
+                os.fchmod(file.fileno(), before.st_mode & 0o770)
 
 
 @contextmanager

@@ -17,12 +17,16 @@ import yaml
 from txvbcast.config import Address, EtcdConfig, KvConfig, LimitsConfig
 from txvbcast.config.addresses import check_host, check_peer_listener, is_wildcard
 from txvbcast.config.comments import commented_settings
+from txvbcast.config.file import parse
 from txvbcast.config.names import check_name
 from txvbcast.config.schema import COPIED
+from txvbcast.config.shared import MANAGERS
+from txvbcast.deploy.config_mode import make_private, may_have_secrets
 from txvbcast.deploy.unit import unit, unit_name
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.links import make_directories, pinned
 from txvbcast.store.directory import node_files
+from txvbcast.store.private_files import open_private
 
 DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_NAME: Final = "vbcast"
@@ -235,7 +239,9 @@ def write_nodes(
         raise ConfigError(f"--data must be an absolute path, such as /var/lib/txvbcast, got {data}")
     needs_permit = cluster.is_new and data is None
     configs = {directory / f"{node.name}.yaml": config_text(node, cluster, data, needs_permit) for node in nodes}
-    units = _units(directory.absolute(), nodes, cluster.mode, data) if systemd else {}
+    copied = {path: parse(text, str(path)) for path, text in configs.items() if MANAGERS in cluster.settings}
+    private = {path: config for path, config in copied.items() if may_have_secrets(config)}
+    units = _units(directory.absolute(), nodes, cluster.mode, data, bool(private)) if systemd else {}
     folders = [directory / node.name for node in nodes] if data is None else []
     permits = {folder / PERMIT: PERMIT_TEXT for folder in folders if cluster.is_new}
     try:
@@ -246,14 +252,17 @@ def write_nodes(
         for folder in folders:
             make_directories(folder, 0o700)
         for path, text in (configs | units | permits).items():
-            with pinned(path.parent) as parent, (parent / path.name).open("x", encoding="utf-8") as file:
-                file.write(text)
+            opener = open_private if path in private else None
+            with pinned(path.parent) as parent, open(parent / path.name, "xb", opener=opener) as file:
+                file.write(text.encode())
+                if path in private:
+                    make_private(file, private[path])
     except OSError as error:
         raise ConfigError(f"{error.filename or directory}: cannot be written: {error.strerror}") from error
     return list(configs)
 
 
-def _units(directory: Path, nodes: Sequence[NodeSpec], mode: str, data: Path | None) -> dict[Path, str]:
+def _units(directory: Path, nodes: Sequence[NodeSpec], mode: str, data: Path | None, private: bool) -> dict[Path, str]:
     from txvbcast.security.cert_dir import CertDirectory  # imported late: slow to load
 
     certs = CertDirectory(directory / CERTS)
@@ -263,6 +272,7 @@ def _units(directory: Path, nodes: Sequence[NodeSpec], mode: str, data: Path | N
             (data or directory) / node.name,
             [] if mode == "plain" else [certs.files(node.name).key],
             node.name,
+            private,
         )
         for node in nodes
     }

@@ -22,10 +22,11 @@ def unit_name(node_name: str) -> str:
     return f"vbcast-{node_name}.service"
 
 
-def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> str:
+def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str, is_private: bool = False) -> str:
     """Return the text of a unit that runs the node configured in ``config``.
 
     :param keys: key files that the service user must own, in addition to ``data_dir``.
+    :param is_private: whether the service user needs to be given access to ``config``.
     :raises ConfigError: if twistd is not installed next to this Python interpreter.
     """
     head = _HEAD.format(
@@ -33,6 +34,7 @@ def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> 
         user=USER,
         data_dir=shlex.quote(str(data_dir)),
         owned=shlex.join(map(str, [data_dir, *keys])),
+        share=_SHARE.format(user=USER, config=shlex.quote(str(config))) if is_private else "",
         unit=shlex.quote(str(config.with_name(unit_name(node_name)))),
     )
     command = f"{_quoted(str(installed_program('twistd')))} -n vbcast --config {_argument(config)}"
@@ -98,10 +100,12 @@ _HEAD: Final = """\
 #   useradd --system --user-group --no-create-home --shell /usr/sbin/nologin {user}
 #   mkdir -p {data_dir}
 #   chown -R {user}: {owned}
-#   systemctl enable --now {unit}
+{share}#   systemctl enable --now {unit}
 # That user needs access to the parent directories of these paths, and to the Python environment in ExecStart.
 
 """
+
+_SHARE: Final = "#   chgrp {user} {config} && chmod g+r {config}\n"
 
 _UNIT: Final = """\
 [Unit]

@@ -9,6 +9,7 @@ from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.config import Config
 from txvbcast.config.file import load, parse
 from txvbcast.config.generation import new_generation, with_generation
+from txvbcast.deploy.config_mode import exclude_others
 from txvbcast.errors import ConfigError
 
 _UTF16 = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
@@ -25,8 +26,9 @@ def begin_generation(path: Path, after: int = 0) -> Config:
         content = path.read_bytes()
         encoding = _UTF16.get(content[:2], "utf-8")
         text = with_generation(content.decode(encoding), generation)
-        parse(text, str(path))
+        config = parse(text, str(path))
         with atomic_write(str(path), keep_mode=True) as file:
+            exclude_others(file, config)
             file.write(text.encode(encoding))
     except OSError as error:
         raise ConfigError(f"{path}: cannot write a new cluster.generation: {error.strerror}") from error
