@@ -11,7 +11,7 @@ from txvbcast.client.failures import HistoryCompacted
 from txvbcast.errors import Aborted
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
-from txvbcast.wire.kv import KvResult, true_with_warning
+from txvbcast.wire.kv import KvResult
 
 
 @attrs.frozen
@@ -19,7 +19,7 @@ class KeyInfo:
     """A key with its value and metadata. See ``docs/development/key-value-store.md``.
 
     :ivar key: the key. Bytes that are not valid UTF-8 appear as surrogate escapes, as in ``os.fsdecode``.
-    :ivar version: the seq of the log entry that last wrote the key, or 0 if the key was deleted.
+    :ivar version: the number with which ``if_version`` requires this value, or 0 if the key was deleted.
     :ivar revision: the revision of the last change, etcd's ``mod_revision``.
     :ivar create_revision: the revision at which the key was created.
     :ivar writes: the number of writes since the key was created, etcd's ``version``.
@@ -58,10 +58,11 @@ StepAnswer = Union[KeyInfo, FoundKeys, int, None]
 
 @attrs.frozen
 class TxnResult:
-    """The result of a multi-key transaction.
+    """The result of a multi-key transaction. It is false if a condition did not hold.
 
     :ivar succeeded: whether all conditions held.
-    :ivar seq: the transaction's log entry. For a read-only transaction, the last entry that it saw.
+    :ivar seq: the transaction's log entry. For a read-only transaction, the last entry that it saw. To learn the
+        version of a key that the transaction puts, add a ``get`` after the put.
     :ivar revision: the store's revision after the transaction.
     :ivar results: one result for each operation that was run.
     """
@@ -72,7 +73,7 @@ class TxnResult:
     results: tuple[StepAnswer, ...]
 
     def __bool__(self) -> bool:
-        return true_with_warning(self.succeeded, "succeeded")
+        return self.succeeded
 
 
 class ConditionFailed(Aborted):

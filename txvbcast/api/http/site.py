@@ -39,6 +39,8 @@ _CLIENT_PATHS = (b"/v1/tx", b"/v1/settlements", b"/v1/kv", b"/v1/leases", b"/v1/
 
 _PROBLEM_KIND = b"application/problem+json"
 _SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS"})
+#: The headers that make a request conditional. No route evaluates them.
+_PRECONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 _HEADERS = {
     b"Server": b"txvbcast",
     b"Cache-Control": b"no-store",
@@ -162,6 +164,10 @@ class ApiRequest(BoundedRequest):
         site = other_site(self.field("origin"), host)
         if site is not None and self.method not in _SAFE_METHODS:
             raise Problem("forbidden", f"cross-site request rejected: origin {site} is not this node")
+        for header in () if self.method in _SAFE_METHODS else _PRECONDITIONS:
+            if self.requestHeaders.hasHeader(header):
+                detail = f"the header {header} is not supported; to write a key conditionally, use ?if_version=N"
+                raise Problem("bad-request", detail, {"field": header})
 
     def getRequestHostname(self) -> bytes:
         """Return a fixed host name, because no route depends on the name that the client used."""
