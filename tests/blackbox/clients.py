@@ -83,6 +83,7 @@ class Clients:
     :param tls: the operator's TLS context.
     :param pause_s: the mean pause between two requests of a client.
     :param lull: while it is set, the clients refrain from new requests.
+    :param has_exact_versions: whether the clients may rely on the version that a put returns.
     :ivar history: all operations, in the order in which they finished.
     :ivar era: the number that selects the current hot keys.
     :ivar value_bytes: the size to which the value of one unconditional write in 30 is padded.
@@ -96,7 +97,9 @@ class Clients:
         seed: int,
         pause_s: float,
         lull: threading.Event,
+        has_exact_versions: bool = True,
     ) -> None:
+        self.has_exact_versions = has_exact_versions
         self.addresses = dict(addresses)
         self.tls = tls
         self.pause_s = pause_s
@@ -187,6 +190,8 @@ class Client:
         action = self._chance.random()
         if action < 0.5:
             await self._read(key)
+        elif 0.7 <= action < 0.8 and self._clients.has_exact_versions:
+            await self._put_twice(key)
         elif action < 0.8:
             size_bytes = self._clients.value_bytes if action < 0.51 else 0
             await self._write(lambda name: Set(key, name.encode().ljust(size_bytes)))
@@ -197,6 +202,13 @@ class Client:
             if found is not None:
                 version = found.version
                 await self._write(lambda name: Set(key, name.encode(), version))
+
+    async def _put_twice(self, key: str) -> None:
+        """Put a key, and put it again on the condition that it has the version that the first put returned."""
+        first = await self._write(lambda name: Set(key, name.encode()))
+        if first.answer is not None:
+            version, value = first.answer.version, f"{self._name}/{self._request_count}".encode()
+            await self._write(lambda name: Set(key, name.encode(), version), value)
 
     def _key(self) -> str:
         if self._chance.random() < 0.5:
@@ -210,11 +222,13 @@ class Client:
     def _move(self) -> None:
         self._node_id = self._chance.choice([k for k in self._nodes if k != self._node_id] or self._nodes)
 
-    def _record(self, name: str, request: Request, called: float, outcome: Outcome) -> None:
+    def _record(
+        self, name: str, request: Request, called: float, outcome: Outcome, expected: bytes | None = None
+    ) -> None:
         answered = outcome.answer is not None
         returned = time.monotonic() if answered else NEVER
         self._clients.history.append(
-            ClientCall(name, request, called, returned, outcome.answer, outcome.place, refused=outcome.refused)
+            ClientCall(name, request, called, returned, outcome.answer, outcome.place, outcome.refused, expected)
         )
 
     async def _read(self, key: str) -> GetResult | None:
@@ -228,7 +242,7 @@ class Client:
         assert isinstance(outcome.answer, GetResult)
         return outcome.answer
 
-    async def _write(self, make: Any) -> Outcome:
+    async def _write(self, make: Any, expected: bytes | None = None) -> Outcome:
         """Do a write. About half of all writes are retried, with the same request ID, if the outcome is unknown."""
         name = self._new_name()
         request: Set = make(name)
@@ -246,7 +260,7 @@ class Client:
                 break
         if outcome.answer is None:
             outcome = UNKNOWN if may_have_happened else REFUSED
-        self._record(name, request, called, outcome)
+        self._record(name, request, called, outcome, expected)
         return outcome
 
     async def _send(self, name: str, request: Request) -> Outcome:

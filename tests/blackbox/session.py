@@ -115,6 +115,7 @@ class Session:
             self._plan.seed,
             self.client_pause_s,
             lab.lull,
+            has_exact_versions=self._plan.upgrade_from is None,
         )
         try:
             try:

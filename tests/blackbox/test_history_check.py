@@ -20,7 +20,14 @@ from txvbcast.sim.checks.history_check import (
     check_prefixes,
     operations,
 )
-from txvbcast.sim.checks.linearizability import NEVER, Operation, RegisterRead, RegisterSwap, RegisterWrite
+from txvbcast.sim.checks.linearizability import (
+    NEVER,
+    Linearizability,
+    Operation,
+    RegisterRead,
+    RegisterSwap,
+    RegisterWrite,
+)
 
 
 def write(
@@ -47,6 +54,10 @@ FIRST = write("first", (1, 0), 0, 1)
 SECOND = write("second", (2, 0), 2, 3, found=1)
 READ = read("read", 2, 4, 5, GetResult(b"second", 2))
 LOG = [logged(FIRST), logged(SECOND)]
+#: The second write as it is answered if its own entry overwrites it.
+OVERWRITTEN = attrs.evolve(SECOND, answer=SetResult(True, 1, 1))
+LATEST = write("latest", (2, 1), 2, 3, found=1)
+TWICE = [*LOG, logged(LATEST)]
 
 
 class HistoryCheckTests(unittest.TestCase):
@@ -111,10 +122,13 @@ class HistoryCheckTests(unittest.TestCase):
         self.assert_complaint("the model says", [FIRST, won, both_won, gone, after], log)
 
     def test_read_at_an_entry_sees_all_its_transactions(self) -> None:
-        other = write("other", (1, 1), 0, 9, found=1)
-        self.assertEqual(
-            check([FIRST, other, read("r", 1, 4, 5, GetResult(b"other", 1))], [logged(FIRST), logged(other)]), []
-        )
+        self.assertEqual(check([FIRST, OVERWRITTEN, LATEST, read("r", 2, 4, 5, GetResult(b"latest", 2))], TWICE), [])
+
+    def test_overwritten_write_that_returns_the_version_of_the_latest_is_reported(self) -> None:
+        self.assert_complaint("the model says", [FIRST, SECOND, LATEST], TWICE)
+        delete = ClientCall("delete", Set("k", None), 2, 3, SetResult(True, 0, 1), (2, 1))
+        self.assertEqual(check([FIRST, OVERWRITTEN, delete], [*LOG, logged(delete)]), [])
+        self.assert_complaint("the model says", [FIRST, SECOND, delete], [*LOG, logged(delete)])
 
     def test_stale_read_is_reported(self) -> None:
         """The result matches the read's log position, but that position violates real-time order."""
@@ -162,6 +176,12 @@ class PrefixTests(unittest.TestCase):
 
 class OperationsTests(unittest.TestCase):
     """Converting a history to operations for the linearizability search."""
+
+    def test_swap_on_the_version_of_an_overwritten_put_must_fail(self) -> None:
+        read_latest = read("read", 2, 4, 5, GetResult(b"latest", 2))
+        for ok, verdict in ((False, Linearizability.LINEARIZABLE), (True, Linearizability.NOT_LINEARIZABLE)):
+            swap = ClientCall("swap", Set("k", b"s", 2), 6, 7, SetResult(ok, 3, 2), (3, 0), expected=b"second")
+            self.assertIs(linearizability.check(operations([SECOND, LATEST, read_latest, swap])).verdict, verdict)
 
     def test_calls_become_register_operations_and_rejected_ones_are_dropped(self) -> None:
         refused = ClientCall("refused", Set("k", b"r"), 0, refused=True)

@@ -14,6 +14,7 @@ from txvbcast.kv.history import CHANGE_BYTES
 from txvbcast.kv.listing import Listing
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
+from txvbcast.kv.versions import overwritten_version
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import key_of, name_of, range_of_prefix
 from txvbcast.wire.kv_operations import CommandFailure, CommandResult, Step, TxnCommand, why
@@ -112,6 +113,15 @@ class KvReader:
     def current_values(self, names: Iterable[str]) -> Iterator[StoredValue | None]:
         """Return the current value for each of the store's key names, or None if that key does not exist."""
         return map(self._kv.store.values.get, names)
+
+    def version_of(self, name: str, value: StoredValue) -> int:
+        """Return the version to report for a value from the key history. It matches only if that value is current."""
+        return self._kv.version_of(name, value)
+
+    def version_of_put(self, key: bytes, seq: int, revision: int) -> int:
+        """Return the version to report for a transaction's last put of a key. Its entry must have been applied."""
+        current = self.row(key)
+        return overwritten_version(seq) if current and current.seq == seq and current.modified != revision else seq
 
     def lease_ids(self) -> Sequence[int]:
         """Return the IDs of all leases."""

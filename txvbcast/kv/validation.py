@@ -20,7 +20,6 @@ as aborted and changes nothing, and the other transactions of its batch are unaf
 
 A put can keep a key's current value, as with etcd's ``ignore_value``. Such a put *copies* the value if the same
 transaction or log entry has already written that key. The etcd port retries such a put in a later entry.
-``Service.submit`` reports the last two rejections in the transaction's result.
 """
 
 from __future__ import annotations

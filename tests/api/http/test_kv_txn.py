@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+from base64 import b64encode
 from typing import Any
 
+import attrs
 from twisted.internet import reactor
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
@@ -12,6 +15,7 @@ from tests.api.fake_node import Revisions
 from tests.api.http.http_case import HttpCase
 from txvbcast.errors import Committed
 from txvbcast.kv import history, reader, service
+from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
 
 
@@ -42,6 +46,41 @@ class ListingTests(KeyCase):
             {"key_b64": "YS//", "value": "y", "version": 4},
         ]
         self.assertEqual((await self.done("GET", "/v1/kv?prefix=a/"))["items"], expected)
+
+
+class ConditionTests(KeyCase):
+    """Versions, and conditions that the API does not evaluate."""
+
+    async def test_write_with_a_conditional_header_is_refused(self) -> None:
+        self.put("k", "old")
+        transaction = {"rm": "kv", "payload_b64": b64encode(put_payload("k", "new")).decode()}
+        for method, path, body in (
+            ("PUT", "/v1/kv/k", b"new"),
+            ("DELETE", "/v1/kv/k", None),
+            ("POST", "/v1/kv", {"then": [{"delete": "k"}]}),
+            ("POST", "/v1/tx", transaction),
+        ):
+            for header in ("If-Match", "If-None-Match", "If-Unmodified-Since"):
+                document = await self.refused(400, "bad-request", method, path, body, **{header: "*"})
+                self.assertEqual(document["field"], header)
+        self.assertEqual((await self.ask("GET", "/v1/kv/k", If_None_Match="*"))[:2], (200, b"old"))
+
+    async def test_only_the_last_write_of_a_transaction_reports_the_version(self) -> None:
+        steps = [{"put": "k", "value": "1"}, {"get": "k"}, {"put": "k", "value": "2"}, {"get": "k"}]
+        document = await self.done("POST", "/v1/kv", {"then": steps})
+        self.assertEqual((document["seq"], [each["version"] for each in document["results"]]), (2, [1, 1, 2, 2]))
+
+    async def test_write_that_its_entry_overwrites_reports_a_version_that_cannot_match(self) -> None:
+        self.node.submit("kv", encode_command(GrantLease(7, 60)))
+        commit = self.node.kv.commit
+        later = encode_command(PutOp(b"k", b"later"))
+        self.patch(self.node.kv, "commit", lambda tx: (commit(tx), commit(attrs.evolve(tx, payload=later)))[0])
+        document = await self.done("POST", "/v1/kv", {"then": [{"put": "k", "value": ""}, {"put": "j", "value": ""}]})
+        self.assertEqual((document["seq"], [each["version"] for each in document["results"]]), (3, [2, 3]))
+        document = await self.done("PUT", "/v1/kv/k?lease=7", b"")
+        self.assertEqual((document["seq"], document["version"], document["found_version"]), (4, 3, 3))
+        events = (await self.ask("GET", "/v1/kv?watch=1&key=k&from=4&follow=0"))[1]
+        self.assertEqual(re.findall(rb'"version":(\d+)', events), [b"3", b"4"])
 
 
 class TransactionTests(KeyCase):

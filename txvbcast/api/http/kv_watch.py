@@ -21,6 +21,7 @@ from txvbcast.api.listeners.send_queue import SendQueue
 from txvbcast.api.listeners.watch_memory import MemoryGate
 from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.events import Event
+from txvbcast.kv.versions import VersionOf
 from txvbcast.kv.watches.cursor import ENTRY, Batch, Cursor
 from txvbcast.kv.watches.engine import Watches
 from txvbcast.kv.watches.subscription import Watch
@@ -32,13 +33,13 @@ from txvbcast.wire.kv_values import KeyEvent
 RETRY_S: Final = 0.25
 
 
-def frame(seq: int, changes: Sequence[KeyEvent], is_last: bool) -> bytes:
+def frame(seq: int, changes: Sequence[KeyEvent], is_last: bool, version_of: VersionOf) -> bytes:
     """Encode some or all of a log entry's key changes as a server-sent event.
 
     Only an entry's last event has an ID. A client that reconnects in the middle of an entry therefore receives the
     whole entry again.
     """
-    document = {"kind": "change", "seq": seq, "changes": [key_event_json(change) for change in changes]}
+    document = {"kind": "change", "seq": seq, "changes": [key_event_json(each, version_of) for each in changes]}
     if is_last:
         return b"id: %d\nevent: change\ndata: %s\n\n" % (seq, msgspec.json.encode(document))
     return b"event: change\ndata: %s\n\n" % msgspec.json.encode({**document, "more": True})
@@ -133,7 +134,7 @@ class KeyWatch(ServerSentEvents):
             for seq, changes in batch.entries():
                 if changes or self._begun:
                     self._begun = seq == batch.unfinished
-                    frames.append(frame(seq, changes, not self._begun))
+                    frames.append(frame(seq, changes, not self._begun, self._watches.version_of))
             batch.encoded[form] = b"".join(frames), self._begun
         data, self._begun = batch.encoded[form]
         if data:

@@ -79,6 +79,7 @@ class ClientCall:
     :ivar answer: the response, or None if there was none.
     :ivar place: the log position in the response, or None if there was none. A read's index is :data:`AFTER_ALL`.
     :ivar refused: whether the client was told that the operation did not take effect.
+    :ivar expected: the value whose write returned the request's ``if_version``, or None if a read returned it.
     """
 
     name: str
@@ -88,6 +89,7 @@ class ClientCall:
     answer: Answer | None = None
     place: Place | None = None
     refused: bool = False
+    expected: bytes | None = None
 
 
 @attrs.frozen
@@ -102,7 +104,8 @@ class Logged:
 class Registers:
     """A sequential model of a versioned key-value store.
 
-    The version of a key is the seq of the entry that last wrote it.
+    The version of a key is the seq of the entry that last wrote it. A write that the same entry overwrites is reported
+    with the seq before, so that its version never matches.
     """
 
     def __init__(self) -> None:
@@ -113,7 +116,7 @@ class Registers:
         return GetResult(*self.values.get(key, (None, 0)))
 
     def apply(self, request: Set, seq: int) -> SetResult:
-        """Apply a write if its version condition holds, and return the response."""
+        """Apply a write if its version condition holds. Return the response that it gets unless it is overwritten."""
         found = self.get(request.key).version
         if request.if_version not in (None, found):
             return SetResult(False, found, found)
@@ -121,7 +124,7 @@ class Registers:
             self.values.pop(request.key, None)
         else:
             self.values[request.key] = (request.value, seq)
-        return SetResult(True, self.get(request.key).version, found)
+        return SetResult(True, self.get(request.key).version, seq - 1 if found == seq else found)
 
 
 def check(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
@@ -159,9 +162,9 @@ def operations(history: Iterable[ClientCall]) -> list[Operation]:
     """Convert an operation history to the input of :func:`txvbcast.sim.checks.linearizability.check`.
 
     Log positions and rejected operations are dropped. Each expected version is replaced by the value that a client read
-    at that version.
+    at that version, or whose write returned it.
 
-    :raises ValueError: if a write expects a version that no client has read.
+    :raises ValueError: if a write expects a version that no client has read or written.
     """
     history = [asked for asked in history if not asked.refused]
     values: dict[tuple[str, int], bytes | None] = {
@@ -183,6 +186,8 @@ def _action(asked: ClientCall, values: Mapping[tuple[str, int], bytes | None]) -
         return RegisterWrite(request.value)
     if request.if_version == 0:
         expected = None
+    elif asked.expected is not None:
+        expected = asked.expected
     elif (request.key, request.if_version) in values:
         expected = values[request.key, request.if_version]
     else:
@@ -238,18 +243,21 @@ def _wrong_answers(history: Sequence[ClientCall], log: Sequence[Logged]) -> list
     ]
     steps.sort(key=lambda step: step[0])
     registers = Registers()
-    cases = []
-    for place, step in steps:
-        if isinstance(step, Logged):
-            answer: Answer = registers.apply(step.request, place[0])
-            operation = writers.get(step.name)
-        else:
-            assert isinstance(step.request, Get)
-            answer = registers.get(step.request.key)
-            operation = step
-        if operation is not None and operation.answer not in (None, answer):
-            cases.append(f"{operation}: the model says {answer}")
-    return cases
+    answers: list[tuple[ClientCall | None, Answer]] = []
+    latest_puts: dict[tuple[str, int], tuple[int, SetResult]] = {}  # each with its offset in answers, by key and seq
+    for (seq, _), step in steps:
+        if isinstance(step, ClientCall):
+            answers.append((step, registers.get(step.request.key)))
+            continue
+        answer = registers.apply(step.request, seq)
+        if answer.ok and (overwritten := latest_puts.pop((step.request.key, seq), None)):
+            offset, earlier = overwritten
+            answers[offset] = answers[offset][0], attrs.evolve(earlier, version=seq - 1)
+        if answer.ok and answer.version:
+            latest_puts[step.request.key, seq] = len(answers), answer
+        answers.append((writers.get(step.name), answer))
+    wrong = ((asked, answer) for asked, answer in answers if asked and asked.answer not in (None, answer))
+    return [f"{asked}: the model says {answer}" for asked, answer in wrong]
 
 
 def _reversals(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:

@@ -34,11 +34,13 @@ class ModelResult:
 
     :ivar revision: the revision after the command, or 0 if its result has none.
     :ivar steps: for each executed operation, whether its condition held, the number of changed keys, or the rows read.
+    :ivar position: for a successful single-key put, the position of its event.
     """
 
     revision: int = 0
     steps: tuple[int | Rows, ...] = ()
     failure: CommandFailure = CommandFailure.NONE
+    position: int | None = attrs.field(default=None, eq=False)
 
 
 @attrs.define(eq=False)
@@ -56,7 +58,10 @@ class ModelLease:
 
 @attrs.define(eq=False)
 class KvModel:
-    """The contents of a store without a quota. A **position** is a count of its ``events``."""
+    """The contents of a store without a quota. A **position** is a count of its ``events``.
+
+    :ivar exact_from: the first entry whose overwritten puts return a version that cannot match, or 0 if none does yet.
+    """
 
     values: dict[str, StoredValue] = attrs.field(factory=dict)
     leases: dict[int, ModelLease] = attrs.field(factory=dict)
@@ -64,11 +69,19 @@ class KvModel:
     compacted: int = -1
     grants: int = 0
     lease_updates: int = 0
+    exact_from: int = 0
     events: list[KeyEvent] = attrs.field(factory=list)
 
     def position_after(self, revision: int) -> int:
         """Return the number of events up to ``revision``."""
         return bisect_right(self.events, revision, key=lambda event: event.after.modified)
+
+    def returned_version(self, position: int) -> int:
+        """Return the version that the put at ``position`` returns. Its whole entry must have been applied."""
+        put, *later = self.events[position:]
+        seq = put.after.seq
+        is_overwritten = any(event.name == put.name and event.after.seq == seq for event in later)
+        return seq - 1 if is_overwritten and 0 < self.exact_from <= seq else seq
 
     def values_at(self, position: int) -> Mapping[str, StoredValue]:
         """Return all keys as they were at ``position``."""
@@ -131,7 +144,9 @@ class KvModel:
         if matches := operation.if_version in (None, version):
             step = ops.PutOp(key, operation.value) if type(operation) is Put else ops.DeleteRangeOp(key, key + b"\0")
             self._transact((step,), seq)
-        return ModelResult(steps=(matches, version))
+        found = seq - 1 if matches and self.exact_from and version == seq else version
+        is_put = matches and type(operation) is Put
+        return ModelResult(steps=(matches, found), position=len(self.events) - 1 if is_put else None)
 
     def _plan(self, steps: Sequence[ops.Step]) -> Iterator[bool | ops.Step]:
         """Yield the operations to execute, with the result of its comparisons in the place of each ``Txn``."""

@@ -277,6 +277,8 @@ class KvClients(Watcher):
                 except SubmissionError:
                     raise unknown from None
             self._acknowledged.append((payload, request_id, committed))
+            if result.ok and result.version:
+                self._check.check_version(node, payload, result.version)
             return ModelResult(steps=(result.ok, result.found_version))
 
         await self._submit(node, payload, send)
