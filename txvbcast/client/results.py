@@ -11,7 +11,6 @@ from typing import Any, cast, overload
 
 import attrs
 from msgspec import UNSET
-from msgspec.structs import replace
 
 from txvbcast.client.effects import DeliverCommitted, DeliverFailed
 from txvbcast.client.failures import BadRequest, ClientClosed
@@ -20,7 +19,7 @@ from txvbcast.errors import Committed, Settlement, SubmissionError, unsettled
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.arguments import count, text
 
-#: The number of keys in one page of a listing.
+#: The number of keys in one page of a local listing.
 LISTING_KEYS = 1000
 
 
@@ -155,35 +154,10 @@ def barrier(member: str | int, rm: str) -> Barrier:
 class Items(list[wire.Item]):
     """A list of keys with their values and versions, in key order.
 
-    :ivar applied: the seq at which the first page was read. A watch that starts after it misses no change.
+    :ivar applied: the seq at which the keys were read. A watch that starts after it misses no change.
     """
 
     applied = 0
-
-
-class ListingCollector:
-    """A listing of the keys with a prefix, collected page by page.
-
-    :ivar next_query: the query for the next page.
-    :ivar items: the keys received so far.
-    :ivar complete: whether the last page has been received.
-    :raises TypeError: an argument is not a str.
-    :raises ValueError: the consistency is unknown.
-    """
-
-    def __init__(self, rm: str, prefix: str, consistency: str) -> None:
-        linearizable = is_linearizable(consistency)
-        self.next_query = wire.ListKeys(1, text("rm", rm), text("prefix", prefix), "", LISTING_KEYS, linearizable, 1)
-        self.items = Items()
-        self.complete = False
-
-    def add(self, part: wire.Items) -> None:
-        """Add the page that was received in response to ``next_query``."""
-        self.items.applied = self.items.applied or part.applied
-        self.items.extend(part.items)
-        self.complete = not part.more
-        if self.items:
-            self.next_query = replace(self.next_query, after=self.items[-1].key)
 
 
 def ask_outcome(request_id: str) -> wire.AskOutcome:
