@@ -343,7 +343,8 @@ class KeyState(msgspec.Struct, frozen=True):
 
     :ivar key: the key.
     :ivar value: the key's value.
-    :ivar version: the seq of the entry that last wrote the key; 0 if the key was deleted.
+    :ivar version: the seq of the entry that wrote the value; 0 if the key was deleted. It is one less while the key
+        holds another value from the same entry.
     :ivar revision: the store revision of the key's last change (etcd's ``mod_revision``).
     :ivar create_revision: the store revision at which the key was created.
     :ivar writes: the number of writes since the key was created (etcd's ``version``).

@@ -67,11 +67,13 @@ class Watches:
     :param readable: returns a Deferred that fires when the store may be read.
     :ivar pacer: runs the ports' own work on many watches, such as ending them.
     :ivar debts: the work for which the ports hold back their responses to writes.
+    :ivar version_of: returns the version to report for the value of a key event.
     """
 
     def __init__(self, kv: KeyValueManager, clock: Clock, readable: Callable[[], Deferred[Any]]) -> None:
         self.pacer = Pacer(clock)
         self.debts = WriterDebts()
+        self.version_of = kv.version_of
         self._kv = kv
         self._clock = clock
         self._readable = readable

@@ -82,6 +82,8 @@ class KvCheck(Watcher):
             self._compare(node)
         if entry.seq > self.seq:
             self.seq = entry.seq
+            if kv.store.has_exact_versions:
+                self.model.exact_from = self.model.exact_from or entry.seq
             for payload in () if dead else self._payloads(entry, kv.name):
                 self._apply(payload, entry)
             if self.first_revision and entry.members and entry.members.min_revision is not UNSET:
@@ -164,6 +166,15 @@ class KvCheck(Watcher):
             raise Violation(
                 f"invariant 41: node {node.node_id} answered {decode_operation(payload)!s:.300} with {result!s:.500}, "
                 f"but the log implies {expected!s:.500}"
+            )
+
+    def check_version(self, node: SimNode, payload: bytes, version: int) -> None:
+        """Check the version that a successful single-key put has returned."""
+        positions = [each.position for each in self.commands[payload].results if each.position is not None]
+        if version not in (expected := [*map(self.model.returned_version, positions)]):
+            raise Violation(
+                f"invariant 41: node {node.node_id} answered {decode_operation(payload)!s:.300} with version "
+                f"{version}, but the log implies {expected}"
             )
 
     def check_read(self, node: SimNode, keys: KeyRange, revision: int, rows: Rows, committed: int = 0) -> None:
