@@ -10,7 +10,7 @@ from urllib.parse import quote
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.admin_client.http_client import GRACE_S, ApiResponse
+from txvbcast.admin_client.http_client import GRACE_S, Api, ApiResponse
 from txvbcast.cli.kv.group import KvGroup
 from txvbcast.cli.kv.lead import lead
 from txvbcast.cli.kv.lease import lease
@@ -31,10 +31,9 @@ from txvbcast.cli.submit import (
     as_json,
     field_bytes,
     mode_option,
-    new_request_id,
     request_id_option,
+    send_write,
     timeout_option,
-    with_request_id,
 )
 from txvbcast.runtime.text import printable
 
@@ -314,20 +313,15 @@ def _write(
     mode: str,
     timeout: float,
     request_id: str | None,
+    since: int | None,
     lease: int | None = None,
 ) -> ApiResponse:
-    effective_id = request_id or new_request_id()
-    query = {
-        "mode": mode,
-        "if_version": if_version,
-        "timeout_ms": to_ms(timeout),
-        "request_id": effective_id,
-        "lease": lease,
-    }
-    try:
-        return session.nodes.send(method, _path(key), query, content, timeout)
-    except CommandError as failed:
-        raise with_request_id(failed, effective_id) from failed
+    path, query = _path(key), {"mode": mode, "if_version": if_version, "timeout_ms": to_ms(timeout), "lease": lease}
+
+    def send(api: Api, used_id: str, seq: int) -> ApiResponse:
+        return api.send(method, path, {**query, "request_id": used_id}, content, timeout, since=seq)
+
+    return send_write(session, send, timeout, request_id, since)[0]
 
 
 def _path(key: str) -> str:

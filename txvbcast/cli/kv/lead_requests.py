@@ -15,6 +15,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import STREAM_SILENCE_S, Api, ApiResponse
 from txvbcast.cli.connection.async_failover import AsyncFailover
 from txvbcast.cli.connection.failover import RETRY_S, Failover
+from txvbcast.cli.connection.resends import Resender
 from txvbcast.cli.kv.watch import KeyEvents
 from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id
@@ -44,6 +45,7 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
 
     def __init__(self, nodes: Failover, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        self._resender = Resender()
         self._nodes = AsyncFailover(nodes, loop)
         self._node_count = len(nodes.all)
         self._node_ids: dict[Api, int] = {}
@@ -203,12 +205,10 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
     ) -> ApiResponse:
         query = {"timeout_ms": to_ms(timeout_s), "request_id": request_id}
 
-        def send(api: Api) -> ApiResponse:
-            response = api.send(method, path, query, body, timeout_s, changes)
-            response.to_json()  # another server's response is a failure of this node
-            return response
+        def send(api: Api, since: int) -> ApiResponse:
+            return api.send(method, path, query, body, timeout_s, changes, since=since if request_id else None)
 
-        return await self._nodes.call(send, timeout_s if limit_s is None else limit_s)
+        return await self._nodes.call(self._resender.attempts(send), timeout_s if limit_s is None else limit_s)
 
 
 def _listed_queue(response: ApiResponse, name: str) -> list[KeyInfo]:
