@@ -7,10 +7,13 @@ from unittest import mock
 
 from twisted.trial import unittest
 
-from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import GRACE_S, Api, ApiResponse
+from txvbcast.cli.connection import resends
 from txvbcast.cli.connection.failover import Failover
 from txvbcast.cli.connection.resends import RESTARTS_MAX, SEQ_WAIT_S_MAX, Resender, write_once
+from txvbcast.cli.session import CommandSession
+from txvbcast.cli.submit import send_write
 
 LOST = CommandError("outcome-unknown", "lost")
 REFUSED = CommandError("outcome-unknown", "forgotten", {"code": "session-forgotten", "applied": 90})
@@ -51,7 +54,7 @@ class WriteOnceTests(unittest.SynchronousTestCase):
         api, remaining, self.sinces = Api("http://127.0.0.1"), list(failures), []
         self.patch(Api, "get", lambda *_, **__: ApiResponse(api.url, {}, status, False))
 
-        def send(since: int | None) -> ApiResponse:
+        def send(since: int) -> ApiResponse:
             self.sinces.append(since)
             if remaining:
                 raise remaining.pop(0)
@@ -67,9 +70,38 @@ class WriteOnceTests(unittest.SynchronousTestCase):
         self.write(REFUSED, status=b"{}")
         self.assertEqual(self.sinces, [0, 90])
 
-    def test_write_commits_without_since_if_the_node_knows_no_later_seq(self) -> None:
-        self.write(REFUSED, REFUSED)
-        self.assertEqual(self.sinces, [7, 90, None])
+    def test_write_keeps_its_since_and_fails_without_effect_if_the_node_knows_no_later_seq(self) -> None:
+        self.patch(resends, "RETRY_S", 0)
+        failed = self.assertRaises(CommandError, self.write, *[REFUSED] * (1 + RESTARTS_MAX))
+        self.assertEqual((self.sinces, failed.code), ([7, 90, 90, 90], ExitCode.UNREACHABLE))
+
+
+class AdvisedRetryTests(unittest.SynchronousTestCase):
+    def write(self, *failures: CommandError, request_id: str | None = None, since: int | None = None) -> CommandError:
+        """Fail a command's write with these failures, on a node that has applied seq 7."""
+        api, remaining, self.sent = Api("http://127.0.0.1"), list(failures), []
+        self.patch(Api, "get", lambda *_, **__: ApiResponse(api.url, {}, b'{"applied": 7}', False))
+
+        def send(api: Api, used_id: str, seq: int) -> ApiResponse:
+            self.sent.append((used_id, seq))
+            raise remaining.pop(0)
+
+        return self.assertRaises(CommandError, send_write, CommandSession(api, False), send, 5.0, request_id, since)
+
+    def test_generated_id_carries_its_since_into_a_retry_that_never_starts_over(self) -> None:
+        failed = self.write(REFUSED, LOST)
+        request_id = failed.document["request_id"]
+        self.assertEqual(self.sent[1], (request_id, 90))
+        self.assertIn(f"retry with --request-id {request_id}, which takes effect only once, or", failed.message)
+        self.assertEqual(self.write(REFUSED, request_id=request_id).message, "forgotten")
+        self.assertEqual(self.sent, [(request_id, 90)])
+
+    def test_own_id_is_retried_with_the_since_of_its_first_attempt(self) -> None:
+        self.assertIn("only once if you add --since 7,", self.write(LOST, request_id="order#1").message)
+        timed_out = CommandError("outcome-unknown", "timed out", {"since": 50})
+        self.assertIn("vbcast settle --since 3 ", self.write(timed_out, request_id="order#1", since=3).message)
+        self.write(REFUSED, request_id="order#1", since=3)
+        self.assertEqual(self.sent, [("order#1", 3)])
 
 
 class PasswordTests(unittest.SynchronousTestCase):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.client.test_session import SessionCase
-from txvbcast.client.effects import Effect
+from txvbcast.client.effects import DeliverFailed, Effect
 from txvbcast.wire.client_messages import Committed, Failed, FailureKind, Pong, Submit
 
 
@@ -48,6 +48,18 @@ class ForgottenSessionTests(SessionCase):
         self.assertEqual(self.sinces(self.refuse(1, 1)), [90])
         self.assertEqual(self.sinces(self.lose(1)), [7])
         self.assertEqual(self.reported.kinds(), {})
+
+    def test_resubmission_after_an_unknown_outcome_keeps_its_since_and_only_its_neighbour_starts_over(self) -> None:
+        self.connect_at(applied=7)
+        self.submit(request_ids=["order#1"])
+        self.refuse(1, 1, applied=20, code="already-applied")
+        self.submit(2, ticket=2, request_ids=["order#1", "new"])
+        self.assertEqual(self.sinces(), [7, 7])
+        failed = Failed(2, (0, 1), FailureKind.OUTCOME_UNKNOWN, "why", code="session-forgotten", applied=90)
+        produced = self.receive(1, failed)
+        self.assertEqual([(each.request_ids, each.since) for _, each in self.sent(Submit, produced)], [(("new",), 90)])
+        (reported,) = (each for each in produced if isinstance(each, DeliverFailed))
+        self.assertEqual((reported.places, reported.since), ((0,), 7))
 
     def test_refusal_by_a_node_that_lags_is_retried_after_a_delay(self) -> None:
         self.connect_at(applied=7)

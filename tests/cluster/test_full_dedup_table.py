@@ -47,18 +47,18 @@ class FullTableCase(ClusterCase):
         return blocking.connect(str(load(self.cluster[node_id].config).listen.client), timeout=TIMEOUT_S)
 
     def use(self, request_ids: Iterable[str]) -> None:
-        """Commit a put with each of these request IDs."""
+        """Commit a put with each of these request IDs, unless only the ID's fingerprint is left."""
         remaining = iter(request_ids)
         with self.connect(1) as client:
             while ids := list(itertools.islice(remaining, 1000)):
                 payloads = [put_payload("filler", b"")] * len(ids)
                 outcomes = client.submit_many("kv", payloads, timeout=TIMEOUT_S, request_ids=ids)
-                self.assertEqual(outcomes.committed, len(ids))
+                self.assertLessEqual({error.code for error in outcomes.failures.values()}, {"already-applied"})
 
     def put(self, node: LocalNode, request_id: str, since: int | None = None) -> int:
         """Write the key ``request_id`` over HTTP, and return the seq."""
         query = {"request_id": request_id, "timeout_ms": int(1000 * TIMEOUT_S)}
-        return node.api.send("PUT", f"/v1/kv/{request_id}", query, b"", TIMEOUT_S, since=since).field("seq", int)
+        return node.api.send("PUT", f"/v1/kv/{quote(request_id)}", query, b"", TIMEOUT_S, since=since).field("seq", int)
 
     def snapshot_seq(self, node_id: int) -> int:
         return self.cluster[node_id].api.get("/v1/status").to_json()["state_on_disk"]["seq"]
@@ -111,7 +111,7 @@ class UpgradeTests(FullTableCase):
         self.restart(node_id)
         self.wait_home()
         self.use(itertools.islice(self.orders, 100))
-        self.use(f"plain-{number}" for number in range(0, 2000, 20))  # only the forgotten ones are applied again
+        self.use(f"plain-{number}" for number in range(0, 2000, 20))  # each is a duplicate, or has left no trace
         before = self.counts.copy()
         self.wait_until("every rival has won", lambda: all(self.counts[k, "won"] > before[k, "won"] for k in (1, 2, 3)))
 
@@ -135,16 +135,20 @@ class UpgradeTests(FullTableCase):
 @extended
 class ForgottenSessionTests(FullTableCase):
     def assert_refused(self, node: LocalNode, since: int) -> None:
-        refusal = self.assertRaises(CommandError, self.put, node, "payment", since)
-        self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", "session-forgotten"))
-        body = {"request_id": "payment", "since": since}
-        refusal = self.assertRaises(CommandError, node.api.send, "POST", "/v1/settlements", None, body, TIMEOUT_S)
-        self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", "session-forgotten"))
+        for request_id, seq, code in ("order#1", since, "session-forgotten"), ("payment", None, "already-applied"):
+            refusal = self.assertRaises(CommandError, self.put, node, request_id, seq)
+            self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", code))
+        for body in {"request_id": "order#1", "since": since}, {"request_id": "order#1"}:
+            refusal = self.assertRaises(CommandError, node.api.send, "POST", "/v1/settlements", None, body, TIMEOUT_S)
+            self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", "session-forgotten"))
+        settled = node.api.send("POST", "/v1/settlements", None, {"request_id": "payment"}, TIMEOUT_S)
+        self.assertEqual(settled.field("outcome", str), "committed")
 
     def test_only_resends_are_refused_also_after_restoring_the_backup_of_a_release(self) -> None:
         self.start_with_snapshots(1)
         node, keys = self.cluster[1], Path(self.mktemp()).absolute()
         seq = self.put(node, "payment", since=0)
+        self.put(node, "order#1", since=0)
         with self.connect(1) as idle:
             self.use(f"plain-{number}" for number in range(3 * DEDUP_LIMITS.sessions))
             idle.put("idle", "value", timeout=TIMEOUT_S)

@@ -41,6 +41,7 @@ EXEMPT = {
         node.formats.snapshot_format FRAME_BYTES FRAME_BYTES_MAX FRAME_ROWS VERSION
         node.managers.dedup FORWARD_SESSIONS_MAX
         node.managers.dedup_eviction LARGE_DIVISOR
+        node.managers.dedup_fingerprints SETTLED_MARK _BUCKET_SHIFT _HASH_BYTES _ROW_FINGERPRINTS _ROW_MASK
     """,
     "It is a factor or count of a protocol timeout, or of a measurement.": """
         core.absences.proxy_announcements REPEATS_MAX

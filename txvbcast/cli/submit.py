@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import base64
+import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import click
@@ -12,11 +13,21 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.cli.connection.resends import write_once
-from txvbcast.cli.session import TIMEOUT, CommandSession, node_command, read_input, text_argument, to_ms
+from txvbcast.cli.session import (
+    TIMEOUT,
+    Command,
+    CommandSession,
+    Number,
+    node_command,
+    read_input,
+    text_argument,
+    to_ms,
+)
 from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.runtime.text import printable
 
 MODES = ("broadcast", "2pc", "3pc")
+_GENERATED_ID = re.compile("[0-9a-f]{32}@([0-9]{1,18})")
 
 mode_option = click.option(
     "--mode",
@@ -27,9 +38,20 @@ mode_option = click.option(
     "3pc also waits until every node has the transaction.",
 )
 timeout_option = click.option("--timeout", type=TIMEOUT, default="5s", show_default=True, help="Request timeout.")
-request_id_option = click.option(
-    "--request-id", metavar="ID", help="Request ID. A transaction retried with the same ID takes effect only once."
-)
+
+
+def request_id_option(command: Command) -> Command:
+    """Add the options ``--request-id`` and ``--since``, for :func:`send_write`."""
+    command = click.option(
+        "--since",
+        type=Number("a seq", least=0),
+        metavar="SEQ",
+        help="For a retry: the seq from the first attempt's error. The retry then fails, instead of taking effect "
+        "again, if the cluster has forgotten the ID.",
+    )(command)
+    return click.option(
+        "--request-id", metavar="ID", help="Request ID. A transaction retried with the same ID takes effect only once."
+    )(command)
 
 
 @click.command()
@@ -48,6 +70,7 @@ def submit(
     mode: str,
     timeout: float,
     request_id: str | None,
+    since: int | None,
 ) -> None:
     """Submit a transaction to the resource manager RM and print the result.
 
@@ -55,21 +78,13 @@ def submit(
     payload that starts with a dash: vbcast submit counter -- -5
     """
     content = read_input(payload, file, "payload")
-    effective_id = request_id or new_request_id()
-    body: dict[str, Any] = {
-        "rm": text_argument(rm, "name of the resource manager"),
-        "mode": mode,
-        "request_id": effective_id,
-    }
+    body: dict[str, Any] = {"rm": text_argument(rm, "name of the resource manager"), "mode": mode}
     body |= {"timeout_ms": to_ms(timeout), **as_json("payload", content)}
 
-    def attempt(api: Api) -> ApiResponse:
-        return write_once(api, lambda since: api.send("POST", "/v1/tx", None, body, timeout, since=since), timeout)
+    def send(api: Api, used_id: str, seq: int) -> ApiResponse:
+        return api.send("POST", "/v1/tx", None, {**body, "request_id": used_id}, timeout, since=seq)
 
-    try:
-        response = session.nodes.call(attempt, is_idempotent=False)
-    except CommandError as failed:
-        raise with_request_id(failed, effective_id) from failed
+    response, effective_id = send_write(session, send, timeout, request_id, since)
     seq, index = response.field("seq", int), response.field("index", int)
     document = {**response.to_json(), "request_id": effective_id}
     text = f"committed as entry {seq}, index {index}"
@@ -103,19 +118,58 @@ def new_request_id() -> str:
     return fresh_bytes(16).hex()
 
 
-def with_request_id(failed: CommandError, request_id: str) -> CommandError:
-    """Return ``failed``, adding the ways to learn its outcome if that is unknown."""
-    if failed.code is not ExitCode.UNKNOWN:
-        return failed
+def since_in(request_id: str) -> int | None:
+    """Return the ``since`` with which a request ID from :func:`send_write` ends, or None for any other ID."""
+    generated = _GENERATED_ID.fullmatch(request_id)
+    return int(generated[1]) if generated else None
+
+
+def send_write(
+    session: CommandSession,
+    send: Callable[[Api, str, int], ApiResponse],
+    timeout_s: float,
+    request_id: str | None,
+    since: int | None,
+) -> tuple[ApiResponse, str]:
+    """Call ``send`` with a node, a request ID and its ``since``. Return the response and that ID.
+
+    A generated ID ends with its ``since``. A write with such an ID, or with ``since``, is a retry. An earlier attempt
+    of it is in doubt, so it never starts over with a later seq.
+
+    :raises CommandError: if the write fails. If its outcome is unknown, the message says how to learn it.
+    """
+    if since is not None and not request_id:
+        raise click.UsageError("--since is for a retry: also give the --request-id of the first attempt")
+    used_id = request_id or ""
+    first_since = since_in(used_id) if since is None else since
+
+    def attempt(api: Api) -> ApiResponse:
+        def send_with(seq: int) -> ApiResponse:
+            nonlocal used_id
+            used_id = request_id or f"{new_request_id()}@{seq}"
+            return send(api, used_id, seq)
+
+        return write_once(api, send_with, timeout_s) if first_since is None else send_with(first_since)
+
+    try:
+        return session.nodes.call(attempt, is_idempotent=False), used_id
+    except CommandError as failed:
+        if failed.code is not ExitCode.UNKNOWN or "code" in failed.document:  # with a code, no advice would help
+            raise
+        raise _with_advice(
+            failed, used_id, failed.document["since"] if first_since is None else first_since
+        ) from failed
+
+
+def _with_advice(failed: CommandError, request_id: str, since: int) -> CommandError:
     cause = failed.message.partition("; settle request ")[0]  # the node's advice does not name the command
     quoted, dashes = shlex.quote(request_id), "-- " if request_id.startswith("-") else ""
-    since = failed.document.get("since")
-    option = f"--since {since} " if isinstance(since, int) else ""
+    condition = f" if you add --since {since}" if since_in(request_id) is None else ""
     detail = (
-        f"{cause}; retry with --request-id {quoted}, which takes effect only once, or learn the outcome with: "
-        f"vbcast settle {option}{dashes}{quoted}"
+        f"{cause}; retry with --request-id {quoted}, which takes effect only once{condition}, or learn the outcome "
+        f"with: vbcast settle --since {since} {dashes}{quoted}"
     )
-    return failed.with_detail(detail, request_id=request_id)
+    return failed.with_detail(detail, request_id=request_id, since=since)
 
 
 def as_json(name: str, content: bytes) -> dict[str, str]:

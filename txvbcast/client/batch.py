@@ -38,7 +38,9 @@ class Batch:
     :ivar failures: the latest failure of each HELD transaction, by offset.
     :ivar attempts: the transmissions of this batch for which responses are still outstanding.
     :ivar since: a seq that was committed before the first attempt, or None until that attempt.
-    :ivar restarted: a later such seq for each transaction whose earlier attempts had no effect, by offset.
+    :ivar sinces: the seqs that replace ``since``, by offset: a later one if the earlier attempts had no effect, and an
+        earlier one for the offsets in ``resubmitted``.
+    :ivar resubmitted: the offsets whose request ID has had an unknown outcome in an earlier batch.
     :ivar overlapped: the offsets that were aborted while another attempt was open. The two may have vetoed each other.
     """
 
@@ -56,13 +58,14 @@ class Batch:
     failures: dict[int, CallFailure] = attrs.field(factory=dict)
     attempts: list[Attempt] = attrs.field(factory=list)
     since: int | None = None
-    restarted: dict[int, int] = attrs.field(factory=dict)
+    sinces: dict[int, int] = attrs.field(factory=dict)
+    resubmitted: set[int] = attrs.field(factory=set)
     overlapped: set[int] = attrs.field(factory=set)
 
     def since_of(self, start: int, end: int) -> int:
         """Return a seq up to which no attempt has committed any transaction from ``start`` up to ``end``."""
         since = self.since or 0
-        return min(self.restarted.get(offset, since) for offset in range(start, end)) if self.restarted else since
+        return min(self.sinces.get(offset, since) for offset in range(start, end)) if self.sinces else since
 
     def in_state(self, state: int, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Yield the start and end of each range of transactions in ``state`` between ``start`` and ``end``."""

@@ -24,4 +24,11 @@ WRONG = (
         old="self._forgotten.add(name, seq)",
         new="pass",
     ),
+    WrongNode(
+        name="keeps_no_fingerprints",
+        case="test_request_whose_session_was_forgotten_is_unknown_unless_it_has_a_fingerprint",
+        module="txvbcast.node.managers.dedup",
+        old="self.fingerprints.add(name, _mark(found.rm, found.digest(0)), seq)",
+        new="pass",
+    ),
 )

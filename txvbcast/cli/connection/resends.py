@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.cli.connection.credentials import has_login
-from txvbcast.cli.connection.failover import Failover
+from txvbcast.cli.connection.failover import RETRY_S, Failover
 from txvbcast.wire.problems import FailureCode
 
 #: How often a write starts over with a later seq on one node.
@@ -19,25 +20,30 @@ SEQ_WAIT_SHARE = 0.1
 SEQ_WAIT_S_MAX = 0.5
 
 
-def write_once(api: Api, send: Callable[[int | None], ApiResponse], timeout_s: float) -> ApiResponse:
+def write_once(api: Api, send: Callable[[int], ApiResponse], timeout_s: float) -> ApiResponse:
     """Call ``send`` with a recent seq of a node as ``since``, and start over if that is refused as too old.
 
-    :raises CommandError: if the write fails. After a lost connection, its document has the seq, unless that is 0.
+    :raises CommandError: if the write fails. If its outcome is unknown, the document has a ``since`` or a ``code``.
     """
     since = _applied_seq(api, timeout_s)
-    for _ in range(RESTARTS_MAX):
+    for _ in range(1 + RESTARTS_MAX):
         try:
             return send(since)
         except CommandError as failed:
-            if failed.code is ExitCode.UNKNOWN and since and not failed.document.keys() & {"since", "code"}:
+            if failed.code is ExitCode.UNKNOWN and not failed.document.keys() & {"since", "code"}:
                 raise failed.with_detail(failed.message, since=since) from failed
             if failed.document.get("code") != FailureCode.SESSION_FORGOTTEN:
                 raise
             later = failed.document.get("applied")
-        if not isinstance(later, int) or later <= since:
-            break
-        since = later
-    return send(None)  # the node is so far behind that it knows no seq that the cluster accepts
+        if isinstance(later, int) and later > since:
+            since = later
+        else:
+            time.sleep(RETRY_S)  # an absent node learns later seqs from the master's heartbeats
+    raise CommandError(
+        "not-ready",
+        f"the write had no effect, because {api.url} is too far behind the cluster, at seq {since}; "
+        "try again, or use another node",
+    )
 
 
 def _applied_seq(api: Api, timeout_s: float) -> int:
@@ -66,25 +72,33 @@ class Resender:
 
     def write(self, nodes: Failover, send: Callable[[Api, int], ApiResponse]) -> ApiResponse:
         """Call ``send`` with each node in turn and the value for ``since``, as :meth:`Failover.call` does."""
-        since, is_in_doubt = self.committed, False
+        return nodes.call(self.attempts(send))
+
+    def attempts(self, send: Callable[[Api, int], ApiResponse]) -> Callable[[Api], ApiResponse]:
+        """Return a function that sends one write to a node. It may be called again before an attempt has ended."""
+        since, in_doubt = self.committed, list[Api]()
 
         def attempt(api: Api, restarts: int = RESTARTS_MAX) -> ApiResponse:
-            nonlocal since, is_in_doubt
+            nonlocal since
+            in_doubt.append(api)
             try:
-                return send(api, since)
+                response = send(api, since)
             except CommandError as failed:
                 is_refused = failed.document.get("code") == FailureCode.SESSION_FORGOTTEN
-                is_in_doubt |= failed.code is ExitCode.UNKNOWN and not is_refused
-                self._learn(failed.document.get("applied" if is_refused else "seq"))
-                if is_in_doubt or not is_refused or not restarts:
+                if is_refused or failed.code is not ExitCode.UNKNOWN:
+                    in_doubt.remove(api)
+                self.learn(failed.document.get("applied" if is_refused else "seq"))
+                later = self.committed  # read first, so that it precedes an attempt that another thread begins
+                if in_doubt or not is_refused or not restarts:
                     raise
-            since = self.committed
-            return attempt(api, restarts - 1)
+                since = later
+                return attempt(api, restarts - 1)
+            self.learn(response.to_json().get("seq"))
+            return response
 
-        response = nodes.call(attempt)
-        self._learn(response.to_json().get("seq"))
-        return response
+        return attempt
 
-    def _learn(self, seq: object) -> None:
+    def learn(self, seq: object) -> None:
+        """Note the ``seq`` of a response, if it has one."""
         if isinstance(seq, int):
             self.committed = max(self.committed, seq)

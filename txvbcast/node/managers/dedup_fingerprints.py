@@ -27,7 +27,8 @@ _BUCKET_SHIFT: Final = 4
 _POINTER: Final = Struct("!2sH")
 _ROW_MASK: Final = 0xFFFF
 _ROW_FINGERPRINTS: Final = 250
-_ROWS_PER_STEP: Final = 16
+#: The number of rows that one step of loading a snapshot indexes.
+STEP_ROWS = 16
 _HORIZON_ROW: Final = "horizon"
 
 
@@ -116,7 +117,7 @@ class Fingerprints:
             self._rows.append((seq, fingerprints))
             self._add_to_index(number, fingerprints)
             self._end += len(fingerprints) // _FINGERPRINT.size
-            if len(self._rows) % _ROWS_PER_STEP == 0:
+            if len(self._rows) % STEP_ROWS == 0:
                 yield
         self._saved = range(self._begin, self._end)
         return self

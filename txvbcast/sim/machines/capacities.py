@@ -53,6 +53,7 @@ BATCHES: Final = {
     "node.formats.shared_rows.STEP_ROWS": (1, 4),
     "node.managers.dedup.PAYLOADS_BYTES_MAX": (1, 500),
     "node.managers.dedup.ROW_RESULTS": (1, 5),
+    "node.managers.dedup_fingerprints.STEP_ROWS": (1, 2),
     "node.managers.row_checksums.BATCHES_MAX": (1, 2),
     "node.managers.row_checksums.STEP_BYTES": (1, 2000),
     "node.snapshots.block_checksums.BLOCK_BYTES": (512, 4096),
