@@ -97,6 +97,7 @@ class LifeCycleTests(OneNodeCase):
 @extended
 class InterfaceTests(OneNodeCase):
     def test_invalid_requests_are_rejected_without_a_transaction(self) -> None:
+        self.deploy("first")  # the host has declared its policies before it votes
         performed = self.api.get("/v1/status").field("performed", int)
         for words, code, text in (
             (("run", "deplyo"), 1, "this node has no action deplyo (it has: deploy)"),

@@ -265,6 +265,12 @@ class SnapshotTests(StateCase):
             restored.restore_rows(msgspec.msgpack.decode(msgspec.msgpack.encode(rows), type=dict[str, ActionRow]), seq)
             self.assertEqual(dict(restored.all_rows()), dict(steady.all_rows()))
 
+    def test_checksum_of_a_run_is_that_of_release_0_12(self) -> None:
+        managers = ResourceManagers([self.manager])
+        self.propose("r")
+        checksum = list(managers.checksum(1))[-1]
+        self.assertEqual((checksum.rows, checksum.checksum), (1170918020, 194111196101043))
+
     def test_snapshots_and_checksums_are_unchanged_until_the_first_run(self) -> None:
         def layout(managers: ResourceManagers) -> object:
             return [part.name for part in managers.capture_changes()], list(managers.checksum(1))[-1]

@@ -31,6 +31,8 @@ class ActionRow(msgspec.Struct, frozen=True, array_like=True):
     A further field would change the checksums of the rows that earlier versions also have.
     """
 
+    __checksum_fields__ = ("run", "alarms")  # the names by which earlier versions recognize a comparable checksum
+
     content: RunRecord | dict[str, str] | bytes | None = None
     alarms: tuple[HostAlarm, ...] = ()
 
