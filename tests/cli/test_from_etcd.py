@@ -122,6 +122,7 @@ class ImportTests(BackupCase):
             (lines(KVS).replace(b"_revision", b"Revision"),),
             (lines([CONSUL], indent="\t"),),
             (lines(CONSUL),),
+            (lines(CONSUL).replace(b": 0", b': "0"'),),
             (lines([from_api]),),
             (lines([{"key": each["key"], "value": each.get("value")} for each in KVS]), "--format=etcd"),
             (SNAPSHOT,),

@@ -68,7 +68,7 @@ def _from_vbcast(document: Mapping[str, Any]) -> Entry:
     return Entry(
         _text_or_base64(document, "key"),
         _text_or_base64(document, "value"),
-        has_lease=_has_lease(document),
+        has_lease=_is_set(document, "lease"),
         starts_export=document.get(EXPORT_START) is True,
         ends_export=document.get(EXPORT_END) is True,
     )
@@ -78,7 +78,7 @@ def _from_etcd(document: Mapping[str, Any]) -> Entry:
     """Decode an item of ``etcdctl get -w json``, which omits an empty value."""
     hint = "; etcd encodes keys and values, so if this is plain text, use --format vbcast"
     value = b"" if document.get("value") is None else _base64(document, "value", hint)
-    return Entry(_base64(document, "key", hint), value, has_lease=_has_lease(document), may_lack_value=not value)
+    return Entry(_base64(document, "key", hint), value, has_lease=_is_set(document, "lease"), may_lack_value=not value)
 
 
 def _from_consul(document: Mapping[str, Any]) -> Entry:
@@ -86,7 +86,7 @@ def _from_consul(document: Mapping[str, Any]) -> Entry:
     key, value, flags = ("Key", "Value", "Flags") if "Key" in document else ("key", "value", "flags")
     hint = "; Consul encodes values, so if this is plain text, use --format vbcast"
     content = b"" if document.get(value, "") is None else _base64(document, value, hint)
-    return Entry(_text(document, key), content, bool(document.get("Session")), bool(document.get(flags)))
+    return Entry(_text(document, key), content, _is_set(document, "Session"), _is_set(document, flags))
 
 
 _DECODERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Entry]]] = {
@@ -96,8 +96,8 @@ _DECODERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Entry]]] = {
 }
 
 
-def _has_lease(document: Mapping[str, Any]) -> bool:
-    return document.get("lease") not in (None, 0, "0")
+def _is_set(document: Mapping[str, Any], name: str) -> bool:
+    return document.get(name) not in (None, 0, "0", "")
 
 
 def _text_or_base64(document: Mapping[str, Any], name: str) -> bytes:
