@@ -7,7 +7,10 @@ key history, so that the table describes exactly the values at the start of the 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
+from operator import attrgetter
 from typing import Final, Protocol
 
 from txvbcast.kv.table import Table
@@ -17,6 +20,8 @@ from txvbcast.wire.kv_values import StoredValue
 PUTS: Final = 1
 DELETES: Final = 2
 ALL_KINDS: Final = PUTS | DELETES
+
+_modified = attrgetter("modified")
 
 
 class EventColumns(Protocol):
@@ -57,14 +62,18 @@ class Rewrites(Table[int]):
         self.position = parts[-1].first + len(parts[-1].names)
         revision = 0
         seen: dict[str, int] = {}  # the kinds of each key's events in that revision
-        for part in parts:
+        for part, following in zip_longest(parts, parts[1:]):
             names, after = part.names, part.after
-            is_plain = after[0].modified != revision and after[-1].modified - after[0].modified == len(after) - 1
-            if is_plain:  # each revision has one event, except that the last may continue in the next part
+            first, last, begin = after[0].modified, after[-1].modified, 0
+            has_single_events = last - first == len(after) - 1
+            has_repeats = not has_single_events and len(set(names)) < len(names)
+            if not has_repeats and (first != revision or seen.keys().isdisjoint(names)):
+                # Nothing is rewritten, so only a revision that continues in the next part needs the slow loop.
                 for name in sorted(self.now.keys() & names) if self.now else ():
                     self.remove(name)
-                names, after = names[-1:], after[-1:]
-            for name, value in zip(names, after, strict=True):
+                is_continued = following is not None and following.after[0].modified == last
+                begin = bisect_left(after, last, key=_modified) if is_continued else len(after)
+            for name, value in zip(names[begin:], after[begin:], strict=True):
                 if value.modified != revision:
                     revision, seen = value.modified, {}
                 earlier = seen.get(name, 0)
@@ -73,7 +82,7 @@ class Rewrites(Table[int]):
                     self.put(name, earlier)
                 elif name in self.now:
                     self.remove(name)
-            if not is_plain:
+            if not has_single_events:
                 yield
 
     def clear(self, position: int) -> None:
