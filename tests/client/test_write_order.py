@@ -34,13 +34,18 @@ class WriteOrderTests(SingleNodeCase):
 
     async def test_random_calls_that_are_awaited_in_order_commit_in_order(self):
         client = await self.connect()
+        history = self.services[0]._components.kv_managers[0].store.history
         for seed in range(15):
             random = Random(seed)
             plan = [(random.choice(KEYS), random.random() < 0.6) for _ in range(10)]
-            calls = [client.put(key, "", timeout=WAIT_S) if is_put else client.get(key) for key, is_put in plan]
-            results = [await call for call in calls]
-            versions = [result.version for result, (_, is_put) in zip(results, plan, strict=True) if is_put]
-            self.assertEqual(versions, sorted(versions), seed)
+            position = history.end
+            for call in [
+                client.put(key, str(at), timeout=WAIT_S) if is_put else client.get(key)
+                for at, (key, is_put) in enumerate(plan)
+            ]:
+                await call
+            written = [int(event.after.value) for event in history.since(position)]
+            self.assertEqual(written, [at for at, (_, is_put) in enumerate(plan) if is_put], seed)
 
     async def test_random_writes_overtake_a_stalled_read_exactly_if_awaited_and_without_conflict(self):
         client = await self.connect()

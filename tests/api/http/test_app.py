@@ -31,8 +31,10 @@ from txvbcast.api.listeners.receive_budget import STALL_S, ReceiveBudget
 from txvbcast.core.base.states import OwnState
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe, Vetoed
 from txvbcast.kv import sorted_keys
+from txvbcast.kv.reader import KvReader
 from txvbcast.security.access import OPEN, Open
 from txvbcast.security.visibility import Visibility
+from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
 
 ADD, PROMOTE, REMOVE, SET_ADDRESS = (
@@ -524,13 +526,13 @@ class KeyValueTests(HttpCase):
         for key in "edcba":
             self.node.submit("kv", self.node.kv.put_payload(key, b""))
         steps: list[int] = []
-        sort_keys, items = self.node.kv.sort_keys, self.node.kv.items
-        self.patch(self.node.kv, "items", lambda *asked: steps.append(len(list(sort_keys()))) or items(*asked))
+        sort_keys, rows = self.node.kv.sort_keys, KvReader.rows
+        self.patch(KvReader, "rows", lambda *asked: steps.append(len(list(sort_keys()))) or rows(*asked))
         self.assertEqual(len((await self.ask("GET", "/v1/kv"))[1]["items"]), 5)
         self.assertEqual(steps, [0])
 
     def test_large_listing_is_split_into_limited_chunks(self) -> None:
-        items = [(str(number), b"x" * 1000, number) for number in range(200)]
+        items = [(b"%d" % number, StoredValue(b"x" * 1000, number)) for number in range(200)]
         parts = list(chunks(items, 9))
         self.assertGreater(len(parts), 2)
         self.assertLess(max(map(len, parts)), CHUNK_BYTES + 2000)
