@@ -342,6 +342,7 @@ class LockTests(KeyCase):
         for words, says in (
             (("backup",), "Missing argument"),
             (("", "--", "true"), "the name of the lock is empty"),
+            (("j" * 600, "true"), "lock name must be 1 to"),
             (("backup", "--"), "the command is missing after --"),
             (("backup", "--wait", "1s", "--", "true"), "--wait follows the lock name: put options before"),
         ):

@@ -47,13 +47,8 @@ def lead(
     CMD gets $VBCAST_LOCK_KEY and the fencing token $VBCAST_LOCK_TOKEN: see vbcast kv lock.
     """
     name, command = lock_arguments(name, command)
-    from txvbcast.cli.kv.leader_process import LeaderProcess  # imported late: these are slow to load
-    from txvbcast.client.recipes import lock_name
+    from txvbcast.cli.kv.leader_process import LeaderProcess  # imported late: slow to load
 
-    try:
-        lock_name(name)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
     code = LeaderProcess(session.nodes, command, session.json, kill_after).run(name, int(ttl), runs_on)
     if session.json:
         session.emit({"lock": name, "command": list(command), "exit_code": code}, "")
