@@ -180,7 +180,8 @@ class GrpcTests(StockClientCase):
             self.assertEqual([event.kv.value for event in next(watches[3]).events], [b"v"])
             self.wait_until("node 3 is ready", lambda: self.status_of("/readyz", 3) == 200)
         with self.absent(3):
-            self.assertEqual(watches[3].details(), "etcdserver: server stopped")
+            put(PutRequest(key=b"watched", value=b"absent"), PATIENCE_S)
+            self.assertEqual([event.kv.value for event in next(watches[3]).events], [b"absent"])
 
     def test_no_call_fails_in_a_freeze_announced_by_a_proxy_or_in_a_shutdown(self) -> None:
         self.start_nodes()
