@@ -65,6 +65,7 @@ STALE_MESSAGE_CASES = {
     "CLIENT-19": "test_resend_is_refused_once_its_session_is_forgotten",
     "CLIENT-21": "test_settlement_is_a_log_entry_that_excludes_later_attempts",
     "CLIENT-22": "test_settlement_is_a_log_entry_that_excludes_later_attempts",
+    "CLIENT-25": "test_request_with_a_fingerprint_counts_as_applied",
     "INPUT-3": "test_connection_that_does_not_begin_with_exactly_one_hello_is_closed",
     "INPUT-5": "test_messages_of_a_deposed_master_have_no_effect",
     "INPUT-7": "test_entries_of_another_fetch_or_after_a_gap_are_not_appended",

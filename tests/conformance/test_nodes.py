@@ -24,7 +24,7 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER = {"LINK-20", "LINK-21", "ABS-11", "ABS-32", "ELECT-19", "MEMB-12", "REVERT-17"}
+STRICTER = {"LINK-20", "LINK-21", "ABS-11", "ABS-32", "CLIENT-25", "ELECT-19", "MEMB-12", "REVERT-17"}
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE = {
     "test_node_with_an_empty_log_rejects_a_peer_below_level_16",
@@ -33,6 +33,8 @@ FAILED_BY_LAST_RELEASE = {
     "test_refusal_has_the_code_of_its_cause",
     "test_no_vote_is_taken_without_a_floor",
 }
+#: The cases that need a higher feature level than that of the last release.
+SKIPPED_BY_LAST_RELEASE = {"test_request_with_a_fingerprint_counts_as_applied"}
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")
 
@@ -128,7 +130,10 @@ class WholeSuiteTests(NodeCase):
 @thorough
 @sensitive
 class ReleaseTests(unittest.SynchronousTestCase):
-    def test_last_release_fails_only_the_listed_cases_and_skips_none(self) -> None:
+    def test_last_release_fails_or_skips_only_the_listed_cases(self) -> None:
         run = run_last_release(all_cases(), jobs=2)
-        failed = {result.case.rpartition(".")[2] for result in run.having(Outcome.FAILED)}
-        self.assertEqual((failed, run.having(Outcome.SKIPPED)), (FAILED_BY_LAST_RELEASE, []), to_text(run))
+        failed, skipped = (
+            {result.case.rpartition(".")[2] for result in run.having(each)}
+            for each in (Outcome.FAILED, Outcome.SKIPPED)
+        )
+        self.assertEqual((failed, skipped), (FAILED_BY_LAST_RELEASE, SKIPPED_BY_LAST_RELEASE), to_text(run))

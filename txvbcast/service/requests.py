@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.python.failure import Failure
 
 from txvbcast.errors import Committed, OutcomeUnknown, unsettled
@@ -30,14 +30,14 @@ class EmbeddedRequests:
         def attempt(since: int, left_s: float) -> Deferred[Committed]:
             return driver.submit(rm, payload, mode, left_s, request_id, "", since).addErrback(failed, since)
 
-        def failed(failure: Failure, since: int) -> Deferred[Committed] | Failure:
+        def failed(failure: Failure, since: int) -> Deferred[Committed]:
             error, left_s = failure.value, deadline_s - self._clock.seconds()
             is_refused = isinstance(error, OutcomeUnknown) and error.code == FailureCode.SESSION_FORGOTTEN
             if is_refused and left_s > 0 and (later := self._since(driver, request_id)) > since:
                 return attempt(later, left_s)
             if isinstance(error, OutcomeUnknown | CancelledError) and not is_refused:
                 self._in_doubt.add(request_id, since)
-            return Failure(unsettled(error, request_id, since)) if isinstance(error, OutcomeUnknown) else failure
+            return fail(unsettled(error, request_id, since) if isinstance(error, OutcomeUnknown) else failure)
 
         return attempt(self._since(driver, arguments.text("request_id", request_id)), timeout_s)
 

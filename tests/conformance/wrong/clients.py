@@ -26,7 +26,7 @@ WRONG = (
     ),
     WrongNode(
         name="keeps_no_fingerprints",
-        case="test_request_whose_session_was_forgotten_is_unknown_unless_it_has_a_fingerprint",
+        case="test_request_with_a_fingerprint_counts_as_applied",
         module="txvbcast.node.managers.dedup",
         old="self.fingerprints.add(name, _mark(found.rm, found.digest(0)), seq)",
         new="pass",

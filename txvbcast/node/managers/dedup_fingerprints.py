@@ -80,7 +80,7 @@ class Fingerprints:
         while (at := bucket.find(tag, at + 1)) >= 0:
             if at % _POINTER.size == 0:
                 _, number = _POINTER.unpack_from(bucket, at)
-                _, row = self._rows[(number - self._begin // self._row_size) & _ROW_MASK]
+                _, row = self._rows[(int(number) - self._begin // self._row_size) & _ROW_MASK]
                 if (found := row.find(hashed)) >= 0 and found % _FINGERPRINT.size == 0:
                     return row[found + _HASH_BYTES]
         return None
