@@ -25,7 +25,7 @@ def read_result(result: bytes) -> bytes:
     """Return the bytes that ``apply`` returned, given the result of a committed transaction.
 
     :raises Veto: the transaction passed its vote, but failed when it was applied. It has changed nothing.
-    :raises ResultUnavailable: the result is empty, because the node applied the transaction before its last restart.
+    :raises ResultUnavailable: the result is empty, because the node's database had already applied the transaction.
     :raises ValueError: the result is not from a ``SqlManager``.
     """
     if result.startswith(_OK):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import msgspec
 
+from txvbcast.interfaces import Row
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
@@ -17,10 +18,28 @@ from txvbcast.wire.messages import Entry
 State = dict[tuple[str, str], bytes]
 
 
+def _with_empty_results(row: Row, persistent: Container[str]) -> Row:
+    """Replace the dropped results of the ``persistent`` managers in a row of a deduplication table with empty ones.
+
+    Their simulated results are all empty, but a node has none for the entries that a database held when it started.
+    """
+
+    def emptied(requests: Row | None) -> Row | None:
+        if requests is None or requests[3] not in persistent:
+            return requests
+        return (*requests[:5], tuple(result or b"" for result in requests[5]), *requests[6:])
+
+    return tuple((name, floor, emptied(requests), *rest) for name, floor, requests, *rest in row)
+
+
 def state_of(node: SimNode) -> State:
     """Return everything that a full snapshot of an idle node would hold, apart from the data of further managers."""
     managers = node.driver.resource_managers
-    tables: dict[str, Any] = {"requests": managers._dedup.rows(), "forwarded requests": managers._forwards.rows()}
+    persistent = managers.databases.calls.keys()
+    tables: dict[str, Any] = {
+        name: [(key, _with_empty_results(row, persistent) if key.isdigit() else row) for key, row in table.rows()]
+        for name, table in (("requests", managers._dedup), ("forwarded requests", managers._forwards))
+    }
     if managers._dedup.fingerprints is not None:
         tables["fingerprints"] = managers._dedup.fingerprints.all_rows()
     tables["recorder"] = [("", node.recorder.applied)]
