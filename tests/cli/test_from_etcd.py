@@ -135,6 +135,7 @@ class ImportTests(BackupCase):
         for entries in (
             [{"key": "YQ==", "value": "YQ==", "version": 1}, {"key": "b/", "value": "test", "version": 2}],
             [{"key": "name", "value": "test", "version": 1}],
+            [{"key": "YQ==", "value": "YQ==", "version": 1, "revision": 2, "create_revision": 2, "writes": 1}],
             [{"key": "YQ==", "value": "YQ==", "version": 1, "export_start": True, "export_end": True}],
             [{"key": "a", "value": "plain text"}, {"key": "name", "value": ""}],
             [{"key": "a", "value": "", "version": 1}],
@@ -150,6 +151,9 @@ class ImportTests(BackupCase):
             lines([[bare]]),
             lines([{**bare, "value": ""}]),
             lines([{**bare, "version": 1}]),
+            lines([{**bare, "version": 1}, {**bare, "key": "////", "version": 1}]),
+            lines([{**bare, "key": "/w==", "version": 1}]),
+            lines([{**bare, "revision": 2}]),
             lines([{**bare, "key": "a", "version": 1, "create_revision": 2}]),
             lines([{"key": "a", "value": "text!"}, {**bare, "key": "b"}]),
             lines([[CONSUL[0], {**bare, "key": "b"}]]),

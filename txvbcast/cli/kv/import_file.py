@@ -85,7 +85,7 @@ class ImportFile:
         except StoreError as error:
             raise CommandError("bad-request", f"{name}: nothing was changed: {error}", code=ExitCode.USAGE) from error
         database.execute("COMMIT")
-        if not self._problems and self._is_true_of_all("may_be_etcd"):
+        if not self._problems and self._is_true_of_all("may_be_etcd") and self._counts["suggests_etcd"]:
             self._reject(f"cannot tell whether the keys and values are encoded; {CHOOSE_FORMAT}")
         if self._problems:
             raise self._rejection(name)
@@ -104,8 +104,8 @@ class ImportFile:
         counts = self._counts
         starts, ends = counts["starts_export"], counts["ends_export"]
         candidates = (
-            (starts > ends, "the file is truncated: the last line of the export is missing"),
-            (starts < ends, "the file is truncated: the first line of the export is missing"),
+            (starts > ends, "the file is truncated or filtered: the last line of the export is missing"),
+            (starts < ends, "the file is truncated or filtered: the first line of the export is missing"),
             (counts["omits_keys"], "the file is truncated: etcd had more keys; export without --limit or --count-only"),
             (
                 counts["omits_values"] or self._is_true_of_all("may_lack_value"),

@@ -12,7 +12,7 @@ from txvbcast.cli.kv.jsonl import EXPORT_END, EXPORT_START, shown
 CHOOSE_FORMAT: Final = "specify --format vbcast if it is text, or --format etcd or --format consul if it is base64"
 
 #: The fields that only one format has. Both txvbcast and etcd have "version", "create_revision" and "lease".
-_OWN_FIELDS: Final = frozenset({"key_b64", "value_b64", "revision", EXPORT_START, EXPORT_END})
+_OWN_FIELDS: Final = frozenset({"key_b64", "value_b64", "writes", EXPORT_START, EXPORT_END})
 _ETCD_FIELDS: Final = frozenset({"mod_revision", "modRevision", "createRevision"})
 
 
@@ -20,7 +20,8 @@ class Entry(NamedTuple):
     """A key and its value, with the facts from which an import learns whether it would lose something.
 
     :ivar may_lack_value: whether this is an entry of etcd without a value, which is either empty or was left out.
-    :ivar may_be_etcd: whether this entry was read as text, but would also be a plausible one of etcd.
+    :ivar may_be_etcd: whether this entry was read as text, but its key and value are also valid base64.
+    :ivar suggests_etcd: whether its key is also padded or decodes to text, which is unlikely to be a coincidence.
     :ivar starts_export: whether this is the first line of an export that marks both its ends.
     :ivar ends_export: whether this is the last line of such an export.
     """
@@ -31,6 +32,7 @@ class Entry(NamedTuple):
     has_flags: bool = False
     may_lack_value: bool = False
     may_be_etcd: bool = False
+    suggests_etcd: bool = False
     starts_export: bool = False
     ends_export: bool = False
 
@@ -46,10 +48,11 @@ def entry_of(document: Any, form: str | None) -> Entry:
         return _DECODERS[form](document)
     entry = _from_vbcast(document)
     is_value_base64, key = _decoded(document["value"]) is not None, _decoded(document["key"])
-    may_be_etcd = is_value_base64 and key is not None and _is_text(key)
+    may_be_etcd = is_value_base64 and key is not None
+    suggests_etcd = is_value_base64 and key is not None and (_is_text(key) or entry.key.endswith(b"="))
     if "version" in document and "create_revision" not in document:  # as in every export
-        return entry._replace(may_be_etcd=may_be_etcd)
-    if may_be_etcd or (is_value_base64 and entry.value.strip()):
+        return entry._replace(may_be_etcd=may_be_etcd, suggests_etcd=suggests_etcd)
+    if suggests_etcd or (is_value_base64 and entry.value.strip()):
         raise ValueError(
             f"cannot tell whether {shown(document['value'] or document['key'])} is encoded; {CHOOSE_FORMAT}"
         )
