@@ -146,7 +146,11 @@ class ImportTests(CliCase):
                 self.assertEqual(self.held(), {"a": "grün".encode(), "b": b"\xff", "c": b""})
                 for key in "abc":
                     await self.text("kv", "delete", key)
-        self.assertEqual(await self.text("kv", "import", "-"), "keys set: 0\n")
+
+    async def test_empty_file_is_imported_with_a_warning(self) -> None:
+        code, out, err = await self.run_here("kv", "import", "-")
+        self.assertEqual((code, out), (0, b"keys set: 0\n"))
+        self.assertIn("the file has no keys", err)
 
     async def test_bad_lines_are_listed_and_nothing_is_written(self) -> None:
         cases = {

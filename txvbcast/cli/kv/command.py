@@ -224,7 +224,7 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
 @kv.command(name="import")
 @click.argument("file")
 @click.option("--if-absent", is_flag=True, help="Skip keys that already exist.")
-@click.option("--force", is_flag=True, help="Import even if FILE is truncated, lacks values, or has leases or flags.")
+@click.option("--force", is_flag=True, help="Import even if FILE lacks keys or values, or has leases or flags.")
 @click.option(
     "--format",
     "form",
@@ -256,7 +256,9 @@ def import_keys(
             raise CommandError("bad-request", detail, {"losses": losses}, ExitCode.USAGE)
         writer = KeyWriter(session.nodes, timeout, if_absent)
         writer.write(found.largest_first(), found.keys)
-    for warning in losses:
+    # An empty file is also the complete export of an empty range, so it cannot be refused as truncated.
+    is_empty = not found.keys and not losses
+    for warning in ["the file has no keys; check that the export succeeded"] if is_empty else losses:
         click.echo(f"vbcast: warning: {warning}", err=True)
     repeated = found.repeated
     text = f"keys set: {writer.written}"
