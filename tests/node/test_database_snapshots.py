@@ -246,8 +246,8 @@ class SpacingTests(DumpCase):
         self.patch(WorldWithStores, "node_class", NodeOrWitness)
         change = ChangeMember(MemberChange.ADD, 4, "node4", "127.0.0.1:8404", Role.WITNESS)
         self.outcome(self.world.change_member(1, change))
-        self.write(1)
         self.until(lambda: self.world.disks[4].state)
+        self.write(1)  # later snapshots need a new dump, which is not due
         copy = self.world.disks[4].state
         for _ in range(3):
             self.grow_log()
