@@ -55,7 +55,7 @@ class SettleTests(ClusterCase):
         connection.request("PUT", "/v1/kv/key?request_id=order&timeout_ms=60000", b"value")
         code, output = self.vbcast([2], "settle", "order", "--timeout", "60s")
         cluster[3].thaw()
-        self.assertEqual((code, output.partition(",")[0]), (1, "not applied"))
+        self.assertEqual((code, output.partition(";")[0]), (1, "not applied"))
         response = connection.getresponse()
         self.assertEqual((response.status, json.load(response)["code"]), (409, "settled"))
         self.assertIsNone(self.connect(1).get("key", timeout=WAIT_S))

@@ -115,7 +115,7 @@ def submit(node, *request_ids):
 
 def fingerprint_bytes(parts):
     (part,) = (each for each in parts if each.name == FINGERPRINTS_PART)
-    return sum(len(row[1]) for key, row in part.rows if key.isdigit() and row)
+    return sum(len(row[1]) for _, row in part.rows if row)
 
 
 class SnapshotTests(unittest.SynchronousTestCase):
@@ -128,6 +128,12 @@ class SnapshotTests(unittest.SynchronousTestCase):
         submit(restored, "c")
         again = Node(limits=self.LIMITS).restore(restored)
         self.assertEqual(list(map(kind, submit(again, "a", "b").values())), [ALREADY_APPLIED] * 2)
+
+    def test_restored_node_keeps_the_horizon_of_the_fingerprints(self):
+        source = Node(limits=(limits := DedupLimits(sessions=1, fingerprints=4))).apply(FINGERPRINTS_LEVEL)
+        for name in "abcdef":
+            submit(source, name)
+        self.assertEqual(Node(limits=limits).restore(source).managers._dedup.fingerprints.horizon, 3)
 
     def test_delta_has_only_the_new_fingerprints_and_a_full_snapshot_has_all(self):
         node = Node(limits=self.LIMITS).apply(FINGERPRINTS_LEVEL)
@@ -155,7 +161,8 @@ class FingerprintsTests(unittest.SynchronousTestCase):
             saved = {key: row for key, row in (saved | dict(table.changed_rows())).items() if row is not None}
             self.assertEqual(saved, dict(table.all_rows()))
             if restarts:
-                table = finish(Fingerprints.load(limit, dict(reversed(saved.items()))))
+                table = Fingerprints(limit, table.horizon)
+                finish(table.load(dict(reversed(saved.items()))))
             self.assertTrue(min(seq, limit) <= seq - table.horizon <= limit * 1.25)
             expected = [None if table.horizon >= each or each > seq else each % 256 for each in range(seq + 2)]
             self.assertEqual([table.find(str(each)) for each in range(seq + 2)], expected)

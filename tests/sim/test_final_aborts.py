@@ -325,7 +325,7 @@ class SingleAttemptTests(SeatsCase):
             if is_forwarded:
                 self.announce(3)
                 cluster.advance(0.1)
-            slow, ann = self.hold_vote(2), self.buy(3, request_id="order")
+            slow, ann = self.hold_vote(2), self.buy(3, request_id="order#1")
             self.until(lambda slow=slow: slow.late)
             for batch in range(3):
                 others = [self.buy(1, b"0", "broadcast", request_id=f"{batch}.{each}") for each in range(7000)]

@@ -29,7 +29,6 @@ _ROW_MASK: Final = 0xFFFF
 _ROW_FINGERPRINTS: Final = 250
 #: The number of rows that one step of loading a snapshot indexes.
 STEP_ROWS = 16
-_HORIZON_ROW: Final = "horizon"
 
 
 def _hash(request_id: str) -> bytes:
@@ -101,16 +100,11 @@ class Fingerprints:
 
     def _rows_of(self, positions: range) -> list[tuple[str, Row | None]]:
         first = self._begin // self._row_size
-        rows = ((str(number), self._rows[number - first]) for number in self._numbers(positions))
-        return [(_HORIZON_ROW, (self.horizon,)), *rows]
+        return [(str(number), self._rows[number - first]) for number in self._numbers(positions)]
 
-    @classmethod
-    def load(cls, limit: int, rows: Mapping[str, Row]) -> Steps[Fingerprints | None]:
-        """Index the rows of a snapshot, in short steps. The result is None if there are no rows."""
-        if not rows:
-            return None
-        self = cls(limit, *rows[_HORIZON_ROW])
-        numbers = sorted(map(int, rows.keys() - {_HORIZON_ROW}))
+    def load(self, rows: Mapping[str, Row]) -> Steps[None]:
+        """Fill a new object with the rows of a snapshot, in short steps."""
+        numbers = sorted(map(int, rows))
         self._begin = self._end = numbers[0] * self._row_size if numbers else 0
         for number in numbers:
             seq, fingerprints = rows[str(number)]
@@ -120,4 +114,3 @@ class Fingerprints:
             if len(self._rows) % STEP_ROWS == 0:
                 yield
         self._saved = range(self._begin, self._end)
-        return self
