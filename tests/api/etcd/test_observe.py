@@ -64,6 +64,13 @@ class ObserveTests(DeliveryCase):
         self.apply_together(*[put(key, key) for key in keys[3:]], *map(delete, keys))
         self.assertEqual(self.values(), keys)
 
+    def test_stream_fails_if_a_proclamation_is_dropped_before_a_long_queue_is_read_again(self) -> None:
+        self.patch(observe, "CANDIDATES_MAX", 1)
+        self.apply(put(b"n/1", b"a"), put(b"n/2", b"b"))
+        self.observe()
+        self.apply(delete(b"n/1"), put(b"n/2", b"c"), put(b"n/2", b"d"), Compact(6))
+        self.assertEqual((self.client.status(self.stream), self.values()), (COMPACTED, [b"a"]))
+
     def test_slow_observer_gets_every_proclamation(self) -> None:
         self.apply(put(b"n/1", LARGE))
         self.stop_reading()

@@ -78,22 +78,23 @@ class Observer:
 
     # --- reading the candidates ---
 
-    def _restart(self, revision: int | None, has_gap: bool = False) -> None:
+    def _restart(self, revision: int | None) -> None:
         if self._watch is not None:
             self._watch.cancel()
-        self._reading = Deferred.fromCoroutine(self._read(revision, has_gap))
+        self._reading = Deferred.fromCoroutine(self._read(revision))
         self._reading.addErrback(lambda failure: failure.trap(CancelledError))
 
-    async def _read(self, revision: int | None, has_gap: bool) -> None:
+    async def _read(self, revision: int | None) -> None:
         """Read the candidates, and watch them from there on.
 
         :param revision: the revision to read, unless the key history begins later. None for the current one.
-        :param has_gap: whether events before that revision were dropped before this observer received them.
         """
         kv, keys = self._node.kv, self._key_range
         await deferLater(self._clock, 0.0)  # a watch must not start while an entry is being applied
         reader = await kv.reader(is_range=True)
-        revision = kv.revision if revision is None else min(max(revision, kv.watches.oldest(REVISION)), kv.revision)
+        oldest = kv.watches.oldest(REVISION)
+        has_gap = revision is not None and revision < oldest
+        revision = kv.revision if revision is None else min(max(revision, oldest), kv.revision)
         found = await kv.run(reader.range_of_revision(keys.key, keys.end, revision))
         self._candidates = dict(nsmallest(CANDIDATES_MAX, found, key=lambda row: row[1].created))
         self._has_more = len(found) > CANDIDATES_MAX
@@ -131,7 +132,7 @@ class Observer:
 
     def on_compacted(self, oldest: int) -> None:
         """Continue at the start of the key history, or fail if a proclamation may have been dropped."""
-        self._restart(oldest, has_gap=True)
+        self._restart(oldest - 1)
 
     def _apply(self, event: KeyEvent) -> None:
         candidates = self._candidates
