@@ -26,6 +26,7 @@ from txvbcast.api.http2 import frames
 from txvbcast.node.absence.drain import Extent
 
 STOPPED = (14, "etcdserver: server stopped")
+OBSERVE = "/v3electionpb.Election/Observe"
 
 
 class MovingClient(StoredClient):
@@ -360,8 +361,10 @@ class StreamTests(SynchronousTestCase):
         return stream
 
     def endless_streams(self) -> list[int]:
-        streams = [self.client.begin(path) for path in (WATCH, KEEP_ALIVE)]
-        return [*streams, self.client.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e"))]
+        return [self.client.begin(WATCH), self.client.begin(KEEP_ALIVE), self.observe()]
+
+    def observe(self) -> int:
+        return self.client.call(OBSERVE, LeaderRequest(name=b"e"))
 
     def watch(self, stream: int, **options: Any) -> None:
         message = WatchRequest(create_request={"key": b"quiet", **options})
@@ -372,11 +375,30 @@ class StreamTests(SynchronousTestCase):
         responses = self.client.take_responses(WATCH, stream)
         return [(each.watch_id, each.header.revision) for each in responses if not each.created]
 
-    def test_endless_streams_end_as_unavailable(self) -> None:
+    def test_endless_streams_end_as_unavailable_if_everything_must_leave(self) -> None:
         streams = self.endless_streams()
-        self.drain()
+        self.drain(Extent.EVERYTHING)
         self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED] * 3)
         self.assertTrue(self.side.transport.ended)
+
+    def test_observe_stream_stays_while_the_others_of_its_connection_end_and_is_not_awaited(self) -> None:
+        connections, streams = self.side.port.connections, self.endless_streams()
+        self.client.reads = False
+        self.drain()
+        self.assertTrue(connections.is_draining)
+        streams.append(self.observe())
+        self.client.read_on()
+        self.drain()
+        self.client.ask(PUT, key=b"e/1", value=b"leads")
+        self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED, STOPPED, None, None])
+        self.assertEqual([each.kv.value for each in self.client.take_responses(OBSERVE, streams[2])], [b"leads"])
+        self.assertEqual((connections.is_draining, self.side.transport.ended), (False, False))
+
+    def test_announcement_does_not_await_an_observe_stream_that_a_starved_node_has_kept(self) -> None:
+        stream = self.observe()
+        self.drain(Extent.CALLS)
+        self.drain()
+        self.assertEqual((self.client.status(stream), self.side.port.connections.is_draining), (None, False))
 
     def test_starved_node_sends_goaway_once_and_ends_no_stream(self) -> None:
         path = "/grpc.health.v1.Health/Watch"
@@ -402,11 +424,11 @@ class StreamTests(SynchronousTestCase):
         self.assertEqual(dict(connections.clients()), {})
 
     def test_announcement_ends_and_awaits_the_streams_that_a_starved_node_has_kept(self) -> None:
-        streams = self.endless_streams()
+        streams = [self.client.begin(path) for path in (WATCH, KEEP_ALIVE)]
         self.drain(Extent.CALLS)
         self.side.port.connections.resume()
         self.drain()
-        self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED] * 3)
+        self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED] * 2)
         self.assertEqual((self.side.port.connections.is_draining, self.side.transport.ended), (True, True))
 
     def test_client_that_may_not_resume_is_sent_goaway_but_keeps_its_streams_and_is_not_awaited(self) -> None:

@@ -50,9 +50,9 @@ class Connections:
         self.has_sent_away = False
         self._loopback_scope = loopback_scope
         self._clients: dict[Http2Connection, Client] = {}
-        self._draining: set[Http2Connection] = set()  # drained with their streams, and about to close
+        self._draining: set[Http2Connection] = set()  # drained with the streams that can be resumed
         self._lingering: set[Http2Connection] = set()  # drained, but open for as long as their streams
-        self._unsettled: set[Http2Connection] = set()  # those of them that may still have calls
+        self._unsettled: set[Http2Connection] = set()  # those of both kinds that may still have calls
         self._lingering_clients: Counter[int] = Counter()
         self._served: Counter[int] = Counter()  # the other connections, by fingerprint
         self._unused: set[Http2Connection] = set()  # those without a request so far
@@ -74,7 +74,8 @@ class Connections:
     @property
     def is_draining(self) -> bool:
         """Whether a connection has yet to be drained, to close, or to finish its calls if it keeps its streams."""
-        return bool(self._draining or self._sweeps or self.is_leaving and self._unsettled)
+        awaited = self._unsettled if self.is_leaving else self._unsettled & self._draining
+        return bool(self._sweeps or awaited)
 
     def add(self, connection: Http2Connection | JsonChannel, transport: Any) -> None:
         """Register a connection that has not sent anything yet, and hold it off if its client has to stay away."""
@@ -147,11 +148,12 @@ class Connections:
         (self._lingering if must_end else self._draining).discard(connection)
         (self._draining if must_end else self._lingering).add(connection)
         self._count(connection, 1)
+        self._unsettled.add(connection)
         if must_end:
-            connection.end_streams()
+            connection.end_streams(self._extent is Extent.EVERYTHING)
         else:
-            self._unsettled.add(connection)
-            connection.keep_streams(partial(self._on_settled, connection))
+            connection.keep_streams()
+        connection.when_settled(partial(self._on_settled, connection))
 
     def _on_settled(self, connection: Http2Connection) -> None:
         self._unsettled.discard(connection)

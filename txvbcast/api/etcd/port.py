@@ -35,10 +35,14 @@ from txvbcast.security.access import OPEN, AuthContext
 #: The number of initial bytes needed to distinguish the HTTP/2 preface from every HTTP/1.1 method.
 _SNIFF_BYTES: Final = 3
 
-#: The paths of the streams that never end by themselves.
-_ENDLESS: Final = frozenset(
-    path for each in rpcs.STREAMING.values() if each is not rpcs.SNAPSHOT for path in (each.path, each.json_path)
-)
+#: The paths of the streams that never end by themselves, and whether each can be resumed. Observe cannot, because its
+#: request has no revision.
+_ENDLESS: Final = {
+    path: each is not rpcs.OBSERVE
+    for each in rpcs.STREAMING.values()
+    if each is not rpcs.SNAPSHOT
+    for path in (each.path, each.json_path)
+}
 _GRPC: Final = "application/grpc"
 
 
@@ -227,7 +231,7 @@ class EtcdPort(Factory):
         """Choose the handler for an HTTP/2 request by its content type: gRPC or the JSON gateway."""
         self.connections.on_request(connection, headers)
         if headers.path in _ENDLESS:
-            connection.mark_endless(stream)
+            connection.mark_endless(stream, _ENDLESS[headers.path])
         admit = partial(self._admit, connection)
         if headers.verb == "POST" and headers.fields.get("content-type", "").startswith(_GRPC):
             return self._grpc.open(headers, stream, admit)

@@ -176,21 +176,23 @@ class Http2Connection(Protocol):
             return
         self._ask_to_leave()
 
-    def end_streams(self) -> None:
-        """End the streams that would keep a drained connection open, including those that are opened later."""
-        self._streams.drain()
+    def end_streams(self, ends_all: bool) -> None:
+        """End the endless streams that can be resumed, or all of them, including those that are opened later."""
+        self._streams.drain(ends_all)
 
-    def keep_streams(self, on_settled: Callable[[], None]) -> None:
-        """Leave the streams that are opened from now on alone, despite an earlier :meth:`end_streams`.
+    def keep_streams(self) -> None:
+        """Leave the streams that are opened from now on alone, despite an earlier :meth:`end_streams`."""
+        self._streams.is_draining = False
 
-        :param on_settled: called when the client has read the GOAWAY and its last response, and has only streams left
-            that never end by themselves.
-        """
-        self._streams.is_draining, self._on_settled = False, on_settled
+    def when_settled(self, on_settled: Callable[[], None]) -> None:
+        """Call ``on_settled`` when the client has read the GOAWAY and its last response, but keeps endless streams."""
+        self._on_settled = on_settled
+        if self._streams.is_busy and not self._streams.has_calls:
+            self._on_calls_ended()
 
-    def mark_endless(self, stream: Http2Stream) -> None:
-        """Record that a new stream never ends by itself."""
-        self._streams.endless.add(stream)
+    def mark_endless(self, stream: Http2Stream, is_resumable: bool) -> None:
+        """Record that a new stream never ends by itself, and whether a client can resume it on another node."""
+        self._streams.endless[stream] = is_resumable
 
     def renew(self) -> None:
         """Make the client replace a held connection without backing off, by sending SETTINGS together with GOAWAY."""

@@ -47,7 +47,7 @@ class Demultiplexer:
     :param on_busy: called with True when the first stream opens, and with False when the last one closes.
     :param on_calls_ended: called when a stream closes, and only endless ones remain.
     :param on_pong: called with the payload of each PING acknowledgement.
-    :ivar endless: the open streams that never end by themselves.
+    :ivar endless: the open streams that never end by themselves, and whether their clients can resume each elsewhere.
     :ivar last_id: the highest stream ID that the client has opened.
     :ivar is_draining: whether new streams are drained too, as they are after :meth:`drain`.
     """
@@ -66,9 +66,10 @@ class Demultiplexer:
     ) -> None:
         self.writer = writer
         self.budget = budget
-        self.endless: set[Http2Stream] = set()
+        self.endless: dict[Http2Stream, bool] = {}
         self.last_id = 0
         self.is_draining = False
+        self._ends_all = False
         self._decoder = decoder
         self._control_frames = ControlFrameLimiter(clock)
         self._streams_max = streams_max
@@ -134,10 +135,15 @@ class Demultiplexer:
         for stream in tuple(self._streams.values()):
             stream.handler.stop()
 
-    def drain(self) -> None:
-        """End the streams that would never end by themselves, including those that are opened later."""
-        self.is_draining = True
+    def drain(self, ends_all: bool) -> None:
+        """End the endless streams that can be resumed, or all of them, including those that are opened later."""
+        self.is_draining, self._ends_all = True, ends_all
         for stream in tuple(self._streams.values()):
+            self._drain(stream)
+
+    def _drain(self, stream: Http2Stream) -> None:
+        if self._ends_all or self.endless.get(stream, True):
+            self.endless.pop(stream, None)
             stream.handler.drain()
 
     def lose_all(self) -> None:
@@ -154,7 +160,7 @@ class Demultiplexer:
         del self._streams[stream.stream_id]
         stream.release_budget()
         if self.endless:
-            self.endless.discard(stream)
+            self.endless.pop(stream, None)
             if self.endless and not self.has_calls:
                 self._on_calls_ended()
         if not self._streams:
@@ -275,7 +281,7 @@ class Demultiplexer:
         if has_ended:
             stream.handler.received(b"", True)
         if self.is_draining:
-            stream.handler.drain()
+            self._drain(stream)
 
     def _on_trailers(self, stream_id: int, fields: Fields, has_ended: bool) -> None:
         stream = self._streams.get(stream_id)
