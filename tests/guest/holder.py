@@ -17,8 +17,8 @@ def succeeds(method: str, path: str) -> bool:
     with closing(http.client.HTTPConnection("localhost")) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.connect("\0vbcast-http-8412")
-        for path in Path("/var/lib/txvbcast").glob("*/local-secret"):
-            connection.sock.sendall(b"?%b\r\n" % path.read_bytes().split()[-1])
+        for file in Path("/var/lib/txvbcast").glob("*/local-secret"):
+            connection.sock.sendall(b"?%b\r\n" % file.read_bytes().split()[-1])
         connection.request(method, path, "", {"Content-Type": "application/json"})
         return connection.getresponse().status == 200
 
