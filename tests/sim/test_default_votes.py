@@ -19,6 +19,16 @@ from txvbcast.testing import MemoryCluster
 from txvbcast.wire.messages import LEVEL, Mode
 
 
+class Follower:
+    """A resource manager that only applies transactions."""
+
+    name, applied_seq, held = Register.name, 0, b""
+
+    def commit(self, tx):
+        self.held = tx.payload
+        return tx.mode.value.encode()
+
+
 class InProcessTests(SynchronousTestCase):
     def test_manager_that_declares_nothing_can_veto(self):
         self.assertRaises(Vetoed, MemoryCluster(Register).submit, b"no")
@@ -33,12 +43,6 @@ class InProcessTests(SynchronousTestCase):
         self.assertEqual(cluster.read(2).held, b"no")
 
     def test_manager_without_prepare_is_not_asked(self):
-        class Follower:
-            name, applied_seq = "follower", 0
-
-            def commit(self, tx):
-                return tx.mode.value.encode()
-
         self.assertEqual(MemoryCluster(Follower).submit(b"").result, b"broadcast")
 
 
@@ -72,9 +76,9 @@ class ExternalTests(SynchronousTestCase):
     def until(self, condition):
         self.world.run_until(condition, 30, "the test's condition", 0.005)
 
-    def serve(self, node_id):
+    def serve(self, node_id, make_manager=Register):
         """Connect an instance to one node, and return its manager."""
-        client, register = SimLoopClient(node_id, self.links, [self.links.addresses[node_id - 1]]), Register()
+        client, register = SimLoopClient(node_id, self.links, [self.links.addresses[node_id - 1]]), make_manager()
         self.addCleanup(self.assertNoResult, Deferred.fromCoroutine(client.serve(register)))
         self.until(lambda: self.world.nodes[node_id].managers[0].votes.connected)
         return register
@@ -112,6 +116,40 @@ class ExternalTests(SynchronousTestCase):
         refusal = self.submit(b"yes", Mode.TWO_PHASE)
         self.assertIsInstance(refusal, Aborted)
         self.assertIn("no client that serves", str(refusal))
+
+    def test_instance_without_prepare_refuses_only_a_requested_vote(self):
+        self.start()
+        with self.assertLogs("txvbcast.client.external_manager") as logs:
+            followers = [self.serve(node_id, Follower) for node_id in (1, 2, 3)]
+            self.assertIsInstance(self.submit(b"yes"), Committed)
+        self.assertEqual({record.levelname for record in logs.records}, {"WARNING"})
+        self.until(lambda: all(each.held == b"yes" for each in followers))
+        self.assertIn("has no attribute 'prepare'", str(self.submit(b"other", Mode.TWO_PHASE)))
+
+    def test_exception_from_prepare_aborts_the_transaction(self):
+        class Disconnected(Register):
+            connection = None
+
+            def prepare(self, tx):
+                return self.connection.prepare(tx)
+
+        self.start()
+        self.serve(1, Disconnected)
+        with self.assertLogs("txvbcast.client.external_manager", "ERROR"):
+            self.assertIsInstance(self.submit(b"yes"), Aborted)
+
+    def test_instance_without_abort_keeps_serving_after_a_veto(self):
+        class Accepting(Follower):
+            def prepare(self, tx):
+                return True
+
+        self.start()
+        with self.assertLogs("txvbcast.client.external_manager"):
+            accepting = self.serve(1, Accepting)
+        self.serve(2)
+        self.assertIsInstance(self.submit(b"no"), Vetoed)
+        self.assertIsInstance(self.submit(b"yes"), Committed)
+        self.until(lambda: accepting.held == b"yes")
 
     def test_option_skips_the_vote(self):
         self.start(lambda: external(default_mode="broadcast"))

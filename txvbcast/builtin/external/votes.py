@@ -4,7 +4,8 @@ The node's yes vote is binding, but the reservations behind it are in the client
 the node from voting yes on two transactions that exclude each other:
 
 - The node votes yes when all connected voters have done so. The vote of a client that has left does not count.
-- Only a **default vote**, for which nobody has asked, needs no voter. A missing client is then like an absent member.
+- Only a **default vote**, for which nobody has asked, needs no voter. A missing client is then like an absent member,
+  and so is one whose manager has no ``prepare``.
 - A vote request is sent after the transactions that were committed before it.
 - A client that begins to vote first receives a **replay**: a vote request for each undecided transaction that has the
   node's yes. It is asked about nothing else until it has prepared each of them, or that one is decided.
@@ -16,6 +17,7 @@ to vote, because it may be paused together with its home.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Final
 
@@ -29,6 +31,9 @@ from txvbcast.wire.external_messages import ExternalTx
 VOTES_MAX: Final = 10_000
 #: Maximum number of registrations that are kept for disconnected clients.
 DISCONNECTED_MAX: Final = 64
+
+#: The refusal of a client whose manager has no ``prepare``. Released client libraries report that in no other way.
+_NO_PREPARE: Final = re.compile(r"failed to vote: '(?!NoneType')\w+' object has no attribute 'prepare'$")
 
 
 class ExternalVotes:
@@ -145,6 +150,8 @@ class ExternalVotes:
         vote, registration = self._open.get(key), self._registrations.get(life)
         if registration is None:
             return
+        if vote and not vote.needs_client and refusal and not veto and _NO_PREPARE.search(refusal):
+            refusal = None
         if replay := registration.replays.pop(key, None):
             if refusal is None:  # a refusal comes too late to change the node's vote
                 replay.vote.prepared.add(registration)
