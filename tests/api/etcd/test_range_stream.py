@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import tracemalloc
 from copy import copy
@@ -225,6 +226,24 @@ class StalledReaderTests(StreamCase):
         self.advance(2 * CHECK_S)
         self.assert_too_slow(second)
         self.assert_released()
+
+    def test_checks_start_again_after_one_has_ended_the_last_stream(self) -> None:
+        for _ in range(2):
+            stream = self.start()
+            for number in range(KEYS):
+                self.client.ask(PUT, key=b"%02d" % number, value=bytes(VALUE_BYTES))
+            self.compact()
+            self.advance(2 * CHECK_S)
+            self.assert_too_slow(stream)
+            self.assert_released()
+
+    def test_port_that_is_discarded_with_an_open_stream_logs_no_error(self) -> None:
+        self.start()
+        self.advance(2 * CHECK_S)
+        self.setUp()
+        gc.collect()
+        gc.collect()  # a Deferred logs its failure when it is freed
+        self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_installed_snapshot_neither_ends_a_stream_nor_leaves_it_with_a_copy(self) -> None:
         kv, stream = self.side.driver.kv, self.start()

@@ -16,8 +16,8 @@ from weakref import WeakValueDictionary
 
 import attrs
 from msgspec.structs import replace
-from twisted.internet.defer import CancelledError, Deferred, succeed
-from twisted.internet.task import deferLater
+from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
 
 from txvbcast.api.grpc.calls import CallStatus, Code
 from txvbcast.api.listeners import response_budget
@@ -107,7 +107,8 @@ class PinnedRanges:
         self._clock = clock
         self._latest: WeakValueDictionary[tuple[str, bool], _Block] = WeakValueDictionary()  # by their first key
         self._streams: dict[PinnedRange, Callable[[CallStatus], None]] = {}
-        self._checking: Deferred[None] = succeed(None)
+        self._checks: LoopingCall | None = None
+        self._checked_at = 0, 0  # the store's latest and oldest revision
         self._checked_keys = 0
 
     def pin(self, rows: Iterable[Row], revision: int, has_values: bool) -> Steps[PinnedRange]:
@@ -130,27 +131,28 @@ class PinnedRanges:
     @contextmanager
     def sending(self, pinned: PinnedRange, end: Callable[[CallStatus], None]) -> Iterator[None]:
         """Count a range towards the limit during the block. ``end`` must make its stream leave the block."""
-        self._streams[pinned] = end
-        if len(self._streams) == 1:
-            self._checking = Deferred.fromCoroutine(self._check_periodically())
-            self._checking.addErrback(lambda failure: failure.trap(CancelledError))
+        self._streams[pinned], self._checked_at = end, (0, 0)
+        checks = self._checks if self._checks is not None and self._checks.running else self._start_checks()
         try:
             yield
         finally:
             pinned.clear()
             del self._streams[pinned]
-            if not self._streams:
-                self._checking.cancel()
+            if not self._streams and checks.running:
+                checks.stop()
 
-    async def _check_periodically(self) -> None:
-        checked_at = None
-        while self._streams:
-            pause_s, self._checked_keys = CHECK_S + CHECK_KEY_S * self._checked_keys, 0
-            await deferLater(self._clock, pause_s)
-            reader = await self._kv.reader()
-            if checked_at != (reader.revision, reader.oldest_revision):
-                checked_at = reader.revision, reader.oldest_revision
+    def _start_checks(self) -> LoopingCall:
+        async def check_if_changed() -> None:
+            reader, self._checked_keys = await self._kv.reader(), 0
+            if self._checked_at != (reader.revision, reader.oldest_revision):
+                self._checked_at = reader.revision, reader.oldest_revision
                 await run(self._check(reader), self._clock)
+            checks.interval = CHECK_S + CHECK_KEY_S * self._checked_keys
+
+        checks = self._checks = LoopingCall(lambda: Deferred.fromCoroutine(check_if_changed()))
+        checks.clock = self._clock
+        checks.start(CHECK_S, now=False)
+        return checks
 
     def _check(self, reader: KvReader) -> Steps[None]:
         """End each stream whose overwritten values do not fit in the limit beside those of the faster ones."""
