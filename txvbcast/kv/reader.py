@@ -119,9 +119,13 @@ class KvReader:
         return self._kv.version_of(name, value)
 
     def version_of_put(self, key: bytes, seq: int, revision: int) -> int:
-        """Return the version to report for a transaction's last put of a key. Its entry must have been applied."""
+        """Return the version to report for a transaction's last put of a key.
+
+        Until this node has applied the put, it cannot tell whether its entry overwrites it, and assumes so.
+        """
         current = self.row(key)
-        return overwritten_version(seq) if current and current.seq == seq and current.modified != revision else seq
+        is_overwritten = current is not None and current.seq == seq and current.modified != revision
+        return overwritten_version(seq) if is_overwritten or revision > self.revision else seq
 
     def lease_ids(self) -> Sequence[int]:
         """Return the IDs of all leases."""
