@@ -8,15 +8,17 @@ from typing import Any
 
 import attrs
 from twisted.internet import reactor
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import ensureDeferred, fail
 from twisted.internet.task import deferLater
 
 from tests.api.fake_node import Revisions
 from tests.api.http.http_case import HttpCase
-from txvbcast.errors import Committed
+from txvbcast.errors import Committed, NoQuorum
 from txvbcast.kv import history, reader, service
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
+from txvbcast.wire.messages import LEVEL
 
 
 class KeyCase(Revisions, HttpCase):
@@ -36,7 +38,7 @@ class KeyCase(Revisions, HttpCase):
 class ListingTests(KeyCase):
     """``GET /v1/kv``."""
 
-    async def test_listing_has_binary_keys_and_leases(self) -> None:
+    async def test_listing_has_leases_and_on_request_binary_keys(self) -> None:
         self.put("a/1", "x")
         for command in (GrantLease(7, 60), PutOp(b"a/\xff", b"y"), PutOp(b"a/2", b"z", 7), PutOp(b"b", b"")):
             self.node.submit("kv", encode_command(command))
@@ -45,7 +47,8 @@ class ListingTests(KeyCase):
             {"key": "a/2", "value": "z", "version": 5, "lease": 7},
             {"key_b64": "YS//", "value": "y", "version": 4},
         ]
-        self.assertEqual((await self.done("GET", "/v1/kv?prefix=a/"))["items"], expected)
+        self.assertEqual((await self.done("GET", "/v1/kv?prefix=a/"))["items"], expected[:2])
+        self.assertEqual((await self.done("GET", "/v1/kv?prefix=a/&binary_keys=1"))["items"], expected)
 
 
 class ConditionTests(KeyCase):
@@ -81,6 +84,14 @@ class ConditionTests(KeyCase):
         self.assertEqual((document["seq"], document["version"], document["found_version"]), (4, 3, 3))
         events = (await self.ask("GET", "/v1/kv?watch=1&key=k&from=4&follow=0"))[1]
         self.assertEqual(re.findall(rb'"version":(\d+)', events), [b"3", b"4"])
+
+    async def test_node_that_cannot_apply_a_forwarded_transaction_reports_its_commit(self) -> None:
+        master = KeyValueManager()
+        master.on_level(LEVEL, 1)
+        self.patch(self.node.kv, "commit", master.commit)
+        self.patch(self.node, "read_barrier", lambda timeout_s: fail(NoQuorum(f"not within {timeout_s} s")))
+        document = await self.done("POST", "/v1/kv", {"then": [{"put": "k", "value": ""}]})
+        self.assertEqual((document["seq"], document["results"]), (2, [{"key": "k", "version": 1}]))
 
 
 class TransactionTests(KeyCase):

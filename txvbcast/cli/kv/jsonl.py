@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+import click
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
@@ -20,6 +22,8 @@ EXPORT_START, EXPORT_END = "export_start", "export_end"
 TOO_LONG = f"the entry is longer than {ENTRY_CHARS_MAX >> 20}MiB"
 TOO_DEEP = "JSON is nested too deeply"
 
+T = TypeVar("T")
+
 
 class KeyLine(NamedTuple):
     """A key and value from an import file, with their place in it, such as ``line 3``."""
@@ -32,19 +36,36 @@ class KeyLine(NamedTuple):
 # --- export ----------------------------------------------------------------------------------------
 
 
+def with_binary_keys(nodes: Failover, request: Callable[[Api, Mapping[str, Any]], T], query: Mapping[str, Any]) -> T:
+    """Request a listing that includes binary keys. A node of 0.12.0 has none, and is asked again without them."""
+
+    def ask(api: Api) -> T:
+        try:
+            return request(api, {**query, "binary_keys": 1})
+        except CommandError as failed:
+            if failed.document.get("field") != "binary_keys":
+                raise
+        return request(api, query)
+
+    return nodes.call(ask)
+
+
 def listed(nodes: Failover, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
     """Stream a node's key listing as export lines. This relies on the node sending one item per line.
 
     :raises CommandError: if the node is unreachable, rejects the request or sends an incomplete listing.
     """
 
-    def begin(api: Api) -> tuple[Api, Iterator[bytes]]:
+    def begin(api: Api, query: Mapping[str, Any]) -> tuple[Api, Iterator[bytes]]:
         lines = api.lines("/v1/kv", query, silence_s)
         if next(lines, b"") != b'{"items":[\n':
             raise _not_a_listing(api)
+        if "binary_keys" not in query:
+            omission = "omits leases, and keys that are not UTF-8; export from an upgraded node to include them"
+            click.echo(f"vbcast: warning: {api.url} {omission}", err=True)
         return api, lines
 
-    api, lines = nodes.call(begin)
+    api, lines = with_binary_keys(nodes, begin, query)
     marks = {EXPORT_START: True}
     for line in lines:
         if line.startswith(b"]"):
