@@ -67,6 +67,9 @@ class ListingTests(SingleNodeCase):
             found = await call(client.items, "k/", timeout=WAIT_S)
             self.assertEqual([item.key for item in found], ["k/a", "k/\udcc3", "k/ä", "k/\udcff", "k/\udcff\udcff"])
             self.assertGreaterEqual(found.applied, last.seq)
+            current = [steps.when(item.key, version=item.version) for item in found]
+            done = await call(client.txn, current, [steps.delete(item.key) for item in found], timeout=WAIT_S)
+            self.assertEqual(done.results, (1,) * 5)
 
 
 class WriteTests(SingleNodeCase):

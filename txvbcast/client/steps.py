@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+import re
+from typing import Any, Final, Protocol
 
 from txvbcast.wire import arguments
 from txvbcast.wire.key_names import range_of, range_of_prefix
@@ -12,6 +13,8 @@ from txvbcast.wire.kv_operations import Compare as Compare
 from txvbcast.wire.kv_operations import DeleteRangeOp as DeleteRangeOp
 from txvbcast.wire.kv_operations import PutOp as PutOp
 from txvbcast.wire.kv_operations import RangeOp as RangeOp
+
+_ESCAPE: Final = re.compile(r"[\udc80-\udcff]")
 
 
 class AnyLease(Protocol):
@@ -118,7 +121,9 @@ def _lease_id(lease: int | AnyLease) -> int:
 
 
 def _key(key: str) -> bytes:
-    return checked_key(key).encode()
+    """Encode a key. Surrogate escapes stand for bytes that are not UTF-8, as in listings and watches."""
+    checked_key(_ESCAPE.sub("?", key) if isinstance(key, str) else key)
+    return key.encode(errors="surrogateescape")
 
 
 def _bytes(value: bytes | str) -> bytes:
