@@ -195,6 +195,18 @@ class DescendantTests(SynchronousTestCase):
         self.assertEqual(process.wait(WAIT_S), 143)
         self.assertEqual([is_running(pid) for pid in (own, *spared)], [False, True, True, True])
 
+    def test_stranger_is_spared_when_an_orphan_has_joined_its_group(self) -> None:
+        """The stranger is in the runner's session, as another job of the same shell would be."""
+        python = f"{shlex.quote(sys.executable)} -Sc"
+        join = "import os, sys, time; os.setpgid(0, int(sys.argv[1])); print(os.getpid(), flush=True); time.sleep(120)"
+        before = f"({python} {shlex.quote(join)} 0 &)"
+        process = self.start(f"read group; {python} {shlex.quote(join)} $group & read line; exit 7", before=before)
+        stranger = self.read_pid(process)
+        process.stdin.write(b"%d\n" % stranger)
+        orphan = self.read_pid(process)
+        process.stdin.close()
+        self.assertEqual((process.wait(WAIT_S), exists(orphan), is_running(stranger)), (7, False, True))
+
     def assert_awaited(self, process: subprocess.Popen[bytes], pid: int, why: str, code: int) -> None:
         """Check that the runner names a process that it cannot end, and exits only after that process."""
         warning = f"cannot end process {pid} of the command: {why}; waiting".encode()
@@ -228,8 +240,10 @@ class DescendantTests(SynchronousTestCase):
         return pid
 
     def test_hidden_orphan_is_ended_and_earlier_processes_are_spared(self) -> None:
-        for earlier in ("sleep 120 >&- 2>&-", "tail -f /dev/null >/dev/null 2>&1"):
-            process = self.start(f"{DETACHED}; :", before=f"{earlier} & echo $!", setup=HIDE_SLEEP)
+        try_all = "descendants.Descendants._possible_pids = lambda _: (p.pid for p in process_table.read_processes())"
+        sleep, tail = "sleep 120 >&- 2>&-", "tail -f /dev/null >/dev/null 2>&1"
+        for earlier, search in ((sleep, ""), (sleep, try_all), (tail, "")):
+            process = self.start(f"{DETACHED}; :", before=f"{earlier} & echo $!", setup=HIDE_SLEEP + search)
             spared, hidden = self.read_pid(process), self.read_sleeping(process)
             process.terminate()
             self.assertEqual((process.wait(WAIT_S), exists(hidden), is_running(spared)), (143, False, True))

@@ -86,6 +86,7 @@ class Descendants(CommandGroup):
         self._follow_s = 0.0
         self._spared: set[tuple[int, int]] = set()
         self._spared_groups: set[int] = set()
+        self._foreign_groups: set[int] = set()  # those with a member that does not descend from this process
         self._hidden: set[int] = set()
         self._untried: Iterator[int] | None = None  # the rest of the current search for hidden children
         self._assigned_before = process_table.pids_assigned()
@@ -112,7 +113,9 @@ class Descendants(CommandGroup):
             is_spared = (child.pid, child.started) in self._spared or child.group in self._spared_groups
             (spared if is_spared else own).append(child)
         self._spare(_trees(spared, children))
-        return _trees(own, children)
+        found = _trees(own, children)
+        self._foreign_groups = {each.group for each in chain.from_iterable(children.values())}
+        return found
 
     def targets(self, processes: Iterable[ProcessInfo]) -> set[int]:
         return self._targets(processes, set())
@@ -138,9 +141,9 @@ class Descendants(CommandGroup):
     def _targets(self, processes: Iterable[ProcessInfo], shared: set[int]) -> set[int]:
         """Return the processes' groups, because a signal for a group also reaches a child that is being forked.
 
-        A process is signalled alone if its group is in ``shared``, or is that of this process or of a spared one.
+        A process is signalled alone if its group is in ``shared``, or has a member that is not the command's.
         """
-        shared = {*shared, os.getpgrp(), *self._spared_groups}
+        shared = {*shared, 1, os.getpgrp(), *self._spared_groups, *self._foreign_groups}  # -1 would mean all processes
         outside = (each for each in processes if each.group != self.group or not self.has_group)
         return {each.pid if each.group in shared else -each.group for each in outside}
 
