@@ -121,6 +121,13 @@ class WatchTests(KeyCase):
             self.assertEqual((code, self.runs.read_text()), (126, f"{VARIABLE_BYTES_MAX}\n"))
             self.assertRegex(error, f"the value of 'k', which {why}; .* --stdin --from {seq}\n")
 
+    async def test_nul_in_a_key_is_escaped(self) -> None:
+        change = b'{"key_b64": "YQBi", "value": "v", "version": 2}'
+        node = self.canned(STREAM + b'data: {"seq": 2, "changes": [%b]}\n\n' % change)
+        command = ("--", "sh", "-c", 'printf %s "$VBCAST_WATCH_KEY" >"$0"; exit 9', str(self.runs))
+        code, _, _ = await self.run_here("kv", "watch", *command, node=node)
+        self.assertEqual((code, self.runs.read_text()), (9, r"a\x00b"))
+
     async def test_command_is_told_of_a_gap(self) -> None:
         node = self.canned(STREAM + b'data: {"kind": "gap", "asked": 4, "oldest": 90}\n\n')
         await self.run_here("kv", "watch", *self.recorder(""), node=node)

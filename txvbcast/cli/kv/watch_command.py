@@ -36,7 +36,7 @@ def run_for_event(command: Sequence[str], event: Mapping[str, Any], output_on_st
         variables = {
             b"EVENT": b"put" if change.get("version") else b"delete",
             b"SEQ": str(seq).encode(),
-            b"KEY": field_bytes(change, "key"),
+            b"KEY": field_bytes(change, "key").replace(b"\0", rb"\x00"),
             b"VALUE": value,
         }
         _run(command, variables, value, output_on_stderr, seq)
