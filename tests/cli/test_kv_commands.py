@@ -408,6 +408,17 @@ class LockTests(KeyCase):
         await self.end(child)
         self.assertNotIn(b"was lost", child.err)
 
+    async def test_signals_end_the_wait_for_a_silent_node_after_the_command(self) -> None:
+        """The first ends the read of the key, and the second the release."""
+        child = await self.hold("--ttl", "1h")
+        requests = self.node.holding = []
+        for count in (1, 2):
+            child.transport.signalProcess("TERM")
+            await until(lambda count=count: len(requests) == count)
+        child.transport.signalProcess("TERM")
+        self.assertEqual(await child.done, 5)
+        self.assertRegex(child.err, rb"vbcast: interrupted while releasing the lock; lease \d+ will expire within")
+
     async def test_holder_that_cannot_renew_kills_a_command_that_ignores_sigterm(self) -> None:
         child = self.start("kv", "lock", "--ttl", "1s", "backup", "/bin/sh", "-c", "trap '' TERM; echo held; sleep 60")
         await until(lambda: child.out == b"held\n")

@@ -10,6 +10,7 @@ import asyncio
 import math
 import time
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import attrs
@@ -20,6 +21,7 @@ from txvbcast.cli.kv.locked_command import LockedCommand
 from txvbcast.client import recipes
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.failures import LockNotFree
+from txvbcast.client.keepalive import RETRY_DELAY_S
 from txvbcast.client.lead_requests import RM, TIMEOUT_S
 from txvbcast.client.session_driver import describe_holder
 from txvbcast.config.units import format_duration
@@ -107,19 +109,33 @@ class LockProcess(LockedCommand):
         """Return why the lock may have been lost by now. Only a read can reveal a loss since the last renewal."""
         if lease.lost:
             return lease.lost
-        may_have_expired = lease._schedule.stop_within_s(time.monotonic()) is None
-        try:
-            is_held = await self._requests.is_held(held, TIMEOUT_S, math.inf)
-        except SubmissionError as error:
-            return f"its lease may have expired, and cannot be checked: {error.reason}" if may_have_expired else ""
-        return "" if is_held else recipes.key_deleted(held.claim)
+        ended_s = time.monotonic()
+
+        def may_have_expired() -> bool:
+            return lease._schedule.stop_within_s(ended_s) is None
+
+        async def read() -> bool | None:
+            while True:  # a renewal either ends the doubt, or gives up the lease and so cancels this
+                with suppress(SubmissionError):
+                    return await self._requests.is_held(held, TIMEOUT_S, math.inf)
+                if not may_have_expired():
+                    return None
+                await asyncio.sleep(RETRY_DELAY_S)
+
+        is_held = await self._interruptibly(read(), lease)
+        if is_held is not None:
+            return "" if is_held else recipes.key_deleted(held.claim)
+        return (lease.lost or f"lease {lease.id} may have expired") if may_have_expired() else ""
 
     async def _release(self, lease: Lease) -> None:
         lease._stop_renewing()
         if lease.lost:
             return  # the cluster may be unreachable, and the lease is gone or about to expire
+        self._signalled.clear()  # only a further signal cuts the release short
         try:
-            await self._requests.revoke(lease)
+            await self._interruptibly(self._requests.revoke(lease), lease)
+            failure = "interrupted while releasing the lock" if self._signalled.is_set() else ""
         except SubmissionError as error:
-            if not isinstance(error, Forbidden):
-                self._warn(f"{error.reason}; lease {lease.id} will expire within {format_duration(lease.ttl)}")
+            failure = "" if isinstance(error, Forbidden) else error.reason
+        if failure:
+            self._warn(f"{failure}; lease {lease.id} will expire within {format_duration(lease.ttl)}")
