@@ -225,6 +225,7 @@ class RepairByHandTests(TieCase):
 
     def test_restart_after_the_repair_does_not_forget_that(self):
         def restart():
+            self.until(lambda: self.data(2) == self.data(1))  # a database without a later write reloads its dump
             self.world.crash(2)
             self.world.restart(2)
             self.world.run(3.0)
