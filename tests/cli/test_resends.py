@@ -77,10 +77,12 @@ class WriteOnceTests(unittest.SynchronousTestCase):
 
 
 class AdvisedRetryTests(unittest.SynchronousTestCase):
+    status = b'{"applied": 7}'
+
     def write(self, *failures: CommandError, request_id: str | None = None, since: int | None = None) -> CommandError:
-        """Fail a command's write with these failures, on a node that has applied seq 7."""
+        """Fail a command's write with these failures, on a node that has :attr:`status`."""
         api, remaining, self.sent = Api("http://127.0.0.1"), list(failures), []
-        self.patch(Api, "get", lambda *_, **__: ApiResponse(api.url, {}, b'{"applied": 7}', False))
+        self.patch(Api, "get", lambda *_, **__: ApiResponse(api.url, {}, self.status, False))
 
         def send(api: Api, used_id: str, seq: int) -> ApiResponse:
             self.sent.append((used_id, seq))
@@ -95,6 +97,15 @@ class AdvisedRetryTests(unittest.SynchronousTestCase):
         self.assertIn(f"retry with --request-id {request_id}, which takes effect only once, or", failed.message)
         self.assertEqual(self.write(REFUSED, request_id=request_id).message, "forgotten")
         self.assertEqual(self.sent, [(request_id, 90)])
+
+    def test_own_id_made_of_a_hash_and_a_version_is_a_first_attempt(self) -> None:
+        self.write(REFUSED, LOST, request_id="0123456789abcdef" * 2 + "@3")
+        self.assertEqual([since for _, since in self.sent], [7, 90])
+
+    def test_write_without_a_status_is_retried_with_the_since_of_the_nodes_error(self) -> None:
+        self.status = b"{}"
+        failed = self.write(CommandError("outcome-unknown", "timed out", {"since": 50}))
+        self.assertIn("only once if you add --since 50,", failed.message)
 
     def test_own_id_is_retried_with_the_since_of_its_first_attempt(self) -> None:
         self.assertIn("only once if you add --since 7,", self.write(LOST, request_id="order#1").message)

@@ -27,7 +27,7 @@ from txvbcast.runtime.randomness import fresh_bytes
 from txvbcast.runtime.text import printable
 
 MODES = ("broadcast", "2pc", "3pc")
-_GENERATED_ID = re.compile("[0-9a-f]{32}@([0-9]{1,18})")
+_GENERATED_ID = re.compile("[0-9a-f]{32}-since-([0-9]{1,18})")
 
 mode_option = click.option(
     "--mode",
@@ -146,7 +146,7 @@ def send_write(
     def attempt(api: Api) -> ApiResponse:
         def send_with(seq: int) -> ApiResponse:
             nonlocal used_id
-            used_id = request_id or f"{new_request_id()}@{seq}"
+            used_id = request_id or f"{new_request_id()}-since-{seq}"
             return send(api, used_id, seq)
 
         return write_once(api, send_with, timeout_s) if first_since is None else send_with(first_since)
@@ -164,7 +164,8 @@ def send_write(
 def _with_advice(failed: CommandError, request_id: str, since: int) -> CommandError:
     cause = failed.message.partition("; settle request ")[0]  # the node's advice does not name the command
     quoted, dashes = shlex.quote(request_id), "-- " if request_id.startswith("-") else ""
-    condition = f" if you add --since {since}" if since_in(request_id) is None else ""
+    in_id = since_in(request_id)  # 0 if the node gave no seq in time, which a busy cluster would refuse
+    condition = "" if in_id or in_id == since else f" if you add --since {since}"
     detail = (
         f"{cause}; retry with --request-id {quoted}, which takes effect only once{condition}, or learn the outcome "
         f"with: vbcast settle --since {since} {dashes}{quoted}"
