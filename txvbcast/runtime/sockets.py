@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Any
 
 from twisted.internet import tcp
@@ -19,6 +20,12 @@ def prepare(transport: Any) -> None:
     transport.setTcpNoDelay(True)
     transport.setTcpKeepAlive(True)
     transport.bufferSize = READ_BYTES
+
+
+def limit_unacknowledged(handle: socket.socket, timeout_s: float) -> None:
+    """Make the kernel close a connection whose peer has acknowledged no data for ``timeout_s``."""
+    if hasattr(socket, "TCP_USER_TIMEOUT") and handle.fileno() >= 0:  # not on every platform
+        handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(timeout_s * 1000))
 
 
 def send(transport: Any, data: bytes) -> None:

@@ -1,11 +1,20 @@
-"""The long polls of an external resource manager whose client changes its connection."""
+"""The long polls of an external resource manager whose client changes or loses its connection."""
+
+import ctypes
+import socket
+import struct
+import sys
+from unittest import skipUnless
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.api.native.native_case import ClientCase
+from tests.patience import WAIT_S
+from txvbcast.api.native import protocol
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.interfaces import Tx
-from txvbcast.wire.client_messages import AskWork
+from txvbcast.wire.client_messages import AskWork, Ping
 from txvbcast.wire.messages import Mode
 
 
@@ -23,3 +32,27 @@ class PollTests(SynchronousTestCase):
         manager.prepare(Tx("seats", b"7", Mode.TWO_PHASE, "1.1.1", 0))
 
         self.assertEqual([tx.payload for work in responses if work for tx in work.asked], [b"7"])
+
+
+def drop_all_packets(client):
+    """Make the kernel discard the packets for a client's socket without acknowledging them, as a dead host does."""
+    return_zero, attach_filter = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0)), 26
+    program = struct.pack("HP", 1, ctypes.addressof(return_zero))
+    client.tcp.getHandle().setsockopt(socket.SOL_SOCKET, attach_filter, program)
+
+
+@skipUnless(sys.platform == "linux", "needs Linux's socket filters")
+class DeadHostTests(ClientCase):
+    timeout = WAIT_S
+
+    async def test_only_an_instances_connection_is_closed_if_its_host_acknowledges_nothing(self):
+        self.patch(protocol, "INSTANCE_UNACKNOWLEDGED_S", 0.5)
+        other, instance = await self.welcomed(), await self.welcomed()
+        await self.ask(instance, AskWork(1, "seats", 0, ""))
+        for client in (other, instance):
+            drop_all_packets(client)
+            client.say(Ping(1))
+        await self.until(lambda: len(self.port._open) < 2)
+        (left,) = self.port._open
+        self.assertEqual(left.transport.getPeer(), other.tcp.getHost())
+        left.abort()

@@ -15,7 +15,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IAddress, IDelayedCall, IPushProducer, ISSLTransport
+from twisted.internet.interfaces import IAddress, IDelayedCall, IPushProducer, ISSLTransport, ISystemHandle
 from twisted.internet.protocol import Factory, connectionDone
 from twisted.internet.protocol import Protocol as TwistedProtocol
 from twisted.logger import Logger
@@ -28,10 +28,10 @@ from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import ClientConnection
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.runtime.clock import EndOfTurnQueue
-from txvbcast.runtime.sockets import prepare, send
+from txvbcast.runtime.sockets import limit_unacknowledged, prepare, send
 from txvbcast.security.access import AuthContext
 from txvbcast.wire.bodies import CLIENTS
-from txvbcast.wire.client_messages import Changes, ClientMessage, ToClient
+from txvbcast.wire.client_messages import AskWork, Changes, ClientMessage, ToClient
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.problems import RefusalCode
@@ -70,6 +70,10 @@ GATHERED_BYTES_MAX: Final = 1 << 16
 #: How long a client may take to close its side after we closed ours.
 CLOSE_TIMEOUT_S: Final = 1.0
 
+#: How long the host of an external resource manager may leave data unacknowledged.  Votes wait for a connected
+#: instance, and the kernel would take a quarter of an hour to give up on a dead host.  The value is a rough choice.
+INSTANCE_UNACKNOWLEDGED_S: Final = 5.0
+
 _HTTP_STARTS: Final = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"PATC", b"TRAC", b"CONN", b"PRI ")
 _TLS_START: Final = b"\x16\x03"
 _START_BYTES: Final = 4
@@ -101,6 +105,7 @@ class ClientProtocol(TwistedProtocol):
         self._share = Share(self._on_unread_stalled)  # the memory of both buffers
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
+        self._socket: Any = None
         self._connection: ClientConnection
 
     # --- connection lifecycle ---
@@ -108,6 +113,8 @@ class ClientProtocol(TwistedProtocol):
     def connectionMade(self) -> None:
         """Create the session and start the handshake timer.  Called again when the connection switches to TLS."""
         self._tcp = self.transport
+        if self._socket is None and ISystemHandle.providedBy(self._tcp):
+            self._socket = self._tcp.getHandle()  # TLS replaces the transport
         prepare(self._tcp)
         self._tcp.registerProducer(self, True)
         peer = str(self._tcp.getPeer().host)
@@ -206,6 +213,8 @@ class ClientProtocol(TwistedProtocol):
                 return
             if self._partial:
                 self._on_complete_frame()
+            if type(message) is AskWork and self._socket is not None:
+                limit_unacknowledged(self._socket, INSTANCE_UNACKNOWLEDGED_S)
             self._connection.received(message)
             if self._state is _State.GREETING and self._connection.session:
                 self._on_handshake()
