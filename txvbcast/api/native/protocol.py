@@ -113,14 +113,14 @@ class ClientProtocol(TwistedProtocol):
     def connectionMade(self) -> None:
         """Create the session and start the handshake timer.  Called again when the connection switches to TLS."""
         self._tcp = self.transport
-        if self._socket is None and ISystemHandle.providedBy(self._tcp):
-            self._socket = self._tcp.getHandle()  # TLS replaces the transport
         prepare(self._tcp)
         self._tcp.registerProducer(self, True)
         peer = str(self._tcp.getPeer().host)
         self._connection = self._port.connections.open(self._send_message, self._close_connection, peer)
         self._connection.queries.large.budget = self._port.responses
         self._set_deadline(self._port.hello_timeout_s, self._on_hello_timeout)
+        if self._socket is None and ISystemHandle.providedBy(self._tcp):
+            self._socket = self._tcp.getHandle()  # TLS replaces the transport
         self._port.opened(self)
 
     def set_auth(self, auth: AuthContext) -> None:
