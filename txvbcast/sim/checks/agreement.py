@@ -39,7 +39,8 @@ class Agreement(Watcher):
 
     def on_revert(self, node_id: int) -> None:
         node = self.world.nodes[node_id]
-        self.applied[node_id, node.start_number] = node.driver.applied
+        # The image may have been taken between two slices of an entry.
+        self.applied[node_id, node.start_number] = max(node.driver.applied, node.begun_seq)
 
     def on_history_lost(self) -> None:
         kept = len(self.world.applied)
