@@ -25,6 +25,7 @@ from txvbcast.interfaces import IResourceManager, IResourceManagerFactory
 @implementer(IResourceManager)
 class Worker:
     name = plugin = "worker"
+    required_mode = "broadcast"
     applied_seq = 0
 
     @classmethod
