@@ -302,10 +302,10 @@ class LockTests(KeyCase):
         holder = await self.hold()
         child = self.start(*words, "true")
         self.assertEqual((await child.done, json.loads(child.out)["lock"]), (75, "backup"))
+        await self.end(holder)  # its renewal could take the failure
         self.node.failure = NoQuorum("cut off")
         child = self.start(*words, "true")
         self.assertEqual((await child.done, b"cut off" in child.err), (3, True))
-        await self.end(holder)
 
     async def test_frozen_node_is_skipped(self) -> None:
         """The node passes the health check, and responds to nothing else."""
