@@ -32,9 +32,9 @@ class Defective(KeyValueManager):
         self._wrong = self.put_payload(key, b"wrong")
         self._begin = self._wrong.partition(key.encode())[0] + key.encode()
 
-    def _apply(self, payloads: Sequence[bytes], seq: int, epoch: int) -> Any:
+    def _apply(self, payloads: Sequence[bytes], *position: Any) -> Any:
         done = [self._wrong if each.startswith(self._begin) else each for each in payloads]
-        return super()._apply(done, seq, epoch)
+        return super()._apply(done, *position)
 
 
 def main(path: str, state_bytes: str, wrong_key: str = "") -> None:
