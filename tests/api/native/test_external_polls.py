@@ -1,8 +1,6 @@
 """The long polls of an external resource manager whose client changes or loses its connection."""
 
-import ctypes
 import socket
-import struct
 import sys
 from unittest import skipUnless
 
@@ -16,6 +14,8 @@ from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.interfaces import Tx
 from txvbcast.wire.client_messages import AskWork, Ping
 from txvbcast.wire.messages import Mode
+
+IP_MINTTL = 21
 
 
 class PollTests(SynchronousTestCase):
@@ -36,12 +36,10 @@ class PollTests(SynchronousTestCase):
 
 def drop_all_packets(client):
     """Make the kernel discard the packets for a client's socket without acknowledging them, as a dead host does."""
-    return_zero, attach_filter = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0)), 26
-    program = struct.pack("HP", 1, ctypes.addressof(return_zero))
-    client.tcp.getHandle().setsockopt(socket.SOL_SOCKET, attach_filter, program)
+    client.tcp.getHandle().setsockopt(socket.IPPROTO_IP, IP_MINTTL, 255)
 
 
-@skipUnless(sys.platform == "linux", "needs Linux's socket filters")
+@skipUnless(sys.platform == "linux", "needs Linux's socket options")
 class DeadHostTests(ClientCase):
     timeout = WAIT_S
 
