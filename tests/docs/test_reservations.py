@@ -16,7 +16,7 @@ def first_example(page):
 
 class ReservationTests(SynchronousTestCase):
     def check(self, manager, payload):
-        """Check a manager that has room for ``payload`` exactly once."""
+        """Check a manager that has the capacity for ``payload`` exactly once."""
         first, second = (Tx(manager.name, payload, Mode.TWO_PHASE, flight, 0, 9) for flight in ("1.1.1", "2.1.1"))
         self.assertIs(manager.prepare(first), True)
         self.assertIs(manager.prepare(second).retry, True)

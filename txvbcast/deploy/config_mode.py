@@ -30,7 +30,7 @@ def make_private(file: IO[bytes], config: Config) -> None:
 
 
 def exclude_others(file: IO[bytes], config: Config) -> None:
-    """Make the replacement of a configuration file private, if it may have secrets and everybody has access to it."""
+    """Make the replacement of a configuration file private, if it may have secrets and other users can access it."""
     if may_have_secrets(config) and os.fstat(file.fileno()).st_mode & stat.S_IRWXO:
         make_private(file, config)
 
