@@ -40,7 +40,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "action": ("txvbcast.cli.action", "action"),
     "inactive": ("txvbcast.cli.absences.inactive", "inactive"),
     "hook": ("txvbcast.cli.absences.hook", "hook"),
-    "watch": ("txvbcast.cli.watcher.command", "watch"),
+    "watch": ("txvbcast.cli.watch", "watch"),
     "platform": ("txvbcast.cli.hosts.platform", "platform"),
     "members": ("txvbcast.cli.cluster.members", "members"),
     "master": ("txvbcast.cli.cluster.master", "master"),

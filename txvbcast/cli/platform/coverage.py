@@ -22,9 +22,9 @@ from txvbcast.cli.platform.guest_agents import (
 from txvbcast.cli.platform.hook_check import HookCheck, check_hook
 from txvbcast.cli.platform.hook_script import SETUP
 from txvbcast.cli.platform.machine import Machine, Platform
-from txvbcast.cli.watcher.sources import is_watcher
 from txvbcast.config import Config
 from txvbcast.config.own_kinds import own_kinds
+from txvbcast.watcher.sources import is_watcher
 from txvbcast.wire.status import NodeStatus
 
 YES, BEST_EFFORT, PARTLY, NO, NOT_APPLICABLE = "yes", "best effort", "partly", "no", "not applicable"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from twisted.internet.defer import Deferred
 
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.cli.watcher.cluster import WatchedCluster, is_rejection
+from txvbcast.watcher.cluster import WatchedCluster, is_rejection
 
 
 async def check_cluster(cluster: WatchedCluster, members: Collection[str]) -> None:

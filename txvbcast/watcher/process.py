@@ -23,13 +23,13 @@ from txvbcast.adapters.libvirt.adapter import LibvirtAdapter
 from txvbcast.adapters.libvirt.settings import watcher_settings
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.admin_client.http_client import Api
-from txvbcast.cli.watcher.cluster import WatchedCluster, in_thread
-from txvbcast.cli.watcher.sink import WatcherSink
-from txvbcast.cli.watcher.sources import host_label
-from txvbcast.cli.watcher.startup import check_cluster
 from txvbcast.daemon.log_lines import as_text
 from txvbcast.interfaces import IChangeSink
 from txvbcast.monotonic import use_monotonic_time
+from txvbcast.watcher.cluster import WatchedCluster, in_thread
+from txvbcast.watcher.sink import WatcherSink
+from txvbcast.watcher.sources import host_label
+from txvbcast.watcher.startup import check_cluster
 
 
 def run(nodes: Sequence[Api], uri: str, pairs: Mapping[str, str]) -> ExitCode:

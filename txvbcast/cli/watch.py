@@ -11,7 +11,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.session import CommandSession, first_node_command
-from txvbcast.cli.watcher.sources import DEFAULT_URI
+from txvbcast.watcher.sources import DEFAULT_URI
 
 _PAIR = "GUEST=MEMBER"
 
@@ -45,7 +45,7 @@ def libvirt(session: CommandSession, uri: str, pairs: Sequence[str]) -> None:
     except ImportError as error:
         remedy = "with the Debian package, install python3-libvirt; otherwise see docs/adapters/libvirt.md"
         raise CommandError("bad-request", f"cannot load libvirt's Python module: {error}; {remedy}") from error
-    from txvbcast.cli.watcher.process import run  # imported late: it needs that module
+    from txvbcast.watcher.process import run  # imported late: it needs that module
 
     click.get_current_context().exit(run(session.nodes.all, uri, members))
 

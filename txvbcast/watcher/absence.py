@@ -17,13 +17,13 @@ from twisted.python.failure import Failure
 
 from txvbcast.adapters.platform_adapter import LIMIT_S, PROXY_KINDS
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.cli.watcher.cluster import Endpoint, WatchedCluster, error_of, is_rejection
-from txvbcast.cli.watcher.sources import SUSPEND
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
 from txvbcast.node.absence.deferrable_changes import cancel
 from txvbcast.node.absence.extension import JOB_STEP_S
 from txvbcast.runtime.clock import Timer
+from txvbcast.watcher.cluster import Endpoint, WatchedCluster, error_of, is_rejection
+from txvbcast.watcher.sources import SUSPEND
 from txvbcast.wire.status import MemberStatus
 
 log = Logger("txvbcast.watcher")

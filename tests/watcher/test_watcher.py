@@ -21,12 +21,12 @@ from txvbcast.adapters.platform_adapter import LIMIT_S, PROXY_KINDS
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.api.http.parsing import SOURCE_CHARS_MAX
-from txvbcast.cli.watcher.absence import END_RETRY_S, HEDGE_S, LATE_S
-from txvbcast.cli.watcher.cluster import WatchedCluster
-from txvbcast.cli.watcher.command import parse_pairs
-from txvbcast.cli.watcher.sink import END_AGAIN_S, WatcherSink
-from txvbcast.cli.watcher.sources import DEFAULT_URI, host_label, is_watcher, source_of
+from txvbcast.cli.watch import parse_pairs
 from txvbcast.node.absence.extension import JOB_STEP_S
+from txvbcast.watcher.absence import END_RETRY_S, HEDGE_S, LATE_S
+from txvbcast.watcher.cluster import WatchedCluster
+from txvbcast.watcher.sink import END_AGAIN_S, WatcherSink
+from txvbcast.watcher.sources import DEFAULT_URI, host_label, is_watcher, source_of
 
 SUSPENSION = "libvirt-watcher suspend"
 UNREACHABLE, UNANSWERED = CommandError("unreachable", "refused"), CommandError("outcome-unknown", "no response")

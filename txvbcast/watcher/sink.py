@@ -9,11 +9,11 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 
 from txvbcast.adapters.platform_adapter import PROXY_KINDS
-from txvbcast.cli.watcher.absence import LATE_S, GuestAbsence, Operation
-from txvbcast.cli.watcher.cluster import Endpoint, WatchedCluster
-from txvbcast.cli.watcher.sources import SUSPEND, given_source, source_of
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
+from txvbcast.watcher.absence import LATE_S, GuestAbsence, Operation
+from txvbcast.watcher.cluster import Endpoint, WatchedCluster
+from txvbcast.watcher.sources import SUSPEND, given_source, source_of
 from txvbcast.wire.status import MemberStatus
 
 log = Logger("txvbcast.watcher")
