@@ -61,6 +61,7 @@ class InactiveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dry_run: bool = False
     wait_ms: TimeoutMs = TIMEOUT_MS_DEFAULT
     keep_vote: bool = False
+    copying: bool = False
     during_copies: bool = False
     on_timeout: str | None = None
 
