@@ -25,7 +25,8 @@ from txvbcast.cli.watch import parse_pairs
 from txvbcast.node.absence.extension import JOB_STEP_S
 from txvbcast.watcher.absence import END_RETRY_S, HEDGE_S, LATE_S
 from txvbcast.watcher.cluster import WatchedCluster
-from txvbcast.watcher.sink import END_AGAIN_S, WatcherSink
+from txvbcast.watcher.guests import WatchedGuests
+from txvbcast.watcher.sink import END_AGAIN_S
 from txvbcast.watcher.sources import DEFAULT_URI, host_label, is_watcher, source_of
 
 SUSPENSION = "libvirt-watcher suspend"
@@ -72,6 +73,8 @@ class ScriptedApi:
 class WatcherCase(unittest.TestCase):
     """A watcher for the guests of nodes 1 and 2. Node ``k`` has the address ``str(k)``."""
 
+    platform, host = "libvirt", "host1"
+
     def setUp(self):
         self.clock = Clock()
         self.rows = {k: {"standing": "normal"} for k in (1, 2, 3, 4)}
@@ -84,8 +87,8 @@ class WatcherCase(unittest.TestCase):
         self.cluster = WatchedCluster([ScriptedApi(self, given)], self.clock, self.run_request)
         self.cluster.poll()
         self.advance(0)
-        self.sink = WatcherSink(self.cluster, "host1", {"web1": "node1", "web2": "node2"})
-        self.cluster.on_polled = self.sink.step_soon
+        self.sinks = WatchedGuests(self.cluster, self.platform, self.host, {"web1": "node1", "web2": "node2"}).sinks
+        self.sink = self.sinks["web1"]
 
     def start_running(self, given="1"):
         self.start(given)
@@ -108,13 +111,11 @@ class WatcherCase(unittest.TestCase):
         self.clock.pump([0] + [step_s] * round(seconds / step_s))
 
     def poll(self, is_here=True, is_paused=False):
-        self.sink.on_listed({1} if is_here else set())
-        if is_here:
-            self.sink.on_inspected(1, is_paused)
+        self.sink.reconciled("gone" if not is_here else "paused" if is_paused else "running")
         self.advance(0)
 
     def begin(self, kind="suspend", facts=None, member=1):
-        self.sink.begin(kind, facts or {}, f"{kind} uuid{member}", holdable=False, member=member)
+        self.sinks[f"web{member}"].begin(kind, facts or {}, f"{kind} uuid{member}", holdable=False)
         self.advance(0)
 
     def end(self, kind="suspend"):
@@ -335,7 +336,7 @@ class ExtensionTests(WatcherCase):
 
 
 class EndingTests(WatcherCase):
-    OWN = frozenset(source_of(kind, "host1") for kind in PROXY_KINDS)
+    OWN = frozenset(source_of("libvirt", kind, "host1") for kind in PROXY_KINDS)
 
     def test_start_ends_all_absences_of_running_guest(self):
         self.start()
@@ -349,7 +350,7 @@ class EndingTests(WatcherCase):
 
     def test_start_ends_nothing_while_guest_is_busy(self):
         self.start()
-        self.sink.on_listed({1, 2})
+        self.sink.connected("here")
         self.advance(60)
         self.assertEqual(self.sent(), [])
 
@@ -357,9 +358,9 @@ class EndingTests(WatcherCase):
         self.start()
         self.begin("snapshot")
         self.begin("suspend")
-        self.sink.on_inspected(1, is_paused=True)
+        self.sink.reconciled("paused")
         self.advance(2)
-        self.assertEqual(self.ended_sources(), self.OWN - {source_of("snapshot", "host1")})
+        self.assertEqual(self.ended_sources(), self.OWN - {source_of("libvirt", "snapshot", "host1")})
 
     def test_start_does_not_announce_suspension_again(self):
         for standing in ("inactive", "failed"):
@@ -381,7 +382,7 @@ class EndingTests(WatcherCase):
 
     def test_end_is_repeated_only_for_own_sources_that_status_still_shows(self):
         self.start_running()
-        others = ("operator", "libvirt", source_of("snapshot", "host2"))
+        others = ("operator", "libvirt", source_of("libvirt", "snapshot", "host2"))
         for source in (*others, SUSPENSION):
             self.rows[1] = {"standing": "inactive", "source": f"node 3: {source} [hypervisor]"}
             self.advance(END_AGAIN_S)
@@ -469,7 +470,7 @@ class ArgumentTests(unittest.TestCase):
 
     def test_sources_differ_between_daemons_and_fit_into_request(self):
         daemons = [(name, uri) for name in ("a", "a[", "a-", "h" * 64, "h" * 63) for uri in (DEFAULT_URI, "test:///")]
-        sources = {source_of("migrate_out", host_label(*each)) for each in daemons}
+        sources = {source_of("libvirt", "migrate_out", host_label(*each)) for each in daemons}
         self.assertEqual(len(sources), len(daemons))
         for source in sources:
             self.assertLessEqual(len(source), SOURCE_CHARS_MAX)
@@ -477,5 +478,7 @@ class ArgumentTests(unittest.TestCase):
             self.assertTrue(is_watcher(f"node 2: {source} [hypervisor]"))
 
     def test_sources_stay_the_same_between_versions(self):
-        self.assertEqual(source_of("suspend", "host1"), "libvirt-watcher suspend")
-        self.assertEqual(source_of("snapshot", host_label("host1", DEFAULT_URI)), "libvirt-watcher host1 snapshot")
+        self.assertEqual(source_of("libvirt", "suspend", "host1"), "libvirt-watcher suspend")
+        self.assertEqual(
+            source_of("libvirt", "snapshot", host_label("host1", DEFAULT_URI)), "libvirt-watcher host1 snapshot"
+        )

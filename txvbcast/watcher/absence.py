@@ -15,7 +15,7 @@ import attrs
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.adapters.platform_adapter import LIMIT_S, PROXY_KINDS
+from txvbcast.adapters.platform_adapter import LIMIT_S
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
@@ -72,7 +72,6 @@ class AbsenceGuest(Protocol):
 class Operation:
     """A VM change in progress on a guest.
 
-    :ivar source_id: the adapter's ID of the change.
     :ivar late_until_s: until when it is announced even if the member is listed as failed.
     :ivar is_closed: whether it gets no further announcements or extensions, although it lasts.
     :ivar announcer: the node that holds its announcement, or None if it needs one.
@@ -80,9 +79,10 @@ class Operation:
     :ivar round: a counter that makes the responses to earlier announcements void.
     """
 
-    source_id: str
     facts: Mapping[str, object]
     began_s: float
+    is_copy: bool
+    is_extended: bool
     late_until_s: float = -inf
     is_closed: bool = False
     announcer: Endpoint | None = None
@@ -143,11 +143,11 @@ class GuestAbsence:
             self._send_ends(member["node_id"])
         elif operation.is_closed or not self._guest.is_visible:
             return
-        elif self.kind in PROXY_KINDS and self._clock.seconds() - operation.began_s > LIMIT_S - JOB_STEP_S:
+        elif operation.is_extended and self._clock.seconds() - operation.began_s > LIMIT_S - JOB_STEP_S:
             self._close(operation, f"it has reached the limit of {format_duration(LIMIT_S)}")
         elif operation.announcer is None:
             self._announce(operation, member)
-        elif self.kind in PROXY_KINDS and operation.renew_s <= self._clock.seconds():
+        elif operation.is_extended and operation.renew_s <= self._clock.seconds():
             self._renew(operation, operation.announcer)
 
     def _close(self, operation: Operation, why: str) -> None:
@@ -195,7 +195,7 @@ class GuestAbsence:
             "member": member["node_id"],
             "source": self.source,
             # The statistics of a save tell how long it takes, but not how long the guest stays saved.
-            "facts": dict(operation.facts) if self.kind in PROXY_KINDS else {},
+            "facts": dict(operation.facts) if operation.is_extended else {},
             "keep_vote": True,
             "wait_ms": 1,  # the operation has begun, so it cannot wait for an absence slot
             "on_timeout": "announce",

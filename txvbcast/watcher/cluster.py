@@ -107,6 +107,7 @@ class WatchedCluster:
     def __init__(self, given: Sequence[Api], clock: Clock, run: Runner) -> None:
         self.clock = clock
         self.on_polled: Callable[[], None] = lambda: None
+        self._subscribers: list[Callable[[], None]] = []
         self._run = run
         self._endpoints = {api.url: Endpoint(api, is_given=True) for api in given}
         self._first = given[0]
@@ -158,6 +159,10 @@ class WatchedCluster:
 
     # --- polls ---
 
+    def subscribe(self, subscriber: Callable[[], None]) -> None:
+        """Call ``subscriber`` after each poll of a node."""
+        self._subscribers.append(subscriber)
+
     def poll(self) -> None:
         """Poll all nodes now, and at intervals from then on."""
         for each in self.endpoints:
@@ -180,6 +185,8 @@ class WatchedCluster:
             endpoint.status = None
             self._on_error(endpoint, CommandError("unreachable", f"{endpoint.api.url} is a node of another cluster"))
         self.on_polled()
+        for subscriber in self._subscribers:
+            subscriber()
 
     def _on_status(self, endpoint: Endpoint, status: NodeStatus) -> None:
         if endpoint.error is not None:

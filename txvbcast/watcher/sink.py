@@ -1,19 +1,23 @@
-"""The sink of the watcher's adapter. It turns the reports about each guest into that guest's absences."""
+"""The sink of one guest. It turns an adapter's reports into the absences of the guest's member."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
-from typing import Final
+from typing import Final, Protocol
 
+import attrs
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
+from zope.interface import implementer
 
 from txvbcast.adapters.platform_adapter import PROXY_KINDS
+from txvbcast.adapters.sink import CHANGES_MAX
+from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.events import ChangeOutcome
-from txvbcast.interfaces import Clearance
+from txvbcast.interfaces import Clearance, GuestPresence, IChangeSink
 from txvbcast.watcher.absence import LATE_S, GuestAbsence, Operation
 from txvbcast.watcher.cluster import Endpoint, WatchedCluster
-from txvbcast.watcher.sources import SUSPEND, given_source, source_of
+from txvbcast.watcher.sources import LIBVIRT, PLATFORM_KINDS, SUSPEND, given_source, source_of
 from txvbcast.wire.status import MemberStatus
 
 log = Logger("txvbcast.watcher")
@@ -23,25 +27,62 @@ log = Logger("txvbcast.watcher")
 END_AGAIN_S: Final = 5.0
 
 
-class WatchedGuest:
-    """A guest that runs a member.
+class GuestGroup(Protocol):
+    """The guests of one watcher. Implemented by :class:`txvbcast.watcher.guests.WatchedGuests`."""
+
+    cluster: WatchedCluster
+    platform: str
+    host: str
+
+    def paused_members(self) -> Container[int]:
+        """Return the IDs of the members whose guests have a VM change in progress."""
+
+    def step_soon(self) -> None:
+        """Call :meth:`GuestSink.step` for each guest in the next reactor turn."""
+
+    def log_connection(self, reporter: GuestSink) -> None:
+        """Log the new state of a guest's connection to the platform."""
+
+
+@attrs.define
+class _Report:
+    """The latest report about a VM change. It outlasts the change, so that duplicates are recognized."""
+
+    kind: str
+    sequence: int | None
+    is_over: bool = False
+
+
+@implementer(IChangeSink)
+class GuestSink:
+    """The :class:`IChangeSink` of a guest that runs a member. Every report is about that member.
 
     :ivar absences: the guest's absences, by kind.
+    :ivar where: the platform's endpoint, while the adapter is connected.
+    :ivar problem: why the platform is unreachable, or an empty string.
     """
 
-    def __init__(self, sink: WatcherSink, cluster: WatchedCluster, host: str, guest: str, member: str) -> None:
+    kinds = CHANGE_KINDS
+
+    def __init__(self, group: GuestGroup, guest: str, member: str) -> None:
         self.label = f"guest {guest!r} (member {member})"
-        self.absences = {
-            kind: GuestAbsence(cluster, self, kind, source_of(kind, host)) for kind in (*PROXY_KINDS, SUSPEND)
-        }
-        self._sink = sink
-        self._cluster = cluster
+        self.absences: dict[str, GuestAbsence] = {}
+        self.where = self.problem = ""
+        self._group = group
+        self._cluster = group.cluster
         self._member_name = member
-        self._is_here: bool | None = None
-        self._is_stale = False  # whether an operation may have ended while libvirt was unreachable
-        self._is_polled = False  # whether this process has seen the guest's state, or that it is not on this host
-        self._runs_here = False
+        self._reports: dict[str, _Report] = {}
+        self._presence: GuestPresence | None = None  # None until this process has seen all of the guest's VM changes
+        self._is_visible = False
         self._is_member = True
+        for kind in PLATFORM_KINDS[group.platform]:
+            self._absence(kind)
+
+    def _absence(self, kind: str) -> GuestAbsence:
+        if kind not in self.absences:
+            source = source_of(self._group.platform, kind, self._group.host)
+            self.absences[kind] = GuestAbsence(self._cluster, self, kind, source)
+        return self.absences[kind]
 
     @property
     def member(self) -> MemberStatus | None:
@@ -51,7 +92,7 @@ class WatchedGuest:
     @property
     def is_visible(self) -> bool:
         """Whether the watcher would see the end of an operation. A saved guest may be running on another host."""
-        return bool(self._is_here) and not self._is_stale
+        return self._is_visible
 
     @property
     def is_announcing(self) -> bool:
@@ -61,167 +102,157 @@ class WatchedGuest:
     @property
     def may_be_paused(self) -> bool:
         """Whether an operation is in progress on this host."""
-        return bool(self._is_here) and any(each.operation for each in self.absences.values())
+        return self._is_visible and any(each.operation for each in self.absences.values())
 
     def announcers(self) -> Sequence[Endpoint]:
         """Return the nodes that can announce for the guest's member, best first."""
         member = self.member
-        return self._cluster.announcers(member["node_id"], self._sink.paused_members()) if member else ()
+        return self._cluster.announcers(member["node_id"], self._group.paused_members()) if member else ()
 
     def step(self) -> None:
         """Send the requests that are due. Announcements go first, so that an end can wait for them."""
-        if (is_member := self.member is not None) != self._is_member:
-            self._is_member = is_member
-            if not is_member:
-                log.error("cannot announce for {guest}: the cluster has no such member any more", guest=self.label)
+        self._log_membership()
         for absence in sorted(self.absences.values(), key=lambda each: each.operation is None):
             absence.step()
 
-    def begin(self, kind: str, source_id: str, facts: Mapping[str, object]) -> None:
-        """Record that an operation has begun, or was in progress when the watcher started."""
-        member, self._is_here, self._is_stale = self.member, True, False
-        operation = Operation(source_id, facts, self._cluster.clock.seconds())
+    def _log_membership(self) -> None:
+        members = self._cluster.members()
+        if not members or (self.member is not None) == self._is_member:
+            return
+        self._is_member = not self._is_member
+        if self._is_member:
+            log.info("watching {guest}, because the cluster now has that member", guest=self.label)
+        else:
+            text = "cannot announce for {guest}: the cluster has no such member; the members are: {known}"
+            log.error(text, guest=self.label, known=", ".join(each["name"] for each in members))
+
+    # --- IChangeSink ---
+
+    def begin(
+        self,
+        kind: str,
+        facts: Mapping[str, object],
+        source_id: str,
+        holdable: bool,
+        sequence: int | None = None,
+        hold_s: float | None = None,
+        member: int | None = None,
+        *,
+        keep_vote: bool = False,
+        copying: bool = False,
+        during_copies: bool = False,
+        extend: bool = False,
+    ) -> Deferred[Clearance]:
+        """See :meth:`txvbcast.interfaces.IChangeSink.begin`. The result fires at once: a watcher delays no guest."""
+        known = self._reports.get(source_id)
+        if known is not None and not known.is_over:
+            self.update(source_id, facts, sequence)
+        elif kind in self.kinds and (self._reserve_slot() if known is None else _advance(known, sequence)):
+            self._reports.pop(source_id, None)
+            self._reports[source_id] = _Report(kind, sequence)
+            # A management API shows only operations that copy a running guest.
+            copying |= self._group.platform != LIBVIRT or kind in ("migrate_out", "migrate_in")
+            is_extended = extend or copying or kind in PROXY_KINDS
+            self._begin(kind, Operation(facts, self._cluster.clock.seconds(), copying, is_extended))
+        return succeed(Clearance(confirmed=False))
+
+    def _reserve_slot(self) -> bool:
+        if len(self._reports) >= CHANGES_MAX:
+            self._reports.pop(next((key for key, each in self._reports.items() if each.is_over), ""), None)
+        return len(self._reports) < CHANGES_MAX
+
+    def _begin(self, kind: str, operation: Operation) -> None:
+        member, self._is_visible = self.member, True
         standing = member["standing"] if member else "failed"
         if standing != "failed":
             operation.late_until_s = operation.began_s + LATE_S
-        if not self._is_polled and member is not None and standing in ("inactive", "failed"):
+        if self._presence is None and member is not None and standing in ("inactive", "failed"):
             # An earlier process may have announced the operation, and a restart must not move its limit.
             operation.began_s -= (member["absent_ms"] or 0) / 1000
             operation.is_closed = kind == SUSPEND
-        self.absences[kind].begin(operation)
+        self._absence(kind).begin(operation)
         if operation.is_closed or standing == "failed":
             text = "not announcing {kind} of {guest}: the member is already {standing}"
             log.info(text, kind=kind, guest=self.label, standing=standing)
             self._cluster.poll()  # the member may have returned since the last poll
+        self._group.step_soon()
 
-    def on_listed(self, is_here: bool) -> None:
-        """Record whether the guest is on this host."""
-        if self._is_here is None and not is_here:
-            log.info("waiting for {guest}, which is not running on this host", guest=self.label)
-        self._is_here = is_here
-        if not is_here:
-            self._end_leftovers(runs_here=False)
+    def update(self, source_id: str, facts: Mapping[str, object], sequence: int | None = None) -> None:
+        """See :meth:`txvbcast.interfaces.IChangeSink.update`. Only the next announcement carries the new facts."""
+        if (report := self._current(source_id, sequence)) and (operation := self.absences[report.kind].operation):
+            operation.facts = {**operation.facts, **facts}
 
-    def on_inspected(self, is_paused: bool) -> None:
-        """Record that all of the guest's operations are known."""
-        self._is_stale = False
-        self._end_leftovers(runs_here=not is_paused)
+    def end(self, source_id: str, outcome: ChangeOutcome, sequence: int | None = None) -> None:
+        """See :meth:`txvbcast.interfaces.IChangeSink.end`. The changes of one kind share a source, and end together."""
+        report = self._current(source_id, sequence)
+        if report is None or outcome not in CHANGE_OUTCOMES:
+            return
+        report.is_over = True
+        if report.kind == SUSPEND and self._presence is not None:
+            self._presence = "running"  # the next poll need not end the suspension again
+        if all(each.is_over for each in self._reports.values() if each.kind == report.kind):
+            self.absences[report.kind].end(outcome)
+            self._group.step_soon()
 
-    def on_lost(self) -> None:
-        """Record that libvirt is unreachable."""
-        self._is_stale = True
+    def _current(self, source_id: str, sequence: int | None) -> _Report | None:
+        """Return the change that a report refers to, or None if the report is a duplicate or comes too late."""
+        known = self._reports.get(source_id)
+        return known if known is not None and _advance(known, sequence) and not known.is_over else None
 
-    def _end_leftovers(self, runs_here: bool) -> None:
+    def in_progress(self) -> tuple[str, ...]:
+        """See :meth:`txvbcast.interfaces.IChangeSink.in_progress`. An overdue change stays, and is not begun again."""
+        return tuple(source_id for source_id, each in self._reports.items() if not each.is_over)
+
+    def reconciled(self, guest: GuestPresence = "running") -> None:
         """End the absences whose operation is over, although this process has not seen it end.
 
         An earlier process may have announced them. A suspension may also come from another host, and is known to be
         over only if the guest runs here.
         """
+        before, self._presence, self._is_visible = self._presence, guest, guest != "gone"
+        if before is None and guest == "gone":
+            log.info("waiting for {guest}, which is not running on this host", guest=self.label)
         member, now_s = self.member, self._cluster.clock.seconds()
         listed = given_source(member["source"] or "") if member else ""
         for kind, absence in self.absences.items():
-            if absence.operation is not None or (kind == SUSPEND and not runs_here):
+            if absence.operation is not None or (kind == SUSPEND and guest != "running"):
                 continue
-            is_news = not self._runs_here if kind == SUSPEND else not self._is_polled
+            is_news = before != "running" if kind == SUSPEND else before is None
             is_listed = listed == absence.source and not absence.needs_end and now_s - absence.ended_s >= END_AGAIN_S
             if is_news or is_listed:
                 absence.end("done")
-        self._is_polled, self._runs_here = True, runs_here
-
-    def end(self, kind: str, outcome: ChangeOutcome) -> None:
-        """Record that an operation is over."""
-        self._runs_here |= kind == SUSPEND  # the next poll need not end the suspension again
-        self.absences[kind].end(outcome)
-
-
-class WatcherSink:
-    """The part of :class:`txvbcast.interfaces.IChangeSink` that the libvirt adapter uses, and its poll observer.
-
-    The adapter knows each member by its guest's position in ``pairs``, from 1, because a member that is removed and
-    joins again gets a new ID.
-
-    :param host: the host's label in the sources.
-    :param pairs: the member that runs in each guest.
-    """
-
-    def __init__(self, cluster: WatchedCluster, host: str, pairs: Mapping[str, str]) -> None:
-        self.numbers = {guest: number for number, guest in enumerate(pairs, 1)}
-        self._guests = {self.numbers[guest]: WatchedGuest(self, cluster, host, guest, pairs[guest]) for guest in pairs}
-        self._clock = cluster.clock
-        self._problem = ""
-        self._is_step_due = False
-
-    def paused_members(self) -> Container[int]:
-        """Return the IDs of the members whose guests have an operation in progress on this host."""
-        members = (guest.member for guest in self._guests.values() if guest.may_be_paused)
-        return {member["node_id"] for member in members if member}
-
-    def step_soon(self) -> None:
-        """Send the requests that are due in the next reactor turn, when the adapter has made all of its reports."""
-        if not self._is_step_due:
-            self._is_step_due = True
-            self._clock.callLater(0, self._step)
-
-    def _step(self) -> None:
-        self._is_step_due = False
-        for guest in self._guests.values():
-            guest.step()
-
-    def _operations(self) -> dict[str, tuple[WatchedGuest, str, Operation]]:
-        return {
-            absence.operation.source_id: (guest, kind, absence.operation)
-            for guest in self._guests.values()
-            for kind, absence in guest.absences.items()
-            if absence.operation is not None
-        }
-
-    # --- IChangeSink ---
-
-    def begin(
-        self, kind: str, facts: Mapping[str, object], source_id: str, holdable: bool, *, member: int
-    ) -> Deferred[Clearance]:
-        """Record a new VM change. The result fires at once, because the watcher never delays a guest."""
-        self._guests[member].begin(kind, source_id, facts)
-        self.step_soon()
-        return succeed(Clearance(confirmed=False))
-
-    def update(self, source_id: str, facts: Mapping[str, object]) -> None:
-        """Record new facts. The HTTP API accepts them only with a new announcement."""
-        _, _, operation = self._operations()[source_id]
-        operation.facts = facts
-
-    def end(self, source_id: str, outcome: ChangeOutcome) -> None:
-        """Record the end of a VM change."""
-        guest, kind, _ = self._operations()[source_id]
-        guest.end(kind, outcome)
-        self.step_soon()
-
-    def in_progress(self) -> tuple[str, ...]:
-        """Return the IDs of the VM changes that have not ended. An overdue one stays, so that it is not begun again."""
-        return tuple(self._operations())
+        self._group.step_soon()
 
     def connected(self, where: str) -> None:
-        """Log that the adapter is connected."""
-        self._problem = ""
-        log.info("connected to libvirt at {where}", where=where)
+        """See :meth:`txvbcast.interfaces.IChangeSink.connected`."""
+        self._set_connection(where, "")
 
     def lost(self, problem: str) -> None:
-        """Log that the adapter cannot reach libvirt, unless the problem is the same as before."""
-        if problem != self._problem:
-            log.warn("cannot watch libvirt: {problem}", problem=problem)
-        self._problem = problem
-        for guest in self._guests.values():
-            guest.on_lost()
+        """See :meth:`txvbcast.interfaces.IChangeSink.lost`. Nothing is extended until :meth:`reconciled`."""
+        self._is_visible = False
+        self._set_connection("", problem)
 
-    # --- PollObserver ---
+    def _set_connection(self, where: str, problem: str) -> None:
+        if (where, problem) != (self.where, self.problem):
+            self.where, self.problem = where, problem
+            self._group.log_connection(self)
 
-    def on_listed(self, members: Container[int | None]) -> None:
-        """Note the members whose guests are on this host."""
-        for number, guest in self._guests.items():
-            guest.on_listed(number in members)
-        self.step_soon()
+    def paused(self, pause_s: float, evidence: str, loaded: bool = False) -> Deferred[None] | None:
+        """Ignore a pause of the adapter's own machine, which runs no member."""
+        return succeed(None) if loaded else None
 
-    def on_inspected(self, member: int, is_paused: bool) -> None:
-        """Note that all VM changes in progress on a member's guest are known."""
-        self._guests[member].on_inspected(is_paused)
-        self.step_soon()
+    def doubted(self, evidence: str) -> None:
+        """Ignore a cloning of the adapter's own machine, which runs no member."""
+
+    def stop_node(self, reason: str) -> None:
+        """Log the request, because a watcher cannot stop a node."""
+        log.error("cannot stop the node in {guest}: {reason}", guest=self.label, reason=reason)
+
+
+def _advance(known: _Report, sequence: int | None) -> bool:
+    """Record a report's sequence number. Return False if the report is a duplicate."""
+    if sequence is not None:
+        if known.sequence is not None and sequence <= known.sequence:
+            return False
+        known.sequence = sequence
+    return True

@@ -18,7 +18,7 @@ from zope.interface import implementer
 from txvbcast.adapters.libvirt.connection import DomainEvent, GuestState, LibvirtConnection
 from txvbcast.adapters.libvirt.settings import LibvirtSettings, read_settings
 from txvbcast.adapters.libvirt.threads import EventQueue, Lane, event_thread
-from txvbcast.adapters.libvirt.tracker import ChangeTracker, PollObserver
+from txvbcast.adapters.libvirt.tracker import ChangeTracker
 from txvbcast.adapters.libvirt.translation import HOTPLUG_KINDS, PAUSES
 from txvbcast.adapters.platform_adapter import GuessingAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
@@ -50,8 +50,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 class LibvirtAdapter(GuessingAdapter):
     """An adapter that reports the VM changes of one libvirt daemon's guests."""
 
-    def __init__(self, settings: LibvirtSettings, reactor: Any, observer: PollObserver | None = None) -> None:
-        self._observer = observer
+    def __init__(self, settings: LibvirtSettings, reactor: Any) -> None:
         self.kinds = PAUSES + HOTPLUG_KINDS if settings.hotplug else PAUSES
         self._settings = settings
         self._reactor = reactor
@@ -62,7 +61,7 @@ class LibvirtAdapter(GuessingAdapter):
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        self._tracker = ChangeTracker(self._settings, self._reactor, sink, self._observer)
+        self._tracker = ChangeTracker(self._settings, self._reactor, sink)
         event_thread.acquire()
         self._poller.start()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 import attrs
 
@@ -27,6 +28,10 @@ class Subject:
         return not self.is_host and self.member is None
 
 
+#: The member in a watcher's guest. The guest's sink knows its ID, which changes if the member is replaced.
+WATCHED: Final = Subject(is_host=False, member=0)
+
+
 @attrs.frozen
 class LibvirtSettings:
     """The parsed options of the ``libvirt`` adapter.
@@ -46,6 +51,11 @@ class LibvirtSettings:
     hotplug: bool
     may_write: bool = True
 
+    @property
+    def is_watcher(self) -> bool:
+        """Whether the adapter reports about a single guest, to that guest's own sink."""
+        return WATCHED in self.member_guests.values()
+
     def subject(self, uuid: str, name: str) -> Subject | None:
         """Return the node that a guest's changes affect, or None if the guest is not configured."""
         found = self.member_guests.get(name) or self.member_guests.get(uuid)
@@ -63,13 +73,12 @@ def read_settings(options: Mapping[str, object], context: AdapterContext) -> Lib
     return _read(given, dict(_parse_member(text, context) for text in given.texts("members")))
 
 
-def watcher_settings(uri: str, members: Mapping[str, int]) -> LibvirtSettings:
-    """Return the settings of an adapter that runs outside any node, and never has write access.
+def watcher_settings(uri: str, guest: str) -> LibvirtSettings:
+    """Return the settings of an adapter that watches one guest from outside any node, and never has write access.
 
-    :param members: by guest name or UUID, the number under which the adapter reports that guest's member.
+    :param guest: the guest's name or UUID.
     """
-    guests = {guest: Subject(is_host=False, member=member) for guest, member in members.items()}
-    return attrs.evolve(_read(AdapterOptions({"uri": uri, "domains": []}), guests), may_write=False)
+    return attrs.evolve(_read(AdapterOptions({"uri": uri, "domains": []}), {guest: WATCHED}), may_write=False)
 
 
 def _read(given: AdapterOptions, member_guests: Mapping[str, Subject]) -> LibvirtSettings:

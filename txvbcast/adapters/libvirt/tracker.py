@@ -10,7 +10,7 @@ is therefore reported only if libvirt sends an event for it.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import attrs
 import libvirt
@@ -30,7 +30,7 @@ from txvbcast.adapters.libvirt.translation import (
 )
 from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
 from txvbcast.events import ChangeOutcome
-from txvbcast.interfaces import IChangeSink
+from txvbcast.interfaces import GuestPresence, IChangeSink
 
 #: Maximum number of idle guests inspected per poll. The remaining guests are inspected in later polls.
 GUESTS_PER_POLL_MAX = 16
@@ -48,20 +48,6 @@ _STOPPED_FOR_NOW = (libvirt.VIR_DOMAIN_EVENT_STOPPED_SAVED, libvirt.VIR_DOMAIN_E
 #: The resume reason for an incoming guest whose post-copy failed: it runs, but the rest of its memory will not arrive.
 #: Added in libvirt 8.5.0.
 _RESUMED_POSTCOPY_FAILED = getattr(libvirt, "VIR_DOMAIN_EVENT_RESUMED_POSTCOPY_FAILED", 4)
-
-
-class PollObserver(Protocol):
-    """A receiver of the polls' results about other members' guests.
-
-    The tracker ends only the VM changes that its sink has begun. An observer can end those of an earlier process or of
-    another host.
-    """
-
-    def on_listed(self, members: Container[int | None]) -> None:
-        """Note the members whose guests are on this host, whether they run or are paused."""
-
-    def on_inspected(self, member: int, is_paused: bool) -> None:
-        """Note that the sink has all VM changes in progress on a member's guest."""
 
 
 @attrs.frozen(eq=False)
@@ -85,10 +71,7 @@ class ChangeTracker:
     time.
     """
 
-    def __init__(
-        self, settings: LibvirtSettings, reactor: Any, sink: IChangeSink, observer: PollObserver | None = None
-    ) -> None:
-        self._observer = observer
+    def __init__(self, settings: LibvirtSettings, reactor: Any, sink: IChangeSink) -> None:
         self._settings = settings
         self._reactor = reactor
         self._sink = sink
@@ -165,9 +148,8 @@ class ChangeTracker:
                 self._end_gone(kind, uuid)
         before = self._guests
         self._guests = {uuid: before.get(uuid, guest) for uuid, guest in running.items()}
-        if self._observer is not None:
-            subjects = (self._settings.subject(guest.uuid, guest.name) for guest in guests)
-            self._observer.on_listed({subject.member for subject in subjects if subject is not None})
+        if not superseded and not any(self._settings.subject(guest.uuid, guest.name) for guest in guests):
+            self._report_presence("gone")
 
     def on_guest_state(self, guest: GuestState, superseded: Container[str]) -> None:
         """Update the tracked VM changes to match a guest's polled state.
@@ -182,8 +164,13 @@ class ChangeTracker:
         is_current = not any(f"{kind} {guest.uuid}" in superseded for kind in PAUSES)
         self._reconcile(guest, subject, superseded)
         self._guests[guest.uuid] = self._compare_sizes(guest, subject, superseded)
-        if self._observer is not None and subject.member is not None and is_current:
-            self._observer.on_inspected(subject.member, guest.paused)
+        if is_current:
+            self._report_presence("paused" if guest.paused else "running")
+
+    def _report_presence(self, presence: GuestPresence) -> None:
+        """Report that all VM changes are known. A node's sink covers several guests, so that never holds for it."""
+        if self._settings.is_watcher:
+            self._sink.reconciled(presence)
 
     def _end_gone(self, kind: str, uuid: str) -> None:
         if kind != "suspend":  # a suspended guest may have been saved to a file, and may resume later
