@@ -7,7 +7,7 @@ import socket
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.logger import (
@@ -24,11 +24,10 @@ from txvbcast.adapters.libvirt.settings import watcher_settings
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.admin_client.http_client import Api
 from txvbcast.daemon.log_lines import as_text
-from txvbcast.interfaces import IChangeSink
 from txvbcast.monotonic import use_monotonic_time
 from txvbcast.watcher.cluster import WatchedCluster, in_thread
-from txvbcast.watcher.sink import WatcherSink
-from txvbcast.watcher.sources import host_label
+from txvbcast.watcher.guests import WatchedGuests
+from txvbcast.watcher.sources import LIBVIRT, host_label
 from txvbcast.watcher.startup import check_cluster
 
 
@@ -66,11 +65,11 @@ def run(nodes: Sequence[Api], uri: str, pairs: Mapping[str, str]) -> ExitCode:
 async def _watch(reactor: Any, nodes: Sequence[Api], uri: str, pairs: Mapping[str, str]) -> None:
     cluster = WatchedCluster(nodes, reactor, partial(in_thread, reactor))
     await check_cluster(cluster, pairs.values())
-    sink = WatcherSink(cluster, host_label(socket.gethostname(), uri), pairs)
-    cluster.on_polled = sink.step_soon
-    adapter = LibvirtAdapter(watcher_settings(uri, sink.numbers), reactor, sink)
-    adapter.start(cast(IChangeSink, sink))
-    reactor.addSystemEventTrigger("before", "shutdown", adapter.stop)
+    guests = WatchedGuests(cluster, LIBVIRT, host_label(socket.gethostname(), uri), pairs)
+    for guest, sink in guests.sinks.items():
+        adapter = LibvirtAdapter(watcher_settings(uri, guest), reactor)
+        adapter.start(sink)
+        reactor.addSystemEventTrigger("before", "shutdown", adapter.stop)
 
 
 def _log_to_stderr() -> None:
