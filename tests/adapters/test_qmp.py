@@ -589,14 +589,46 @@ class MachineTests(unittest.TestCase):
     def test_freeze_fails_if_guest_dies(self) -> None:
         for run_state in ("guest-panicked", "internal-error", "shutdown"):
             self.reports.clear()
-            self.on_event("STOP")
+            self.on_event("RESUME", "STOP")
             self.on_poll(run_state)
             self.assertEqual(self.reports, ["begin freeze", "end freeze failed"])
 
+    def on_fault(self, name: str, action: str) -> None:
+        """Feed the event that precedes QEMU's reaction to a fault."""
+        self.machine.on_event(QmpEvent(name, {"action": action}, 0), 0.0)
+        self.record_changes(0.0)
+
+    def test_pause_for_a_fault_is_no_change(self) -> None:
+        for fault in (("BLOCK_IO_ERROR", "stop"), ("WATCHDOG", "pause"), ("GUEST_PANICKED", "pause")):
+            self.on_fault(*fault)
+            self.on_event("STOP", "RESUME")
+            self.assertEqual(self.reports, [], fault)
+
+    def test_fault_that_does_not_pause_guest_is_ignored(self) -> None:
+        self.on_event("setup")
+        for fault in (("BLOCK_IO_ERROR", "report"), ("WATCHDOG", "none"), ("GUEST_PANICKED", "run")):
+            self.on_fault(*fault)
+        self.assertEqual(self.reports, ["begin migrate_out"])
+
+    def test_fault_ends_migration_until_guest_resumes(self) -> None:
+        self.on_event("setup", "active")
+        self.on_fault("BLOCK_IO_ERROR", "stop")
+        self.on_event("STOP")
+        for run_state in ("io-error", "finish-migrate"):
+            self.on_poll(run_state, "active")
+        self.assertEqual(self.reports, ["begin migrate_out", "end migrate_out failed"])
+        self.on_event("RESUME")
+        self.assertEqual(self.reports[2:], ["begin migrate_out"])
+
+    def test_migration_of_guest_with_an_earlier_fault_is_no_change(self) -> None:
+        self.on_poll("watchdog", "active")
+        self.assertEqual(self.reports, [])
+
     def test_run_states_map_to_changes(self) -> None:
-        expected = {"paused": "freeze", "io-error": "freeze", "save-vm": "freeze", "suspended": "suspend"}
+        expected = {"paused": "freeze", "io-error": "", "watchdog": "", "save-vm": "freeze", "suspended": "suspend"}
         expected |= {"prelaunch": "", "postmigrate": "", "inmigrate": "", "guest-panicked": "", "colo": ""}
         for run_state, change in expected.items():
+            self.on_poll()
             self.on_poll(run_state)
             self.assertEqual(self.in_progress, {change} - {""}, run_state)
 

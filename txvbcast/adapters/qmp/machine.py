@@ -39,8 +39,11 @@ _BROKEN_POSTCOPY: Final = ("postcopy-paused", "postcopy-recover-setup", "postcop
 _GIVEN_UP: Final = "postcopy-paused"
 
 #: Run states of a VM that is paused and expected to resume.
-_FROZEN: Final = ("paused", "io-error", "watchdog", "debug", "save-vm", "restore-vm")
-_DEAD: Final = ("guest-panicked", "internal-error", "shutdown")
+_FROZEN: Final = ("paused", "debug", "save-vm", "restore-vm")
+#: Run states of a VM that needs repair. Announcing its absence would only hold its member's leases.
+_FAILED: Final = ("io-error", "watchdog", "guest-panicked", "internal-error", "shutdown")
+#: The actions with which QEMU pauses a VM after a fault.
+_PAUSING_ACTIONS: Final = ("stop", "pause")
 
 _SNAPSHOTS: Final = ("snapshot-save", "snapshot-load")
 _JOB_ACTIVE: Final = ("created", "running", "paused", "aborting")
@@ -158,6 +161,10 @@ class _Status(msgspec.Struct, frozen=True):
     status: str
 
 
+class _Fault(msgspec.Struct, frozen=True):
+    action: str
+
+
 class _JobStatus(msgspec.Struct, frozen=True):
     id: str
     status: str
@@ -208,6 +215,7 @@ class Machine:
     def __init__(self, plugs: bool, settle_s: float) -> None:
         self._settle_s = settle_s
         self._run_state = "running"
+        self._has_failed = False  # kept until the guest runs, because a migration overwrites the run state
         self._migration = Migration()
         self._incoming = False
         self._jobs: dict[str, Job] = {}
@@ -224,6 +232,9 @@ class Machine:
             "SUSPEND_DISK": self._on_suspend,
             "WAKEUP": self._on_resume,
             "JOB_STATUS_CHANGE": self._on_job,
+            "BLOCK_IO_ERROR": self._on_fault,
+            "WATCHDOG": self._on_fault,
+            "GUEST_PANICKED": self._on_fault,
         }
         if plugs:
             self._on |= {
@@ -249,6 +260,8 @@ class Machine:
     def changes(self, now_s: float) -> dict[str, QemuChange]:
         """Return the VM changes in progress, keyed by the ID under which each is reported to the node."""
         self._plugs = {name: plug for name, plug in self._plugs.items() if now_s < plug.until_s}
+        if self._has_failed:
+            return {}
         kinds = [kind for kind, is_active in self._pauses().items() if is_active]
         changes = {kind: QemuChange(kind, self._facts(kind)) for kind in kinds}
         if self._saves():
@@ -277,14 +290,14 @@ class Machine:
 
     def outcome(self, name: str) -> ChangeOutcome:
         """Return the outcome of a finished VM change: ``done``, ``cancelled`` or ``failed``."""
+        if self._has_failed:
+            return "failed"
         if name in ("migrate_out", "migrate_in"):
             has_moved = name == "migrate_in" and self._run_state == "running"
             return "done" if has_moved else _OUTCOMES.get(self._migration.status, "failed")
         if name.startswith("job:"):
             job = self._jobs.get(name.removeprefix("job:"))
             return "failed" if job is not None and job.has_failed else "done"
-        if name in ("freeze", "suspend"):
-            return "failed" if self._run_state in _DEAD else "done"
         return self._plug_outcomes.pop(name, "done")
 
     # --- polls -----------------------------------------------------------------------------------
@@ -292,6 +305,8 @@ class Machine:
     def on_poll(self, result: PollResult) -> None:
         """Update the state from a poll result, which overrides earlier events."""
         self._run_state = result.run_state.status
+        if self._run_state in (*_FAILED, "running", "inmigrate"):
+            self._has_failed = self._run_state in _FAILED
         if self._run_state not in _FROZEN:
             self._saving = ""
         self._incoming = self._run_state == "inmigrate" or (self._incoming and result.migration.status not in _OVER)
@@ -345,7 +360,11 @@ class Machine:
             self._run_state = "paused"
 
     def _on_resume(self, _: Mapping[str, object], __: float) -> None:
-        self._run_state, self._saving = "running", ""
+        self._run_state, self._saving, self._has_failed = "running", "", False
+
+    def _on_fault(self, data: Mapping[str, object], _: float) -> None:
+        """Note a fault. QEMU reports it before the STOP event, which gives no reason."""
+        self._has_failed |= msgspec.convert(data, _Fault).action in _PAUSING_ACTIONS
 
     def _on_suspend(self, _: Mapping[str, object], __: float) -> None:
         self._run_state = "suspended"
