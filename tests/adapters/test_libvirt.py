@@ -31,6 +31,8 @@ UUID = "6695eb01-f6a4-8304-79aa-97f2502e193f"
 OTHER = "11111111-1111-4111-8111-111111111111"
 MISSING = "" if libvirt else "the Python module libvirt is not installed"
 LIFECYCLE = "LIFECYCLE"
+#: The details of a SUSPENDED event for an I/O error, a watchdog, and a failure to resume the guest.
+FAULT_EVENTS = (2, 3, 6)
 
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
@@ -319,7 +321,7 @@ class EventTests(AdapterCase):
 
     def test_suspend_is_reported_for_member_but_not_for_host(self) -> None:
         host, member = self.make(), self.make(members=["web1=node2"])
-        for detail in (0, 2, 5, 6):
+        for detail in (0, 4, 5):
             self.send_event(host, LIFECYCLE, 3, detail)
             self.send_event(host, LIFECYCLE, 4, 0)
             self.assertEqual(self.reports(), [])
@@ -358,7 +360,34 @@ class EventTests(AdapterCase):
             self.assertEqual(self.poll(tracker, self.guest(job=job, paused=True, crashed=True)), [])
         self.poll(tracker, self.guest(job=dump, paused=True))  # libvirt begins the job before it notes the crash
         ends = self.poll(tracker, self.guest(job=dump, paused=True, crashed=True))
-        self.assertEqual(ends, [("end", "snapshot", "cancelled"), ("end", "suspend", "failed")])
+        self.assertEqual(ends, [("end", "snapshot", "failed"), ("end", "suspend", "failed")])
+
+    def test_pause_for_a_fault_is_not_reported_even_if_guest_is_then_saved(self) -> None:
+        tracker = self.make(members=["web1=node2"])
+        for detail in FAULT_EVENTS:
+            for event in ((LIFECYCLE, 3, detail), ("MIGRATION_ITERATION", 1), (LIFECYCLE, 5, 4), (LIFECYCLE, 2, 2)):
+                self.send_event(tracker, *event)
+            self.assertEqual(self.reports(), [])
+
+    def test_fault_ends_a_members_job_until_guest_resumes(self) -> None:
+        tracker = self.make(members=["web1=node2"])
+        for detail, (operation, kind) in itertools.product(FAULT_EVENTS, ((5, "migrate_out"), (6, "snapshot"))):
+            running = self.guest(job={"type": 2, "operation": operation})
+            self.assertEqual(self.poll(tracker, running), [("begin", kind, {}, {"member": 2})])
+            query = tracker.begin_query(UUID, "web1")
+            self.send_event(tracker, LIFECYCLE, 3, detail)
+            tracker.on_guest_state(running, query.superseded)
+            self.assertEqual(self.reports(), [("end", kind, "failed")])
+            self.assertEqual(self.poll(tracker, self.guest(job=running.job, paused=True, crashed=True)), [])
+            self.send_event(tracker, LIFECYCLE, 4, 0)
+        self.send_event(tracker, LIFECYCLE, 3, 0)
+        self.assertEqual(self.reports(), [("begin", "suspend", {}, {"member": 2})])
+
+    def test_fault_does_not_end_a_job_that_keeps_host_busy(self) -> None:
+        tracker = self.make()
+        self.send_event(tracker, "MIGRATION_ITERATION", 1)
+        self.send_event(tracker, LIFECYCLE, 3, 2)
+        self.assertEqual(self.reports(), [("begin", "migrate_out", {}, {})])
 
     def test_dump_of_crashed_guest_still_keeps_host_busy(self) -> None:
         crashed = self.guest(job={"type": 2, "operation": 8}, paused=True, crashed=True)
@@ -589,6 +618,12 @@ class DomainTests(LibvirtCase):
         for state, crashed in ((3, False), (6, True)):
             connection._domains = {UUID: FakeDomain(1, state)}
             self.assertIs(connection.inspect(GuestState(UUID, "web1")).crashed, crashed)
+
+    def test_fault_is_recognized_by_pause_reason(self) -> None:
+        connection = LibvirtConnection("", 1.0, EventQueue(None, print))
+        for reason in range(15):
+            connection._domains = {UUID: FakeDomain(reason)}
+            self.assertIs(connection.inspect(GuestState(UUID, "web1")).crashed, reason in (5, 6, 10, 14), reason)
 
     def test_save_that_completes_during_inspection_shows_paused_guest(self) -> None:
         connection = LibvirtConnection("", 1.0, EventQueue(None, print))

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -260,6 +261,15 @@ class GuestTests(DaemonCase):
         await deferToThread(restore)
         await sink.until_called("end")
         self.assertEqual(self.of_guest(sink), [("begin", "suspend"), ("end", "suspend", "done")])
+
+    async def test_pause_that_libvirt_did_not_request_fails(self) -> None:
+        """QEMU stops like this after an internal error, and libvirt's event is that of a suspend."""
+        await self.create(self.source)
+        sink = await self.listen(self.source, members=[f"{GUEST}=node2"])
+        stop = '{"execute": "stop"}'
+        await self.do(self.source, lambda guest: import_module("libvirt_qemu").qemuMonitorCommand(guest, stop, 0))
+        await sink.until_called("end")
+        self.assertEqual(self.of_guest(sink), [("begin", "suspend"), ("end", "suspend", "failed")])
 
     @thorough
     async def test_completed_dump_still_being_written_does_not_begin_again(self) -> None:

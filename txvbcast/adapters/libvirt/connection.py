@@ -44,7 +44,8 @@ class GuestState:
     :ivar incoming: whether the guest is being migrated to this host.
     :ivar left_behind: whether a post-copy migration failed after the switchover, so that only a paused remnant of the
         guest is left on this host.
-    :ivar crashed: whether the guest's kernel has panicked. libvirt may keep such a guest, or dump it.
+    :ivar crashed: whether a fault has stopped the guest, such as a kernel panic, an I/O error or a watchdog. libvirt
+        may keep such a guest, or dump it.
     """
 
     uuid: str
@@ -77,6 +78,7 @@ class LibvirtConnection:
         self._connection: libvirt.virConnect | None = None
         self._domains: dict[str, libvirt.virDomain] = {}
         self._callbacks: list[int] = []
+        self._is_qemu = False
         self.refused: list[str] = []
 
     def open(self) -> str:
@@ -95,6 +97,7 @@ class LibvirtConnection:
             number = getattr(libvirt, f"VIR_DOMAIN_EVENT_ID_{name}", None)
             if number is not None:
                 self._register(connection, name, number)
+        self._is_qemu = connection.getType() == "QEMU"
         host: str = connection.getHostname()  # this fails if events were refused because the connection is gone
         return host
 
@@ -128,7 +131,7 @@ class LibvirtConnection:
         For a busy guest, libvirt blocks for 30 s before it reports that the state is unavailable.
         """
         domain = self._domains.get(guest.uuid)
-        return guest if domain is None else _inspect(guest, domain)
+        return guest if domain is None else _inspect(guest, domain, self._is_qemu)
 
     def close(self) -> None:
         """Close the connection, ignoring errors."""
@@ -149,7 +152,13 @@ class LibvirtConnection:
 
 
 _ACTIVE = libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE
-_LEFT_BEHIND = [libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED]
+#: The reasons for a pause that nobody has planned.
+_FAULTS = (
+    libvirt.VIR_DOMAIN_PAUSED_IOERROR,
+    libvirt.VIR_DOMAIN_PAUSED_WATCHDOG,
+    libvirt.VIR_DOMAIN_PAUSED_CRASHED,
+    getattr(libvirt, "VIR_DOMAIN_PAUSED_API_ERROR", 14),  # missing in older libraries
+)
 _CLOSED = {
     libvirt.VIR_CONNECT_CLOSE_REASON_ERROR: "the connection failed",
     libvirt.VIR_CONNECT_CLOSE_REASON_EOF: "the daemon closed the connection",
@@ -157,7 +166,7 @@ _CLOSED = {
 }
 
 
-def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
+def _inspect(guest: GuestState, domain: libvirt.virDomain, is_qemu: bool) -> GuestState:
     """Read a guest's state. The guest may disappear at any time during the call.
 
     The job statistics are read first. That way, if the job ends between the two queries, the state already reflects the
@@ -167,9 +176,13 @@ def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
     try:
         state, _, memory_kib, vcpus, _ = domain.info()
         paused = state != libvirt.VIR_DOMAIN_RUNNING
-        left_behind = paused and domain.state() == _LEFT_BEHIND
+        state, reason = domain.state() if paused else (state, None)
     except libvirt.libvirtError:
         return guest
+    if state != libvirt.VIR_DOMAIN_PAUSED:
+        reason = None
+    # QEMU stops by itself at the end of a job's memory copy, or after an internal error. Other drivers give no reasons.
+    is_unexplained = is_qemu and reason == libvirt.VIR_DOMAIN_PAUSED_UNKNOWN and job == {}
     # libvirt rejects the query for an incoming migration, whose statistics "are available only on the source host".
     incoming = paused and refusal == libvirt.VIR_ERR_OPERATION_UNSUPPORTED
     return attrs.evolve(
@@ -177,8 +190,8 @@ def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
         paused=paused,
         vcpus=vcpus,
         memory_bytes=memory_kib * 1024,
-        left_behind=left_behind,
-        crashed=state == libvirt.VIR_DOMAIN_CRASHED,
+        left_behind=reason == libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED,
+        crashed=state == libvirt.VIR_DOMAIN_CRASHED or reason in _FAULTS or is_unexplained,
         job=job,
         incoming=incoming,
     )

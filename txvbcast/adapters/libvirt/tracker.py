@@ -42,6 +42,13 @@ _MOVING = (
     libvirt.VIR_DOMAIN_EVENT_SUSPENDED_POSTCOPY_FAILED,
 )
 
+#: Suspend reasons after which the guest stays paused until somebody repairs it.
+_FAULTS = (
+    libvirt.VIR_DOMAIN_EVENT_SUSPENDED_IOERROR,
+    libvirt.VIR_DOMAIN_EVENT_SUSPENDED_WATCHDOG,
+    libvirt.VIR_DOMAIN_EVENT_SUSPENDED_API_ERROR,
+)
+
 #: Stop reasons after which the guest may resume: later, or immediately when a snapshot is reverted.
 _STOPPED_FOR_NOW = (libvirt.VIR_DOMAIN_EVENT_STOPPED_SAVED, libvirt.VIR_DOMAIN_EVENT_STOPPED_FROM_SNAPSHOT)
 
@@ -76,6 +83,7 @@ class ChangeTracker:
         self._reactor = reactor
         self._sink = sink
         self._guests: dict[str, GuestState] = {}
+        self._crashed: dict[int, str] = {}  # by member, the UUID of a guest that a fault has stopped
         self._rotation: list[str] = []
         self._hotplug_timers: dict[str, IDelayedCall] = {}
         self._facts: dict[str, Mapping[str, object]] = {}
@@ -162,6 +170,8 @@ class ChangeTracker:
         if subject.is_own_guest and guest.paused and not guest.incoming:
             return  # this node is running, so its guest has resumed, here or on another host
         is_current = not any(f"{kind} {guest.uuid}" in superseded for kind in PAUSES)
+        if is_current:
+            self._note_crashed(guest.uuid, subject, guest.crashed)
         self._reconcile(guest, subject, superseded)
         self._guests[guest.uuid] = self._compare_sizes(guest, subject, superseded)
         if is_current:
@@ -221,6 +231,7 @@ class ChangeTracker:
             handle(event.uuid, subject, detail)
 
     def _on_started(self, uuid: str, subject: Subject, detail: int) -> None:
+        self._note_crashed(uuid, subject, False)
         if detail == libvirt.VIR_DOMAIN_EVENT_STARTED_MIGRATED:
             self._begin("migrate_in", uuid, subject)
         else:
@@ -228,6 +239,7 @@ class ChangeTracker:
 
     def _on_resumed(self, uuid: str, subject: Subject, detail: int) -> None:
         self._note_paused(uuid, False)
+        self._note_crashed(uuid, subject, False)
         self._end("suspend", uuid, "done")
         if detail == libvirt.VIR_DOMAIN_EVENT_RESUMED_POSTCOPY:
             self._begin("migrate_in", uuid, subject)  # post-copy has begun or resumed, so memory is still arriving
@@ -236,7 +248,9 @@ class ChangeTracker:
 
     def _on_suspended(self, uuid: str, subject: Subject, detail: int) -> None:
         self._note_paused(uuid, True)
-        if detail not in _MOVING:
+        if detail in _FAULTS:
+            self._on_crashed(uuid, subject, detail)
+        elif detail not in _MOVING:
             self._on_pm_suspended(uuid, subject, detail)
         elif detail == libvirt.VIR_DOMAIN_EVENT_SUSPENDED_POSTCOPY_FAILED:
             self._end("migrate_out", uuid, "failed")
@@ -260,7 +274,14 @@ class ChangeTracker:
             self._end("snapshot", uuid, "failed")
 
     def _on_crashed(self, uuid: str, subject: Subject, detail: int) -> None:
-        self._end("suspend", uuid, "failed")  # libvirt first reports a kernel panic as a pause
+        """End a member's VM changes, because its absence would only hold its leases.
+
+        libvirt first reports a kernel panic as a pause.
+        """
+        self._note_crashed(uuid, subject, True)
+        if subject.member is not None:
+            for kind in PAUSES:
+                self._end(kind, uuid, "failed")
 
     def _on_migration_iteration(self, event: DomainEvent, subject: Subject) -> None:
         """Report the start of an outgoing migration when libvirt begins its first pass over the guest's memory.
@@ -303,6 +324,8 @@ class ChangeTracker:
 
     def _begin(self, kind: str, uuid: str, subject: Subject, facts: Mapping[str, object] | None = None) -> None:
         """Report a new VM change to the node, or update the details of a change that is already in progress."""
+        if uuid in self._crashed.values():
+            return
         source_id, known = f"{kind} {uuid}", dict(facts or {})
         self._supersede(source_id)
         if source_id not in self._sink.in_progress():
@@ -348,6 +371,12 @@ class ChangeTracker:
             facts["memory_delta_bytes"] = memory_bytes - guest.memory_bytes
             self._guests[uuid] = attrs.evolve(guest, memory_bytes=memory_bytes)
         self._begin_hotplug("memory", uuid, subject, facts)
+
+    def _note_crashed(self, uuid: str, subject: Subject, crashed: bool) -> None:
+        if subject.member is not None and crashed:
+            self._crashed[subject.member] = uuid
+        elif subject.member is not None:
+            self._crashed.pop(subject.member, None)
 
     def _note_paused(self, uuid: str, paused: bool) -> None:
         if uuid in self._guests:

@@ -104,8 +104,10 @@ def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, objec
 
 def outcome_of(kind: str, guest: GuestState) -> ChangeOutcome:
     """Return the outcome of a finished VM change: ``done``, ``failed`` or ``cancelled``."""
+    if guest.crashed:
+        return "failed"
     if kind not in JOB_KINDS:
-        return "failed" if guest.crashed else "done"
+        return "done"
     if guest.left_behind:
         return "failed"
     # libvirt lists a failed job only briefly. Report every incomplete job as cancelled, so that the outcome does not
