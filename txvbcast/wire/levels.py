@@ -58,3 +58,5 @@ EXACT_VERSIONS_LEVEL = 17
 FINGERPRINTS_LEVEL = 17
 #: A label records that nobody has asked for its transactions' vote.
 DEFAULT_VOTE_LEVEL = 17
+#: A member that adopts a proxy announcement keeps its ``has_turn``.
+PROXY_TURNS_LEVEL = 17
