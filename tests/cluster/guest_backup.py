@@ -89,16 +89,23 @@ def is_settled(size: int, master: int = 1) -> bool:
     return status.get("master") == master and len(voters) == size
 
 
-def join(guest: DebianGuest, folder: Path, node: int) -> None:
-    """Add a node that runs outside the guest. It ends with the PID namespace."""
+def start_node(folder: Path, node: int) -> subprocess.Popen[bytes]:
+    """Start a node that has joined. It ends with the PID namespace."""
+    twistd = Path(sys.executable).with_name("twistd")
+    with (folder / f"node{node}.log").open("a") as output:
+        command = [twistd, "-n", "vbcast", "--config", folder / f"host{node}/node{node}.yaml"]
+        return subprocess.Popen(command, stdout=output, stderr=output)
+
+
+def join(guest: DebianGuest, folder: Path, node: int) -> subprocess.Popen[bytes]:
+    """Add a node that runs outside the guest, and return its process."""
     token = max(guest.run("vbcast members invite").split(), key=len)
     programs, home = Path(sys.executable).parent, folder / f"host{node}"
     options = ["--home", home, "--host", f"192.0.2.{node}", "--port", f"84{node}0"]
     subprocess.run([programs / "vbcast", "join", token, *options], check=True, stdout=sys.stderr)
-    with (folder / f"node{node}.log").open("w") as output:
-        command = [programs / "twistd", "-n", "vbcast", "--config", home / f"node{node}.yaml"]
-        subprocess.Popen(command, stdout=output, stderr=output)
+    process = start_node(folder, node)
     wait(f"node {node} is a voter", lambda: is_settled(node))
+    return process
 
 
 class Load(threading.Thread):

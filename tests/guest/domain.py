@@ -1,14 +1,16 @@
-"""The Debian guest as a libvirt domain, and the operations that pause it."""
+"""The Debian guest as a libvirt domain, and the operations that pause it or roll it back."""
 
 from __future__ import annotations
 
+import shutil
 import socket
 import subprocess
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from xml.sax.saxutils import escape, quoteattr
@@ -23,12 +25,15 @@ PAUSE_S: Final = 15
 #: The time for which the guest runs during a migration.
 PRE_COPY_S: Final = 2
 
+#: The name and the size of the file system that holds the guest's disk, with room for some VM snapshots.
+_STORAGE: Final = "storage"
+_STORAGE_BYTES: Final = 4 << 30
 #: The time after which a guest that does not send its journal counts as hung.
 _JOURNAL_TIMEOUT_S: Final = 60
 #: The type ``qemu`` selects software emulation.
 _XML: Final = """\
 <domain type='qemu'>
-  <name>guest</name> <uuid>{uuid}</uuid> <memory unit='MiB'>512</memory> <vcpu>1</vcpu>
+  <name>guest</name> <uuid>{uuid}</uuid> <memory unit='MiB'>512</memory> <vcpu>1</vcpu> {genid}
   <os>
     <type arch='x86_64' machine='pc'>hvm</type>
     <kernel>{image}/vmlinuz</kernel> <initrd>{image}/initrd.img</initrd> <cmdline>{arguments}</cmdline>
@@ -50,20 +55,29 @@ _XML: Final = """\
 """
 
 
+def mount_storage(directory: Path) -> None:
+    """Mount the file system for the guest's disk. Only hosts that start afterwards can see it."""
+    (directory / _STORAGE).mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={_STORAGE_BYTES}", "tmpfs", directory / _STORAGE], check=True)
+
+
 class Guest:
-    """A running guest, which moves between two hosts. Each operation returns once the guest runs again.
+    """A running guest, which moves between two hosts. Each of ``OPERATIONS`` returns once the guest runs again.
 
     :param image: the result of :func:`tests.cluster.debian_guest.build_image`, which stays unchanged.
-    :param directory: the directory for the guest's disk and logs.
+    :param directory: the directory for the guest's logs, which was given to :func:`mount_storage`.
     """
 
     def __init__(self, image: Path, directory: Path, host: Host, other: Host) -> None:
         self._host, self._other = host, other
         self._journal = directory / "journal.log"
-        self._disk, self._memory = directory / "overlay.qcow2", directory / "memory"
+        self._storage, self._memory = directory / _STORAGE, directory / "memory"
+        self._disk, self._newer_disk = self._storage / "overlay.qcow2", self._storage / "newer.qcow2"
         overlay = ["qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", image / "disk.img", self._disk]
         subprocess.run(overlay, check=True)
-        self._xml = _XML.format(
+        self._has_genid = False
+        self._format_xml = partial(
+            _XML.format,
             uuid=UUID,
             image=escape(str(image)),
             # The emulated serial port would take CPU time from the node whenever it logs.
@@ -72,11 +86,18 @@ class Guest:
             bridge=BRIDGE,
             console=quoteattr(str(directory / "console.log")),
         )
-        host.connection.defineXML(self._xml).create()
+        self._boot()
+
+    @property
+    def _xml(self) -> str:
+        return self._format_xml(genid="<genid/>" if self._has_genid else "")
 
     @property
     def _domain(self) -> Any:
         return self._host.connection.lookupByUUIDString(UUID)
+
+    def _boot(self) -> None:
+        self._host.connection.defineXML(self._xml).create()
 
     def wait_for_boot(self) -> None:
         wait("the guest has booted", lambda: self.run("echo booted"))
@@ -86,10 +107,9 @@ class Guest:
         return run_in_shell(socket.create_connection((ADDRESS, SHELL_PORT), timeout_s), script)
 
     def end(self) -> None:
-        """Copy the guest's journal if it still responds, and delete its disk."""
+        """Copy the guest's journal if it still responds. Its disk ends with the mount namespace."""
         with suppress(OSError):
             self._journal.write_text(self.run("journalctl --output short-iso-precise", _JOURNAL_TIMEOUT_S))
-        self._disk.unlink()
         self._memory.unlink(missing_ok=True)
 
     def suspend(self) -> None:
@@ -142,6 +162,57 @@ class Guest:
                 domain.migrateSetMaxSpeed(1024)
             migration.result()
         self._host, self._other = self._other, self._host
+
+    @contextmanager
+    def full_disk(self) -> Iterator[None]:
+        """Let the guest fill the storage of its disk, so that libvirt pauses it. Then add space, and resume it."""
+        self._resize_storage(shutil.disk_usage(self._storage).used + (4 << 20))
+        self.run(f"systemd-run dd if=/dev/zero of=/root/{uuid.uuid4()} bs=1M count=32 oflag=direct")
+        paused = [libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR]
+        wait("the guest is paused for an I/O error", lambda: self._domain.state() == paused)
+        yield
+        self._resize_storage(_STORAGE_BYTES)
+        self._domain.resume()
+
+    def _resize_storage(self, size_bytes: int) -> None:
+        subprocess.run(["mount", "-o", f"remount,size={size_bytes}", self._storage], check=True)
+
+    def set_genid(self, has_genid: bool) -> None:
+        """Add or remove the domain's ``<genid/>``. A change takes a power cycle."""
+        if has_genid != self._has_genid:
+            self._has_genid = has_genid
+            self.run("sync")
+            self._domain.destroy()
+            self._boot()
+            self.wait_for_boot()
+
+    def take_snapshot(self) -> None:
+        """Do as ``virsh snapshot-create``, which includes the memory."""
+        self._domain.snapshotCreateXML("<domainsnapshot/>")
+
+    def back_up(self, quiesce: bool) -> None:
+        """Do as ``virsh snapshot-create --disk-only``. The backup is the disk's file, which no longer changes."""
+        disk = f"<disk name='vda'><source file={quoteattr(str(self._newer_disk))}/></disk>"
+        flags = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_DISK_ONLY | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_NO_METADATA
+        flags |= libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_QUIESCE if quiesce else 0
+        self.run("sync")
+        self._domain.snapshotCreateXML(f"<domainsnapshot><disks>{disk}</disks></domainsnapshot>", flags)
+
+    def halt(self) -> None:
+        """Do as ``virsh suspend``, before :meth:`revert` or :meth:`restore`."""
+        self._domain.suspend()
+
+    def revert(self) -> None:
+        """Do as ``virsh snapshot-revert`` with the result of :meth:`take_snapshot`."""
+        snapshot = self._domain.snapshotCurrent()
+        self._domain.revertToSnapshot(snapshot)
+        snapshot.delete(libvirt.VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)  # deleting its data would pause the guest
+
+    def restore(self) -> None:
+        """Cut the power, and boot from the result of :meth:`back_up`. libvirt sees an ordinary start."""
+        self._domain.destroy()
+        self._newer_disk.unlink()
+        self._boot()
 
 
 OPERATIONS: Final[dict[str, Callable[[Guest], None]]] = {

@@ -10,7 +10,7 @@ import os
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import groupby
@@ -21,13 +21,16 @@ import attrs
 
 from tests.adapters.libvirt_daemons import VBCAST
 from tests.cluster.debian_guest import ADDRESS, UUID
-from tests.cluster.guest_backup import join, log
+from tests.cluster.guest_backup import log
 from tests.guest import holder
-from tests.guest.domain import OPERATIONS, Guest
+from tests.guest.domain import OPERATIONS, Guest, mount_storage
 from tests.guest.hosts import Host, prepare_machine
-from tests.guest.trial import LEASE, RENEWED, measure
+from tests.guest.rollback import ROLLBACKS, Peers, roll_back
+from tests.guest.trial import LEASE, RENEWED, fill_disk, measure
 
 SILENT, WATCHED = MODES = ("silent", "watched")
+#: The trials that run under load, while the guest holds a lease.
+PAUSES: Final[dict[str, Callable[[Guest], float | None]]] = {**OPERATIONS, "full_disk": fill_disk}
 #: The file that gets a JSON object for each trial.
 RESULTS: Final = "results.jsonl"
 
@@ -47,22 +50,23 @@ class Lab:
 
     def __init__(self, image: Path, directory: Path) -> None:
         prepare_machine()
+        mount_storage(directory)
         self._directory = directory
         self._ca = self._token = ""
         self.hosts = Host(directory / "host1"), Host(directory / "host2")
         self.guest = Guest(image, directory, *self.hosts)
+        self.peers = Peers(directory / "nodes")
 
     def form_cluster(self) -> None:
-        """Start the nodes and the lease's holder, and create the watchers' user."""
+        """Start the nodes, install the lease's holder, and create the watchers' user."""
         run = self.guest.run
         self.guest.wait_for_boot()
         run(f"vbcast create --host {ADDRESS} --setup-platform --no-start")
         run(f"echo '{_SETTINGS}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
-        (self._directory / "nodes").mkdir()
-        for node in (2, 3):
-            join(self.guest, self._directory / "nodes", node)
+        self.peers.join(self.guest)
         program = shlex.quote(Path(holder.__file__).read_text())
-        run(f"printf %s {program} >/root/holder.py; systemd-run python3 /root/holder.py {LEASE} {RENEWED}")
+        unit = shlex.quote(f"[Service]\nExecStart=python3 /root/holder.py {LEASE} {RENEWED}\n")
+        run(f"printf %s {program} >/root/holder.py; printf %s {unit} >/etc/systemd/system/holder.service")
         for words in ("role add watchers", "role allow watchers announce node1", "user add watcher --role watchers"):
             _vbcast(words)
         self._token = max(_vbcast("user token watcher").split(), key=len)
@@ -78,8 +82,15 @@ class Lab:
 
     def run_trial(self, mode: str, operation: str) -> None:
         log(f"starting the trial {mode}:{operation}")
-        result = measure(partial(OPERATIONS[operation], self.guest))
-        log("\n    ".join(["timeline:", *result.timeline]))
+        if operation in ROLLBACKS:
+            self.guest.run("systemctl stop holder")  # its writes would show the node that it has been rolled back
+            result = roll_back(self.guest, self.peers, ROLLBACKS[operation])
+            log(result)
+        else:
+            self.guest.set_genid(False)
+            self.guest.run("systemctl start holder")
+            result = measure(partial(PAUSES[operation], self.guest))
+            log("\n    ".join(["timeline:", *result.timeline]))
         with (self._directory / RESULTS).open("a") as file:
             file.write(json.dumps({"mode": mode, "operation": operation, **attrs.asdict(result)}) + "\n")
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 import attrs
 
 from tests.cluster.guest_backup import get, is_settled, log, request, wait
+from tests.guest.domain import Guest
 
 LEASE: Final = 1
 TTL_S: Final = 10
@@ -38,6 +39,7 @@ class Result:
     :ivar lost_writes: the number of acknowledged writes that could not be read afterwards.
     :ivar longest_gap_s: the longest time between two acknowledgements.
     :ivar normal_after_s: the time from the operation's end until the member was normal for good.
+    :ivar failover_s: after a fault, the time from the guest's pause until its lease had ended.
     :ivar announced: the kinds of the member's absences.
     :ivar load: the machine's load average.
     :ivar timeline: node 2's events and the longest gap, with their times since the operation began.
@@ -51,6 +53,7 @@ class Result:
     normal_after_s: float
     was_marked_failed: bool
     was_lease_lost: bool
+    failover_s: float | None
     announced: list[str]
     load: float
     timeline: list[str]
@@ -127,8 +130,19 @@ def _is_lease_renewed() -> bool:
     return not _is_lease_gone()
 
 
-def measure(operation: Callable[[], None]) -> Result:
-    """Run an operation while the guest is master under load, and observe until it is master again."""
+def fill_disk(guest: Guest) -> float:
+    """Leave the guest paused with a full disk until its lease has ended, and return how long that took."""
+    with guest.full_disk():
+        paused_s = time.monotonic()
+        wait("the guest's lease has ended", _is_lease_gone)
+        return time.monotonic() - paused_s
+
+
+def measure(operation: Callable[[], float | None]) -> Result:
+    """Run an operation while the guest is master under load, and observe until it is master again.
+
+    :param operation: returns the result's ``failover_s``.
+    """
     wait("the guest is master", lambda: is_settled(3))
     if _is_lease_gone():
         request(2, "POST", "/v1/leases", json.dumps({"lease": LEASE, "ttl_s": TTL_S}))
@@ -137,7 +151,7 @@ def measure(operation: Callable[[], None]) -> Result:
         wait("the guest is master under load", lambda: is_settled(3) and writes.acknowledged_s)
         first = len(writes.acknowledged_s) - 1
         began_s, began_monotonic_s = time.time(), time.monotonic()  # events have wall-clock times
-        operation()
+        failover_s = operation()
         ended_s = time.time()
         wait("the guest is master again", lambda: is_settled(3))
         was_lease_lost = not _is_lease_renewed()
@@ -160,6 +174,7 @@ def measure(operation: Callable[[], None]) -> Result:
         normal_after_s=max([ended_s, *(each["time_s"] for each in of_member("node_normal"))]) - ended_s,
         was_marked_failed=bool(of_member("node_failed")),
         was_lease_lost=was_lease_lost,
+        failover_s=failover_s,
         announced=sorted({each["change_kind"] for each in of_member("node_inactive")}),
         load=os.getloadavg()[0],
         timeline=[f"{at_s:.2f} s: {text}" for at_s, text in sorted(timeline)],
