@@ -60,3 +60,5 @@ FINGERPRINTS_LEVEL = 17
 DEFAULT_VOTE_LEVEL = 17
 #: A member that adopts a proxy announcement keeps its ``has_turn``.
 PROXY_TURNS_LEVEL = 17
+#: The traits of an absence tell whether it includes a VM snapshot.
+SNAPSHOT_TRAIT_LEVEL = 17
