@@ -27,6 +27,7 @@ from txvbcast.admin_client.http_client import Api
 from txvbcast.config import CHANGE_KINDS, PluginConfig
 from txvbcast.node.absence import extension
 from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, PLATFORM, VMOTION
+from txvbcast.wire.messages import NO_TRAITS
 
 #: The time for which each member waits. The first gets the slot, and the second is forced or refused.
 SLOT_WAIT_S = {2: WAIT_S, 3: 0.1}
@@ -106,7 +107,7 @@ class EntryPointTests(EmbeddedCase):
                 # The master's verdict follows any loss of a vote, also where the entry point has refused node 3.
                 await self.services[2].begin_change("custom", 600.0, holdable=False)
                 await self.until(lambda: len(master.view.table.normal) == 1)
-                recorded = len(master.view.table.voters), master.view.table[2].keeps_votes
+                recorded = len(master.view.table.voters), (master.view.table[2].traits or NO_TRAITS).keeps_votes
             self.assertEqual((*recorded, absence.notice.policy), (3, policy.keep_vote, policy), announce)
             for driver in (second, third):
                 for each in driver.absences.in_progress():

@@ -28,6 +28,7 @@ SENDER = 3
 _LINE_BYTES = 32
 #: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
 LATER_FIELDS = {
+    "AbsenceTraits.snapshot",
     "ClientHello.wants_applied",
     "DatabaseDifference.disks",
     "DatabaseDifference.majority",
