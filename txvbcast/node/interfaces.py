@@ -97,5 +97,8 @@ class AdminNode(DataNode, Protocol):
     def replace_member(self, member: int, small_jump: bool | None = None) -> Deferred[None]:
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
 
+    def report_revert(self, member: int, evidence: str) -> None:
+        """Distrust a member's disk, because its VM was reverted."""
+
     def change_member(self, change: ChangeMember) -> Deferred[None]:
         """Add, remove or promote a member, or change its address."""

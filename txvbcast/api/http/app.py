@@ -32,6 +32,7 @@ from txvbcast.api.http.members import MemberRequests
 from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.operations import OperationRequests
 from txvbcast.api.http.problems import Problem, problem_from
+from txvbcast.api.http.reverts import RevertRequests
 from txvbcast.api.http.revocations import RevocationRequests
 from txvbcast.api.http.routing import Routes, Unavailable
 from txvbcast.api.http.site import ApiSite, Authenticate, auth_of, problem_body
@@ -72,6 +73,7 @@ class HttpApi:
         LoginRequests,
         MemberRequests,
         OperationRequests,
+        RevertRequests,
         RevocationRequests,
         Support,
         TransactionRequests,
@@ -122,6 +124,7 @@ class HttpApi:
             LoginRequests: LoginRequests(users),
             MemberRequests: MemberRequests(node),
             OperationRequests: OperationRequests(node, reload),
+            RevertRequests: RevertRequests(node, access),
             RevocationRequests: RevocationRequests(node, users) if users else Unavailable("this node stores no users"),
             Support: support or Unavailable("this node has no configuration to include in a diagnostic bundle"),
             TransactionRequests: TransactionRequests(node, kv, submitter, access),
