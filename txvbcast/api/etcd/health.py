@@ -18,13 +18,13 @@ _NO_LEADER: Final = "RAFT NO LEADER"  # the same text as etcd's
 
 
 def why_not_ready(node: Backend) -> str:
-    """Return why clients should prefer another node, or an empty string if this node is normal and has a master."""
+    """Return why clients should prefer another node, or an empty string if they need not."""
     view = node.driver.view
     if stalled := node.stalled():
         return stalled
     if not view.master:
         return _NO_LEADER
-    return "" if view.is_normal else f"the node is {view.state.value.replace('_', ' ')}"
+    return "" if view.is_normal or view.serves_during_copy else f"the node is {view.state.value.replace('_', ' ')}"
 
 
 class HealthEndpoints:

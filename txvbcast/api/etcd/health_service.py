@@ -44,7 +44,7 @@ class HealthService:
         )
 
     def check(self, request: HealthCheckRequest, caller: CallInfo) -> HealthCheckResponse:
-        """Report SERVING if the node has a master and is not absent."""
+        """Report SERVING if the node has a master, and clients need not prefer another node."""
         if request.service:
             raise UNKNOWN_SERVICE.error()
         return HealthCheckResponse(status=_status(not why_not_ready(self._node)))
