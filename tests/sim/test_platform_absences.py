@@ -7,6 +7,7 @@ from itertools import permutations, product
 import attrs
 from twisted.trial import unittest
 
+from txvbcast.api.http.health import why_not_ready
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
@@ -41,6 +42,9 @@ class PlatformCase(unittest.SynchronousTestCase):
             absences[node_id] = self.world.nodes[node_id].driver.absences.hold(notice)
             self.world.run(gap_s)
         return absences
+
+    def begin_for(self, notice, member, proxy):
+        return self.world.nodes[proxy].driver.absences.hold(attrs.evolve(notice, member=member))
 
     def voters(self):
         return self.world.nodes[self.world.master()].driver.view.table.voters
@@ -223,11 +227,42 @@ class LeaseTests(PlatformCase):
         self.assertEqual(self.holders.ended, 0)
 
 
+class ReadinessTests(PlatformCase):
+    def ready(self):
+        return [k for k in self.world.serving if not why_not_ready(self.world.nodes[k].driver.view)]
+
+    def test_copied_member_is_ready_only_while_no_other_is_normal(self):
+        world = self.start()
+        copies = self.begin(COPY, 1, 2)
+        self.assertEqual(self.ready(), [3])
+        self.begin(COPY, 3)
+        self.assertEqual(self.ready(), [1, 2, 3])
+        self.begin(OPERATOR, 2)
+        self.assertEqual(self.ready(), [1, 3])
+        copies[1].end("done")
+        world.run(1.0)
+        self.assertEqual(self.ready(), [1])
+
+    def test_normal_witness_does_not_keep_copied_members_from_being_ready(self):
+        self.start(witnesses=(3,))
+        self.begin(COPY, 1, 2)
+        self.assertEqual(self.ready(), [1, 2])
+
+    def test_copied_member_without_a_quorum_is_not_ready(self):
+        world = self.start()
+        self.begin(COPY, 1, 2, 3)
+        world.network.isolate(2)
+        world.run(5.0)
+        self.assertEqual(self.ready(), [1, 3])
+
+
 class TurnTests(PlatformCase):
     def take_turns(self, notice, gap_s):
+        return self.await_turns(self.begin(notice, 1, 2, 3, gap_s=gap_s))
+
+    def await_turns(self, absences):
         """Pause each node once it is released. Return the masters at those times."""
         world, masters = self.world, {}
-        absences = self.begin(notice, 1, 2, 3, gap_s=gap_s)
         waiting = {node_id: absence.go for node_id, absence in absences.items()}
         while waiting:
             world.run_until(lambda: any(each.called for each in waiting.values()), 3.0, "a turn", 0.01)
@@ -269,6 +304,44 @@ class TurnTests(PlatformCase):
             self.start()
             self.begin(COPY, *copied)
             self.assertEqual(len(self.take_turns(VMOTION, 0.0)), 3)
+
+    def test_proxied_migrations_take_turns_while_their_sources_announce_them(self):
+        for seed, (source_first, shift) in enumerate(product((True, False), (1, 2))):
+            world = self.start(seed=seed)
+            announcements = ((COPY, shift), (VMOTION, 3 - shift))[:: 1 if source_first else -1]
+            for notice, by in announcements:  # at the same moment, so that their keys collide
+                held = {k: self.begin_for(notice, k, (k + by - 1) % 3 + 1) for k in (1, 2, 3)}
+                if notice is VMOTION:
+                    absences = held
+            self.assertEqual(len(self.await_turns(absences)), 3)
+            self.assertEqual([event for _, _, event in world.events if event["kind"] == "node_failed"], [])
+
+    def test_turn_waits_until_the_log_has_it_if_another_announcement_took_its_key(self):
+        for seed in range(6):
+            world = self.start(5, seed=seed)
+            self.begin_for(COPY, 4, 1)
+            first = self.begin_for(VMOTION, 4, 2)
+            go = first.go
+            world.run_until(lambda first=first: first.confirmed, 5.0, "the turn", 0.0001)
+            self.assertTrue(world.nodes[2].driver.view.table[4].traits.has_turn)
+            second = self.begin_for(VMOTION, 5, 3).go
+            world.run(3.0)
+            self.successResultOf(go)
+            self.assertNoResult(second)
+
+    def test_second_announcer_takes_the_turn_over_without_waiting(self):
+        world = self.start()
+        hook = self.begin_for(VMOTION, 3, 1)
+        world.run(1.0)
+        waiting = self.begin_for(VMOTION, 2, 1).go
+        watcher = self.begin_for(attrs.evolve(VMOTION, source="watcher", hold_s=0.001), 3, 2)
+        world.run(0.1)
+        hook.end("done")
+        world.run(10.0)
+        self.assertNoResult(waiting)
+        watcher.end("failed")
+        world.run(3.0)
+        self.assertEqual(self.successResultOf(waiting).unsafe, "")
 
     def test_hook_does_not_wait_for_a_vmotion(self):
         self.start()

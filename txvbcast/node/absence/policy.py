@@ -22,6 +22,11 @@ class Policy:
     during_copies: bool
     stalled_disk: bool
 
+    @property
+    def has_turn(self) -> bool:
+        """Whether the change is a copy that takes turns with others of its sort."""
+        return self.copying and self.during_copies
+
 
 #: An operator or application that asks for nothing special.
 OPERATOR: Final = Policy(keep_vote=False, copying=False, during_copies=False, stalled_disk=False)
@@ -31,7 +36,7 @@ PLATFORM: Final = attrs.evolve(OPERATOR, keep_vote=True)
 COPY: Final = attrs.evolve(PLATFORM, copying=True)
 #: A freeze hook or libvirt hook.
 HOOK: Final = attrs.evolve(PLATFORM, during_copies=True)
-#: A vMotion, which is a copy that can wait for its turn.
+#: A copy that can wait for its turn: a vMotion, or a migration at libvirt's hook.
 VMOTION: Final = attrs.evolve(COPY, during_copies=True)
 #: The node's own stalled disk, or its database that is unavailable or catching up.
 STALL: Final = attrs.evolve(PLATFORM, stalled_disk=True)
