@@ -1,0 +1,151 @@
+"""``vbcast hook libvirt-turn``: the libvirt hook that makes members' guests migrate one at a time.
+
+Its standard output must stay empty, because libvirt would take it for the guest's new domain XML.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import Api
+from txvbcast.cli.absences.hook_script import REFUSED_STATUS, domain_xml, install_script, warn
+from txvbcast.cli.absences.installation import own_program
+from txvbcast.cli.absences.turn import Turn, pass_to_watcher, wait_for_turn
+from txvbcast.cli.connection.failover import apis
+from txvbcast.cli.session import DURATION, NODE_VARIABLE, CommandSession, first_node_command, json_command
+from txvbcast.config.units import format_duration
+
+SETTINGS_AT: Final = "/etc/txvbcast-watch/libvirt.env"
+INSTALL_AT: Final = "/etc/libvirt/hooks/qemu.d/vbcast-turn"
+
+_MARK: Final = "vbcast hook libvirt-turn --install"
+_SCRIPT: Final = f"""\
+#!/bin/sh
+# Written by: {_MARK}
+# libvirt runs this for every guest and waits. Arguments: GUEST OPERATION SUBOPERATION EXTRA; domain XML on stdin.
+[ "$2 $3" = "migrate begin" ] || exit 0
+{{command}} -- "$@" >/dev/null
+[ "$?" -ne {REFUSED_STATUS} ]
+"""
+
+
+@click.command(name="libvirt-turn", short_help="Make members' guests migrate one at a time.")
+@click.option("--wait", type=DURATION, default="5m", show_default=True, help="Maximum time to wait for the turn.")
+@click.option("--veto", is_flag=True, help="Reject a listed guest that does not get its turn.")
+@click.option("--veto-status", type=int, default=int(ExitCode.REFUSED), hidden=True, help="Exit status for a veto.")
+@click.option(
+    "--settings",
+    type=click.Path(path_type=Path),
+    default=SETTINGS_AT,
+    show_default=True,
+    help="The watcher's settings.",
+)
+@click.option("--install", is_flag=True, help="Install a hook script with these options, instead of running.")
+@click.option(
+    "--path", type=click.Path(path_type=Path), default=INSTALL_AT, show_default=True, help="Script path for --install."
+)
+@click.argument("arguments", nargs=-1, metavar="[GUEST OPERATION SUBOPERATION EXTRA]")
+@json_command
+def libvirt_turn(
+    wait: float,
+    veto: bool,
+    veto_status: int,
+    settings: Path,
+    install: bool,
+    path: Path,
+    arguments: tuple[str, ...],
+    as_json: bool,
+) -> int:
+    """Act as libvirt's QEMU hook: make an incoming migration of a member's guest wait for its turn.
+
+    Install it on each hypervisor that runs vbcast watch libvirt. It takes the guests, the nodes and the credentials
+    from the watcher's settings. If the turn does not come or the cluster is unreachable, the guest passes, unless
+    --veto is given. Errors go to stderr and syslog.
+    """
+    if install:
+        _load_settings(settings)
+        _nodes()  # a wrong setting must show now, because the hook would let every guest pass
+        options = ["--settings", str(settings.absolute()), "--wait", format_duration(wait)]
+        options += ["--veto", "--veto-status", str(REFUSED_STATUS)] if veto else []
+        script = _SCRIPT.format(command=shlex.join([own_program(), "hook", "libvirt-turn", *options]))
+        message = install_script(path, script, _MARK)
+        click.echo(json.dumps({"path": str(path)}) if as_json else message)
+        return ExitCode.DONE
+    if len(arguments) != 4:
+        raise click.UsageError("expected libvirt's four hook arguments: GUEST OPERATION SUBOPERATION EXTRA")
+    guest, operation, suboperation, _ = arguments
+    if (operation, suboperation) != ("migrate", "begin"):
+        return ExitCode.DONE
+    member = None
+    try:
+        members = _load_settings(settings)
+        member = members.get(domain_xml().findtext("uuid") or "") or members.get(guest)
+        if member is not None and (turn := wait_for_turn(_nodes(), member, wait)):
+            _hold_in_background(turn)
+    except CommandError as failed:
+        if veto and member is not None:  # without the settings, the guest may be nobody's member
+            warn(f"{guest} was rejected, because it did not get its turn: {failed.message}")
+            return veto_status
+        warn(f"{guest} migrates without its turn: {failed.message}")
+    return ExitCode.DONE
+
+
+@click.command(name="pass-turn", hidden=True)
+@click.argument("key")
+@first_node_command
+def pass_turn(session: CommandSession, key: str) -> None:
+    """Hold a migration's turn until the watcher has announced that migration."""
+    pass_to_watcher(Turn(key, session.nodes.all))
+
+
+def _hold_in_background(turn: Turn) -> None:
+    """Start ``pass-turn`` detached, because the watcher sees the migration only after the hook has exited."""
+    nodes, nothing = ",".join(api.address for api in turn.nodes), subprocess.DEVNULL
+    command = [own_program(), "hook", "pass-turn", "--node", nodes, turn.key]
+    subprocess.Popen(command, stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True)
+
+
+def _load_settings(path: Path) -> Mapping[str, str]:
+    """Copy the watcher's ``VBCAST_`` variables into the environment, and return the member of each listed guest.
+
+    :raises CommandError: if the file is unreadable or malformed, or lists no guest.
+    """
+    # Imported late, so that the other hooks start without them.
+    from txvbcast.cli.watch import parse_pairs
+    from txvbcast.config.file import read_text
+    from txvbcast.deploy.etcd_flags import assignments
+    from txvbcast.errors import ConfigError
+
+    try:
+        variables = dict(assignments(path, read_text(path)))
+    except ConfigError as error:
+        problem = str(error).partition(", got ")[0]  # the rest may quote the token
+        raise CommandError("bad-request", f"cannot use the watcher's settings: {problem}") from error
+    os.environ.update({name: value for name, value in variables.items() if name.startswith("VBCAST_")})
+    try:
+        words = shlex.split(variables.get("WATCH", ""))
+        # The watcher's options may be among its arguments, and a URI can contain an equals sign.
+        members = parse_pairs(
+            [each for each in words if "=" in each and not each.startswith("-") and "://" not in each]
+        )
+    except (ValueError, click.BadParameter) as error:
+        raise CommandError("bad-request", f"{path}: WATCH: {error}") from error
+    if not members:
+        raise CommandError("bad-request", f"{path}: WATCH lists no guest; expected pairs such as web1=node1")
+    return members
+
+
+def _nodes() -> list[Api]:
+    try:
+        return apis(os.environ.get(NODE_VARIABLE) or None)
+    except ValueError as error:
+        raise CommandError("bad-request", f"{NODE_VARIABLE}: {error}") from error
