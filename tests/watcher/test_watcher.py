@@ -1,4 +1,4 @@
-"""The decisions of ``vbcast watch libvirt``, with scripted nodes on virtual time.
+"""The decisions of ``vbcast watch``, with scripted nodes on virtual time.
 
 ``tests/adapters/test_libvirt_watcher.py`` runs it with real libvirt and real nodes.
 """
@@ -13,21 +13,25 @@ from twisted.internet.defer import Deferred, execute
 from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial import unittest
+from zope.interface.verify import verifyObject
 
 from tests import ROOT
 from tests.cli.invocation import vbcast
 from tests.patience import WAIT_S
+from txvbcast.adapters import kubevirt, proxmox, vcenter
 from txvbcast.adapters.platform_adapter import LIMIT_S, PROXY_KINDS
+from txvbcast.adapters.sink import CHANGES_MAX
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.api.http.parsing import SOURCE_CHARS_MAX
 from txvbcast.cli.watch import parse_pairs
+from txvbcast.config import CHANGE_KINDS
+from txvbcast.interfaces import IChangeSink
 from txvbcast.node.absence.extension import JOB_STEP_S
-from txvbcast.watcher.absence import END_RETRY_S, HEDGE_S, LATE_S
+from txvbcast.watcher.absence import END_AGAIN_S, END_RETRY_S, HEDGE_S, LATE_S
 from txvbcast.watcher.cluster import WatchedCluster
 from txvbcast.watcher.guests import WatchedGuests
-from txvbcast.watcher.sink import END_AGAIN_S
-from txvbcast.watcher.sources import DEFAULT_URI, host_label, is_watcher, source_of
+from txvbcast.watcher.sources import DEFAULT_URI, PLATFORM_KINDS, host_label, is_watcher, source_of
 
 SUSPENSION = "libvirt-watcher suspend"
 UNREACHABLE, UNANSWERED = CommandError("unreachable", "refused"), CommandError("outcome-unknown", "no response")
@@ -62,6 +66,8 @@ class ScriptedApi:
             raise UNREACHABLE
         self.test.requests.append((method, self.url, (body or query)["source"]))
         self.test.bodies.append(body)
+        if self.url in self.test.old and "copying" in (body or {}):
+            raise CommandError("bad-request", "unknown field", {"field": "copying"})
         if failure := self.test.failures.get((method, self.url)):
             raise failure
         return self._response({"key": "1.1.1.1.1.1", "state": self.test.key_state, "ended": True})
@@ -80,7 +86,7 @@ class WatcherCase(unittest.TestCase):
         self.rows = {k: {"standing": "normal"} for k in (1, 2, 3, 4)}
         self.down, self.failures, self.statuses, self.aliases = set(), {}, {}, {}
         self.requests, self.bodies, self.hung = [], [], []
-        self.key_state = "held"
+        self.key_state, self.old = "held", set()
         self.logged = self.enterContext(capturedLogs())
 
     def start(self, given="1"):
@@ -380,15 +386,35 @@ class EndingTests(WatcherCase):
         self.poll()
         self.assertEqual(self.requests, [("DELETE", "2", SUSPENSION)])
 
-    def test_end_is_repeated_only_for_own_sources_that_status_still_shows(self):
+    def watch_absence(self, kind, absent_s):
+        """Let the guest run for 20 s while its member is listed as inactive, initially since ``absent_s``."""
+        for passed_s in range(20):
+            self.rows[1] = {"standing": "inactive", "kind": kind, "absent_ms": (absent_s + passed_s) * 1000}
+            self.advance(1, step_s=1)
+            self.poll()
+
+    def test_end_is_repeated_while_status_shows_the_same_absence(self):
         self.start_running()
-        others = ("operator", "libvirt", source_of("libvirt", "snapshot", "host2"))
-        for source in (*others, SUSPENSION):
-            self.rows[1] = {"standing": "inactive", "source": f"node 3: {source} [hypervisor]"}
-            self.advance(END_AGAIN_S)
+        self.begin()
+        self.end()
+        self.sent()
+        self.watch_absence("suspend", absent_s=10)
+        self.assertEqual(self.requests, [("DELETE", "2", SUSPENSION)] * round(20 / END_AGAIN_S))
+
+    def test_end_is_not_repeated_for_another_kind(self):
+        self.start_running()
+        self.watch_absence("reboot", absent_s=10)
+        self.assertEqual(self.sent(), [])
+
+    def test_copy_that_keeps_running_ends_no_suspension_of_the_real_guest(self):
+        for idle_s in (0, 60):
+            self.rows[1] = {"standing": "normal"}
+            self.start_running()
+            self.advance(idle_s, step_s=10)
+            self.sink.lost("gone")
             self.poll()
-            self.poll()
-        self.assertEqual(self.requests, [("DELETE", "2", SUSPENSION)])
+            self.watch_absence("suspend", absent_s=0)
+            self.assertEqual(self.sent(), [])
 
     def test_end_waits_for_announcement_of_next_operation(self):
         self.start_running()
@@ -442,6 +468,177 @@ class EndingTests(WatcherCase):
         self.down = set()
         self.advance(10)
         self.assertEqual(self.sent(), ["POST 2"])
+
+
+class ShutdownTests(WatcherCase):
+    def test_nothing_is_announced_during_or_after_announced_shutdown(self):
+        for shutdown, kind in [("reboot", "suspend"), ("redeploy", "snapshot"), ("redeploy", "migrate_out")]:
+            self.rows[1] = {"standing": "inactive", "kind": shutdown}
+            self.start_running()
+            self.begin(kind)
+            self.advance(5)
+            self.rows[1] = {"standing": "failed"}
+            self.advance(5)
+            self.assertEqual(self.sent(), [])
+
+    def test_migration_is_not_extended_during_reboot_and_is_announced_again_after_it(self):
+        self.start_running()
+        self.begin("migrate_out")
+        self.sent()
+        self.rows[1] = {"standing": "inactive", "kind": "reboot"}
+        self.advance(10)
+        self.assertEqual(self.sent(), [])
+        self.rows[1] = {"standing": "normal"}
+        self.advance(1.5)
+        self.assertEqual(self.sent(), ["POST 2", "PATCH 2"])
+
+    def test_guest_that_is_started_paused_and_destroyed_causes_no_request(self):
+        """The latest status may be older than the member's announcement of its shutdown."""
+        self.start_running()
+        self.poll(is_here=False)
+        self.begin()
+        self.poll(is_paused=True)
+        self.advance(5)
+        self.sink.end("suspend uuid1", "failed")
+        self.advance(5)
+        self.assertEqual(self.sent(), [])
+
+    def test_paused_guest_that_has_arrived_by_migration_is_announced(self):
+        self.start_running()
+        self.poll(is_here=False)
+        self.begin("migrate_in")
+        self.begin()
+        self.assertIn(("POST", "2", SUSPENSION), self.requests)
+
+    def test_paused_guest_that_has_arrived_while_libvirt_was_lost_is_announced(self):
+        self.start_running()
+        self.poll(is_here=False)
+        self.sink.lost("gone")
+        self.begin()
+        self.assertEqual(self.sent(), ["POST 2"])
+
+
+class CopyingTests(WatcherCase):
+    def flags(self, kind):
+        """Return the node and the flags of each announcement of a new operation, and end that operation."""
+        self.requests, self.bodies = [], []
+        self.begin(kind)
+        posts = [(node, body) for (_, node, _), body in zip(self.requests, self.bodies, strict=True) if body]
+        self.end(kind)
+        return [(node, *(flag for flag in ("copying", "during_copies") if body.get(flag))) for node, body in posts]
+
+    def test_only_migrations_are_copies_and_only_destination_has_turn(self):
+        self.start_running()
+        self.assertEqual(self.flags("migrate_out"), [("2", "copying")])
+        self.assertEqual(self.flags("migrate_in"), [("2", "copying", "during_copies")])
+        self.assertEqual([self.flags("snapshot"), self.flags("suspend")], [[("2",)], [("2",)]])
+
+    def test_rolling_upgrade_uses_each_node_that_accepts_copying(self):
+        self.old = {"2", "3", "4"}
+        self.start_running()
+        self.assertEqual(self.flags("migrate_out"), [("2", "copying"), ("3", "copying"), ("4", "copying"), ("2",)])
+        self.assertEqual(self.flags("migrate_in"), [("2",)])
+        self.old, self.statuses["4"] = {"2", "3"}, {"incarnation": 2}
+        self.advance(2)
+        self.assertEqual(self.flags("migrate_out"), [("4", "copying")])
+        self.assertEqual(self.lines("cannot"), [])
+
+    def test_old_node_is_preferred_to_new_one_without_quorum(self):
+        self.old, self.statuses = {"3"}, {k: {"quorum": {"ok": False}} for k in "24"}
+        self.start_running()
+        self.assertEqual(self.flags("migrate_out"), [("3", "copying"), ("3",)])
+
+
+class SinkTests(WatcherCase):
+    platform, host = "vcenter", ""
+
+    def test_sink_provides_interface(self):
+        self.start()
+        self.assertTrue(verifyObject(IChangeSink, self.sink))
+
+    def test_every_kind_is_announced_as_copy_and_unknown_kind_is_ignored(self):
+        self.start_running()
+        for kind in (*CHANGE_KINDS, "unknown"):
+            self.begin(kind)
+        announced = [(body["source"], body["copying"]) for body in self.bodies if body]
+        self.assertEqual(announced, [(f"vcenter-watcher {kind}", True) for kind in CHANGE_KINDS])
+        self.assertTrue(all(is_watcher(f"node 2: {source} [hypervisor]") for source, _ in announced))
+
+    def test_start_ends_leftovers_of_each_kind_that_adapter_reports(self):
+        for module in (proxmox, vcenter, kubevirt):
+            (kinds,) = {
+                each.kinds for each in vars(module).values() if hasattr(each, "operations") and hasattr(each, "kinds")
+            }
+            self.platform, self.requests = module.__name__.rpartition(".")[2], []
+            self.assertEqual(PLATFORM_KINDS[self.platform], kinds)
+            self.start()
+            self.poll()
+            self.assertEqual(self.ended_sources(), {f"{self.platform}-watcher {kind}" for kind in kinds})
+
+    def test_overlapping_operations_of_one_kind_share_one_absence(self):
+        self.start_running()
+        for source_id in ("first", "second"):
+            self.sink.begin("snapshot", {}, source_id, False)
+            self.advance(0)
+        self.sink.end("first", "done")
+        self.advance(0)
+        self.assertEqual((self.sent(), self.sink.in_progress()), (["POST 2", "PATCH 2"], ("second",)))
+        self.sink.end("second", "done")
+        self.advance(0)
+        self.assertEqual(self.sent(), ["DELETE 2"])
+
+    def test_duplicate_and_unknown_reports_are_ignored(self):
+        self.start_running()
+        self.sink.update("unknown", {})
+        self.sink.end("unknown", "done")
+        self.sink.begin("snapshot", {}, "task", False, 5)
+        self.sink.end("task", "done", 5)
+        self.sink.end("task", "exploded")
+        self.assertEqual(self.sink.in_progress(), ("task",))
+        self.sink.end("task", "done", 6)
+        self.sink.begin("snapshot", {}, "task", False, 5)
+        self.assertEqual(self.sink.in_progress(), ())
+        self.sink.begin("snapshot", {}, "task", False, 7)
+        self.assertEqual(self.sink.in_progress(), ("task",))
+
+    def test_full_sink_ignores_new_changes_until_one_ends(self):
+        self.start_running()
+        for number in range(CHANGES_MAX + 1):
+            self.sink.begin("snapshot", {}, str(number), False)
+        self.assertEqual(len(self.sink.in_progress()), CHANGES_MAX)
+        self.sink.end("0", "done")
+        self.sink.begin("snapshot", {}, "last", False)
+        self.assertEqual(self.sink.in_progress()[-1], "last")
+
+    def test_unknown_member_is_logged_once_and_watched_as_soon_as_it_exists(self):
+        del self.rows[1]
+        self.start("2")
+        self.begin("snapshot", member=1)
+        self.begin("snapshot", member=2)
+        self.advance(10)
+        self.assertEqual([body["member"] for body in self.bodies if body], [2])
+        (line,) = self.lines("no such member")
+        self.assertIn("guest 'web1' (member node1)", line)
+        self.rows[1] = {"standing": "normal"}
+        self.advance(2)
+        self.assertEqual([body["member"] for body in self.bodies if body], [2, 1])
+
+    def test_suspension_that_is_found_before_any_node_responds_is_judged_later(self):
+        for standing, expected in [("inactive", []), ("normal", ["POST 2"])]:
+            self.platform, self.down, self.rows[1] = "libvirt", set("1234"), {"standing": standing}
+            self.start()
+            self.begin()
+            self.advance(3)
+            self.down = set()
+            self.advance(1.5)
+            self.assertEqual([each for each in self.sent() if "POST" in each], expected)
+        self.assertEqual(self.lines("no such member"), [])
+
+    def test_problem_that_all_guests_share_is_logged_once(self):
+        self.start()
+        for sink in [*self.sinks.values()] * 2:
+            sink.lost("no route")
+        self.assertEqual(self.lines("cannot watch"), ["cannot watch vcenter: no route"])
 
 
 class ArgumentTests(unittest.TestCase):

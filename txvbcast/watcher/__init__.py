@@ -1,5 +1,6 @@
-"""``vbcast watch``: the watcher, which runs on a hypervisor and announces the pauses of members' guests.
+"""``vbcast watch``: the watcher, which announces the pauses of members' guests from outside them.
 
-The libvirt adapter reports to ``sink.py``, which keeps one object of ``absence.py`` for each guest and kind of VM
-change. That object announces, extends and ends absences through the nodes that ``cluster.py`` has found to respond.
+Each guest's adapter reports to a sink (``sink.py``), which keeps one object of ``absence.py`` for each kind of VM
+change. That object follows the state machine in ``life_cycle.py``, and announces, extends and ends absences through the
+nodes that ``cluster.py`` has found to respond.
 """

@@ -1,17 +1,16 @@
 """Announce, extend and end the absences of one guest for one kind of VM change.
 
-No request is queued. :meth:`GuestAbsence.step` compares the operation on the host with the requests so far, and sends
-what is missing. A retry therefore never announces an operation that is over, and never ends one that lasts.
+No request is queued. :meth:`GuestAbsence.step` sends what the current state of the machine in ``life_cycle.py``
+needs. A retry therefore never announces an operation that is over, and never ends one that lasts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
 
-import attrs
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -19,10 +18,12 @@ from txvbcast.adapters.platform_adapter import LIMIT_S
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
+from txvbcast.kv.lessor import TAKEOVER_KINDS
 from txvbcast.node.absence.deferrable_changes import cancel
 from txvbcast.node.absence.extension import JOB_STEP_S
 from txvbcast.runtime.clock import Timer
 from txvbcast.watcher.cluster import Endpoint, WatchedCluster, error_of, is_rejection
+from txvbcast.watcher.life_cycle import AbsenceLife, GuestOperation, WatcherMachine, WatcherState
 from txvbcast.watcher.sources import SUSPEND
 from txvbcast.wire.status import MemberStatus
 
@@ -40,6 +41,9 @@ RENEW_S: Final = 2.0
 LATE_S: Final = 60.0
 #: An end is retried for this long. That only limits the work for a node that never returns.
 END_RETRY_S: Final = 3600.0
+#: An end is repeated after this long if the status still shows the absence. A member that has not returned stays
+#: inactive during its grace, so a shorter time would repeat many ends that have arrived.
+END_AGAIN_S: Final = 5.0
 
 
 class AbsenceGuest(Protocol):
@@ -55,7 +59,7 @@ class AbsenceGuest(Protocol):
 
     @property
     def is_visible(self) -> bool:
-        """Whether the watcher would see the end of an operation: libvirt responds, and has the guest."""
+        """Whether the watcher would see the end of an operation: the platform responds, and has the guest."""
 
     @property
     def is_announcing(self) -> bool:
@@ -68,42 +72,14 @@ class AbsenceGuest(Protocol):
         """Call :meth:`GuestAbsence.step` for all of the guest's absences."""
 
 
-@attrs.define(eq=False)
-class Operation:
-    """A VM change in progress on a guest.
-
-    :ivar late_until_s: until when it is announced even if the member is listed as failed.
-    :ivar is_closed: whether it gets no further announcements or extensions, although it lasts.
-    :ivar announcer: the node that holds its announcement, or None if it needs one.
-    :ivar key: the announcer's key of that announcement.
-    :ivar round: a counter that makes the responses to earlier announcements void.
-    """
-
-    facts: Mapping[str, object]
-    began_s: float
-    is_copy: bool
-    is_extended: bool
-    late_until_s: float = -inf
-    is_closed: bool = False
-    announcer: Endpoint | None = None
-    key: str = ""
-    round: int = 0
-    renew_s: float = -inf
-
-
 class GuestAbsence:
-    """The absences of one guest from one source.
-
-    :ivar operation: the VM change in progress, or None.
-    :ivar needs_end: whether an absence may exist that no node has been asked to end.
-    :ivar ended_s: when a node last accepted an end.
-    """
+    """The absences of one guest from one source."""
 
     def __init__(self, cluster: WatchedCluster, guest: AbsenceGuest, kind: str, source: str) -> None:
         self.kind = kind
         self.source = source
-        self.operation: Operation | None = None
-        self.ended_s = -inf
+        self.life = AbsenceLife()
+        self._machine = WatcherMachine(self.life)
         self._cluster = cluster
         self._clock = cluster.clock
         self._guest = guest
@@ -111,28 +87,46 @@ class GuestAbsence:
         self._ending: set[Endpoint] = set()
         self._tried_s: dict[Endpoint, float] = {}
         # A node that has not responded may announce later. Only an end that it receives itself is sure to follow that.
-        self._holders: set[Endpoint] = set()
-        self.needs_end = False
-        self._outcome: ChangeOutcome = "done"
-        self._end_by_s = -inf
+        self._owed_ends: set[Endpoint] = set()
+        self._announcer: Endpoint | None = None
+        self._renew_s = -inf
         self._hedge: Timer | None = None
         self._last_problem = ""
 
     @property
+    def operation(self) -> GuestOperation | None:
+        """The VM change in progress, or None."""
+        return self.life.operation
+
+    @property
     def is_announcing(self) -> bool:
         """Whether the operation is waiting for the response to its announcement."""
-        return self.operation is not None and self.operation.announcer is None and bool(self._announcing)
+        return self.life.state is WatcherState.ANNOUNCING and bool(self._announcing)
 
-    def begin(self, operation: Operation) -> None:
+    def begin(self, operation: GuestOperation) -> None:
         """Record a new operation. Its end also covers an earlier one that is still to be sent."""
-        self.operation, self._last_problem = operation, ""
+        self._machine.begin(operation)
+        self._last_problem = ""
         self._tried_s.clear()
 
     def end(self, outcome: ChangeOutcome) -> None:
         """Record that no operation is in progress, so that all absences from this source must end."""
-        self.operation, self.needs_end, self._outcome = None, True, outcome
-        self._end_by_s = self._clock.seconds() + END_RETRY_S
+        has_not_run = self.operation is not None and self.operation.before == "gone" and outcome != "done"
+        if self.kind == SUSPEND and has_not_run and self.life.state is WatcherState.CLOSED:
+            self._machine.forget()  # the guest may have been a restored copy of one that is suspended elsewhere
+        else:
+            self._machine.end(outcome, self._clock.seconds())
         self._tried_s.clear()
+
+    def check_end(self) -> None:
+        """Repeat an end that seems to have had no effect. An absence that began after it is somebody else's."""
+        member, passed_s = self._guest.member, self._clock.seconds() - self.life.since_s
+        if self.life.state is not WatcherState.ENDED or member is None or passed_s < END_AGAIN_S:
+            return
+        if member["standing"] != "inactive":
+            self._machine.forget()
+        elif member["kind"] == self.kind and (member["absent_ms"] or 0) / 1000 >= passed_s:
+            self.end(self.life.outcome)
 
     def step(self) -> None:
         """Send the requests that are due."""
@@ -141,17 +135,50 @@ class GuestAbsence:
             return
         if operation is None:
             self._send_ends(member["node_id"])
-        elif operation.is_closed or not self._guest.is_visible:
             return
-        elif operation.is_extended and self._clock.seconds() - operation.began_s > LIMIT_S - JOB_STEP_S:
-            self._close(operation, f"it has reached the limit of {format_duration(LIMIT_S)}")
-        elif operation.announcer is None:
+        if self.life.state is WatcherState.BEGUN:
+            self._assess(operation, member)
+        if self.life.state is WatcherState.CLOSED or not self._guest.is_visible:
+            return
+        if operation.is_extended and self._clock.seconds() - operation.began_s > LIMIT_S - JOB_STEP_S:
+            self._close(f"it has reached the limit of {format_duration(LIMIT_S)}")
+        elif member["standing"] == "inactive" and member["kind"] in TAKEOVER_KINDS:
+            # The member's machine is going down. An absence of another kind would suspend all leases.
+            operation.late_until_s = -inf
+            self._machine.lapsed()
+        elif self.life.state is WatcherState.ANNOUNCING:
             self._announce(operation, member)
-        elif operation.is_extended and operation.renew_s <= self._clock.seconds():
-            self._renew(operation, operation.announcer)
+        elif operation.is_extended and self._renew_s <= self._clock.seconds():
+            self._renew()
 
-    def _close(self, operation: Operation, why: str) -> None:
-        operation.is_closed = True
+    def _assess(self, operation: GuestOperation, member: MemberStatus) -> None:
+        """Decide whether to announce a new operation."""
+        standing, why = member["standing"], ""
+        is_away = standing in ("inactive", "failed")
+        if standing == "failed":
+            why = "the member is already failed"
+            self._cluster.poll()  # the member may have returned since the last poll
+        else:
+            operation.late_until_s = operation.began_s + LATE_S
+        if operation.before == "nothing" and is_away:
+            # An earlier process may have announced the operation, and a restart must not move its limit.
+            absent_s = (member["absent_ms"] or 0) / 1000
+            operation.began_s = min(operation.began_s, self._clock.seconds() - absent_s)
+        if self.kind == SUSPEND and operation.before == "nothing" and is_away:
+            why = f"the member is already {standing}"
+            self._machine.close()
+        elif self.kind == SUSPEND and operation.before == "gone":
+            why = "the guest was started paused"
+            self._machine.close()
+        else:
+            self._machine.admit()
+            if standing == "inactive" and member["kind"] in TAKEOVER_KINDS:
+                why = f"the member has announced a {member['kind']}"
+        if why:
+            log.info("not announcing {kind} of {guest}: {why}", kind=self.kind, guest=self._guest.label, why=why)
+
+    def _close(self, why: str) -> None:
+        self._machine.close()
         log.warn("no longer announcing {kind} of {guest}: {why}", kind=self.kind, guest=self._guest.label, why=why)
 
     def _pick(self, nodes: Sequence[Endpoint]) -> Endpoint | None:
@@ -181,13 +208,16 @@ class GuestAbsence:
 
     # --- announcing ---
 
-    def _announce(self, operation: Operation, member: MemberStatus) -> None:
+    def _announce(self, operation: GuestOperation, member: MemberStatus) -> None:
         now_s = self._clock.seconds()
         if member["standing"] == "failed" and now_s >= operation.late_until_s:
             return  # the announcement would protect nothing, and would suspend all leases again
         if self._hedge is not None and self._hedge.active():
             return
-        node = self._pick(self._guest.announcers())
+        nodes = self._guest.announcers()
+        if operation.is_copy and any(each.rejects_copying for each in nodes):
+            nodes = sorted(nodes, key=lambda each: (not each.is_healthy, each.rejects_copying))
+        node = self._pick(nodes)
         if node is None:
             return
         body = {
@@ -200,19 +230,24 @@ class GuestAbsence:
             "wait_ms": 1,  # the operation has begun, so it cannot wait for an absence slot
             "on_timeout": "announce",
         }
+        if operation.is_copy and not node.rejects_copying:
+            # The destination has admitted an incoming guest, so this announcement takes over the turn of its hook.
+            body |= {"copying": True, "during_copies": self.kind == "migrate_in"}
         self._announcing[node] = now_s
         self._hedge = hedge = self._clock.callLater(HEDGE_S, self.step)
         sent = self._cluster.send(node, "POST", "/v1/inactive", {}, body)
-        sent.addBoth(partial(self._on_announced, operation, operation.round, node, hedge))
+        sent.addBoth(partial(self._on_announced, self.life.round, node, hedge))
 
-    def _on_announced(
-        self, operation: Operation, sent_round: int, node: Endpoint, hedge: Timer, result: dict[str, Any] | Failure
-    ) -> None:
+    def _on_announced(self, sent_round: int, node: Endpoint, hedge: Timer, result: dict[str, Any] | Failure) -> None:
         took_s = self._clock.seconds() - self._announcing.pop(node)
         cancel(hedge)
-        if isinstance(result, Failure):
-            may_hold = self._report("announce", node, result).code is ExitCode.UNKNOWN
-        elif may_hold := "key" in result:  # otherwise, an end has overtaken the announcement
+        if isinstance(result, Failure) and _is_about_copying(result):
+            node.rejects_copying = True
+            self._tried_s.pop(node, None)
+        elif isinstance(result, Failure):
+            if self._report("announce", node, result).code is ExitCode.UNKNOWN:
+                self._owe_end(node)
+        elif "key" in result:  # otherwise, an end has overtaken the announcement
             log.info(
                 "announced {kind} of {guest} through node {node} in {took_ms} ms",
                 kind=self.kind,
@@ -220,73 +255,88 @@ class GuestAbsence:
                 node=node.node_id,
                 took_ms=round(took_s * 1000),
             )
-            if operation.announcer is None and operation.round == sent_round:
-                operation.announcer, operation.key = node, str(result["key"])
-                operation.late_until_s = operation.renew_s = -inf
-        if may_hold:
-            self._holders.add(node)
-            self.needs_end = True
+            if sent_round == self.life.round:
+                self._announcer, self._renew_s = node, -inf
+                self._machine.announced(str(result["key"]))
+            self._owe_end(node)
         self._guest.step()
 
-    def _renew(self, operation: Operation, node: Endpoint) -> None:
-        operation.renew_s = inf
-        sent = self._cluster.send(node, "PATCH", f"/v1/inactive/keys/{operation.key}", {"source": self.source})
-        sent.addBoth(partial(self._on_renewed, operation, operation.key, node))
+    def _owe_end(self, node: Endpoint) -> None:
+        """Record that a node may have announced an absence. If its operation is over, any earlier end was too soon."""
+        self._owed_ends.add(node)
+        if self.operation is None:
+            self._machine.end(self.life.outcome, self._clock.seconds())
 
-    def _on_renewed(self, operation: Operation, key: str, node: Endpoint, result: dict[str, Any] | Failure) -> None:
-        if operation is not self.operation or (operation.announcer, operation.key) != (node, key):
+    def _renew(self) -> None:
+        assert self._announcer is not None
+        self._renew_s = inf
+        sent = self._cluster.send(
+            self._announcer, "PATCH", f"/v1/inactive/keys/{self.life.key}", {"source": self.source}
+        )
+        sent.addBoth(partial(self._on_renewed, self.life.round, self._announcer))
+
+    def _on_renewed(self, sent_round: int, node: Endpoint, result: dict[str, Any] | Failure) -> None:
+        if sent_round != self.life.round:
             return
-        operation.renew_s = self._clock.seconds() + RENEW_S
+        self._renew_s = self._clock.seconds() + RENEW_S
         if isinstance(result, Failure):
             self._report("extend", node, result)
-            operation.announcer = None
+            self._machine.lapsed()
         elif result.get("state") == "held":
-            operation.key = str(result.get("key", key))
+            self.life.key = str(result.get("key", self.life.key))
         elif result.get("state") == "orphaned":  # the node has restarted
-            operation.announcer = None
+            self._machine.lapsed()
         else:
-            self._close(operation, "it is overdue" if result.get("state") == "expired" else "its absence was ended")
+            self._close("it is overdue" if result.get("state") == "expired" else "its absence was ended")
         self._guest.step()
 
     # --- ending ---
 
     def _send_ends(self, member: int) -> None:
-        if self._clock.seconds() > self._end_by_s:
-            self._holders.clear()
-            self.needs_end = False
+        if self._clock.seconds() > self.life.since_s + END_RETRY_S:
+            self._owed_ends.clear()
+            if self.life.state is WatcherState.ENDING:
+                self._machine.forget()
         if self._guest.is_announcing:
             return  # one operation follows another, and the member must stay absent in between
-        if self.kind == SUSPEND and not self.needs_end and not self._guest.is_visible:
+        is_ending = self.life.state is WatcherState.ENDING
+        if self.kind == SUSPEND and not is_ending and not self._guest.is_visible:
             return  # a further end could hit a suspension on another host, which shares this source
-        while node := self._pick([each for each in self._holders if each.responds]):
+        owed = sorted((each for each in self._owed_ends if each.responds), key=lambda each: each.node_id)
+        while node := self._pick(owed):
             self._send_end(member, node)
-        if self.needs_end and not self._ending and (node := self._pick(self._guest.announcers())):
+        if is_ending and not self._ending and (node := self._pick(self._guest.announcers())):
             self._send_end(member, node)
 
     def _send_end(self, member: int, node: Endpoint) -> None:
         self._ending.add(node)
-        query = {"member": member, "source": self.source, "outcome": self._outcome}
+        query = {"member": member, "source": self.source, "outcome": self.life.outcome}
         sent = self._cluster.send(node, "DELETE", "/v1/inactive", query)
-        sent.addBoth(partial(self._on_ended, node, frozenset(self._holders)))
+        sent.addBoth(partial(self._on_ended, self.life.round, node))
 
-    def _on_ended(self, node: Endpoint, covered: frozenset[Endpoint], result: dict[str, Any] | Failure) -> None:
+    def _on_ended(self, sent_round: int, node: Endpoint, result: dict[str, Any] | Failure) -> None:
         self._ending.remove(node)
         if isinstance(result, Failure):
             may_have_ended = self._report("end", node, result).code is ExitCode.UNKNOWN
         else:
-            may_have_ended, self.ended_s = True, self._clock.seconds()
-            self.needs_end &= not self._holders <= covered
-            self._holders.discard(node)
+            may_have_ended = True
+            self._owed_ends.discard(node)
+            if sent_round == self.life.round and self.life.state is WatcherState.ENDING:
+                self._machine.accepted(self._clock.seconds())
             if result.get("ended"):
                 log.info(
                     "ended {kind} of {guest} through node {node}: {outcome}",
                     kind=self.kind,
                     guest=self._guest.label,
                     node=node.node_id,
-                    outcome=self._outcome,
+                    outcome=self.life.outcome,
                 )
-        if may_have_ended and self.operation is not None:  # the end may have hit the next operation's announcement
-            self.operation.announcer = None
-            self.operation.round += 1
+        if may_have_ended and self.life.state in (WatcherState.ANNOUNCING, WatcherState.HELD):
+            self._machine.lapsed()  # the end may have hit the next operation's announcement
             self._tried_s.clear()
         self._guest.step()
+
+
+def _is_about_copying(failure: Failure) -> bool:
+    """Return whether a node has rejected the field ``copying``, as those of 0.12.0 do."""
+    return isinstance(failure.value, CommandError) and failure.value.document.get("field") == "copying"

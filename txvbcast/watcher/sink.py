@@ -15,16 +15,13 @@ from txvbcast.adapters.sink import CHANGES_MAX
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance, GuestPresence, IChangeSink
-from txvbcast.watcher.absence import LATE_S, GuestAbsence, Operation
+from txvbcast.watcher.absence import GuestAbsence
 from txvbcast.watcher.cluster import Endpoint, WatchedCluster
-from txvbcast.watcher.sources import LIBVIRT, PLATFORM_KINDS, SUSPEND, given_source, source_of
+from txvbcast.watcher.life_cycle import GuestOperation
+from txvbcast.watcher.sources import LIBVIRT, PLATFORM_KINDS, SUSPEND, source_of
 from txvbcast.wire.status import MemberStatus
 
 log = Logger("txvbcast.watcher")
-
-#: An end is repeated after this long if the status still shows the absence. A member that has not returned keeps its
-#: source until it is marked failed, so a shorter time would repeat many ends that have arrived.
-END_AGAIN_S: Final = 5.0
 
 
 class GuestGroup(Protocol):
@@ -73,7 +70,7 @@ class GuestSink:
         self._member_name = member
         self._reports: dict[str, _Report] = {}
         self._presence: GuestPresence | None = None  # None until this process has seen all of the guest's VM changes
-        self._is_visible = False
+        self._is_stale = False  # whether an operation may have ended while the platform was unreachable
         self._is_member = True
         for kind in PLATFORM_KINDS[group.platform]:
             self._absence(kind)
@@ -92,7 +89,7 @@ class GuestSink:
     @property
     def is_visible(self) -> bool:
         """Whether the watcher would see the end of an operation. A saved guest may be running on another host."""
-        return self._is_visible
+        return self._presence != "gone" and not self._is_stale
 
     @property
     def is_announcing(self) -> bool:
@@ -102,7 +99,7 @@ class GuestSink:
     @property
     def may_be_paused(self) -> bool:
         """Whether an operation is in progress on this host."""
-        return self._is_visible and any(each.operation for each in self.absences.values())
+        return self._presence != "gone" and any(each.operation for each in self.absences.values())
 
     def announcers(self) -> Sequence[Endpoint]:
         """Return the nodes that can announce for the guest's member, best first."""
@@ -150,10 +147,7 @@ class GuestSink:
         elif kind in self.kinds and (self._reserve_slot() if known is None else _advance(known, sequence)):
             self._reports.pop(source_id, None)
             self._reports[source_id] = _Report(kind, sequence)
-            # A management API shows only operations that copy a running guest.
-            copying |= self._group.platform != LIBVIRT or kind in ("migrate_out", "migrate_in")
-            is_extended = extend or copying or kind in PROXY_KINDS
-            self._begin(kind, Operation(facts, self._cluster.clock.seconds(), copying, is_extended))
+            self._begin(kind, facts, copying, extend)
         return succeed(Clearance(confirmed=False))
 
     def _reserve_slot(self) -> bool:
@@ -161,20 +155,16 @@ class GuestSink:
             self._reports.pop(next((key for key, each in self._reports.items() if each.is_over), ""), None)
         return len(self._reports) < CHANGES_MAX
 
-    def _begin(self, kind: str, operation: Operation) -> None:
-        member, self._is_visible = self.member, True
-        standing = member["standing"] if member else "failed"
-        if standing != "failed":
-            operation.late_until_s = operation.began_s + LATE_S
-        if self._presence is None and member is not None and standing in ("inactive", "failed"):
-            # An earlier process may have announced the operation, and a restart must not move its limit.
-            operation.began_s -= (member["absent_ms"] or 0) / 1000
-            operation.is_closed = kind == SUSPEND
-        self._absence(kind).begin(operation)
-        if operation.is_closed or standing == "failed":
-            text = "not announcing {kind} of {guest}: the member is already {standing}"
-            log.info(text, kind=kind, guest=self.label, standing=standing)
-            self._cluster.poll()  # the member may have returned since the last poll
+    def _begin(self, kind: str, facts: Mapping[str, object], copying: bool, extend: bool) -> None:
+        # A management API shows only operations that copy a running guest.
+        is_copy = copying or self._group.platform != LIBVIRT or kind in ("migrate_out", "migrate_in")
+        is_gone = self._presence == "gone" and not self._is_stale
+        before: Final = "nothing" if self._presence is None else "gone" if is_gone else "here"
+        is_extended = extend or is_copy or kind in PROXY_KINDS
+        self._absence(kind).begin(GuestOperation(facts, self._cluster.clock.seconds(), is_copy, is_extended, before))
+        self._is_stale = False
+        if self._presence == "gone":
+            self._presence = "paused"
         self._group.step_soon()
 
     def update(self, source_id: str, facts: Mapping[str, object], sequence: int | None = None) -> None:
@@ -188,7 +178,7 @@ class GuestSink:
         if report is None or outcome not in CHANGE_OUTCOMES:
             return
         report.is_over = True
-        if report.kind == SUSPEND and self._presence is not None:
+        if report.kind == SUSPEND and outcome == "done" and self._presence is not None:
             self._presence = "running"  # the next poll need not end the suspension again
         if all(each.is_over for each in self._reports.values() if each.kind == report.kind):
             self.absences[report.kind].end(outcome)
@@ -206,21 +196,19 @@ class GuestSink:
     def reconciled(self, guest: GuestPresence = "running") -> None:
         """End the absences whose operation is over, although this process has not seen it end.
 
-        An earlier process may have announced them. A suspension may also come from another host, and is known to be
-        over only if the guest runs here.
+        An earlier process may have announced them. A suspension may also come from another host, so it ends only when
+        the guest begins to run here, or at the first report. A guest that merely keeps running may be a restored copy.
         """
-        before, self._presence, self._is_visible = self._presence, guest, guest != "gone"
+        before, self._presence, self._is_stale = self._presence, guest, False
         if before is None and guest == "gone":
             log.info("waiting for {guest}, which is not running on this host", guest=self.label)
-        member, now_s = self.member, self._cluster.clock.seconds()
-        listed = given_source(member["source"] or "") if member else ""
         for kind, absence in self.absences.items():
             if absence.operation is not None or (kind == SUSPEND and guest != "running"):
                 continue
-            is_news = before != "running" if kind == SUSPEND else before is None
-            is_listed = listed == absence.source and not absence.needs_end and now_s - absence.ended_s >= END_AGAIN_S
-            if is_news or is_listed:
+            if before is None or (kind == SUSPEND and before != "running"):
                 absence.end("done")
+            else:
+                absence.check_end()
         self._group.step_soon()
 
     def connected(self, where: str) -> None:
@@ -229,7 +217,7 @@ class GuestSink:
 
     def lost(self, problem: str) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.lost`. Nothing is extended until :meth:`reconciled`."""
-        self._is_visible = False
+        self._is_stale = True
         self._set_connection("", problem)
 
     def _set_connection(self, where: str, problem: str) -> None:

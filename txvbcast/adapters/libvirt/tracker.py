@@ -84,6 +84,7 @@ class ChangeTracker:
         self._sink = sink
         self._guests: dict[str, GuestState] = {}
         self._crashed: dict[int, str] = {}  # by member, the UUID of a guest that a fault has stopped
+        self._presence: GuestPresence | None = None
         self._rotation: list[str] = []
         self._hotplug_timers: dict[str, IDelayedCall] = {}
         self._facts: dict[str, Mapping[str, object]] = {}
@@ -179,6 +180,7 @@ class ChangeTracker:
 
     def _report_presence(self, presence: GuestPresence) -> None:
         """Report that all VM changes are known. A node's sink covers several guests, so that never holds for it."""
+        self._presence = presence
         if self._settings.is_watcher:
             self._sink.reconciled(presence)
 
@@ -245,6 +247,8 @@ class ChangeTracker:
             self._begin("migrate_in", uuid, subject)  # post-copy has begun or resumed, so memory is still arriving
         else:
             self._end("migrate_in", uuid, "failed" if detail == _RESUMED_POSTCOPY_FAILED else "done")
+        if self._presence == "gone":
+            self._report_presence("running")  # the guest may be paused again before the next poll
 
     def _on_suspended(self, uuid: str, subject: Subject, detail: int) -> None:
         self._note_paused(uuid, True)
@@ -272,6 +276,7 @@ class ChangeTracker:
         else:
             self._end("suspend", uuid, "failed")
             self._end("snapshot", uuid, "failed")
+            self._report_presence("gone")  # the guest may be started again before the next poll
 
     def _on_crashed(self, uuid: str, subject: Subject, detail: int) -> None:
         """End a member's VM changes, because its absence would only hold its leases.
