@@ -317,17 +317,22 @@ class TurnTests(PlatformCase):
             self.assertEqual([event for _, _, event in world.events if event["kind"] == "node_failed"], [])
 
     def test_turn_waits_until_the_log_has_it_if_another_announcement_took_its_key(self):
-        for seed in range(6):
-            world = self.start(5, seed=seed)
-            self.begin_for(COPY, 4, 1)
-            first = self.begin_for(VMOTION, 4, 2)
-            go = first.go
-            world.run_until(lambda first=first: first.confirmed, 5.0, "the turn", 0.0001)
-            self.assertTrue(world.nodes[2].driver.view.table[4].traits.has_turn)
-            second = self.begin_for(VMOTION, 5, 3).go
+        for copied in ((), (2,)):  # it is confirmed, or only has its turn
+            world = self.start()
+            self.begin(COPY, *copied)
+            absences, turns = world.nodes[2].driver.absences, []
+
+            def hold(absences=absences, turns=turns, view=world.nodes[2].driver.view):
+                absence = absences.hold(attrs.evolve(VMOTION, member=3))
+                absence.on_clearance(lambda why: turns.append((view.table[3].traits.has_turn, why.unsafe)))
+
+            world.freeze(2)
+            world.nodes[2].deliver(hold)  # it runs before the node reads the other announcement
+            self.begin_for(COPY, 3, 1)
+            world.run(0.05)
+            world.thaw(2)
             world.run(3.0)
-            self.successResultOf(go)
-            self.assertNoResult(second)
+            self.assertEqual(turns, [(True, "")])
 
     def test_second_announcer_takes_the_turn_over_without_waiting(self):
         world = self.start()

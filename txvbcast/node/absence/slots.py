@@ -55,10 +55,16 @@ def came_before(view: ReplicaView, member: int, notice: Notice, unsafe: str) -> 
 
 def has_turn(view: ReplicaView, member: int, notice: Notice) -> bool:
     """Return whether an announced change that was reported as unsafe, and need not be withdrawn, may proceed."""
-    is_recorded = view.is_absence_applied(member) and (
-        notice.policy.copying or not view.dispatched_table[member].is_copying
-    )
+    is_recorded = view.is_absence_applied(member) and holds_slot(view, member, notice)
     return is_recorded and _is_usable_master(view, notice) and _others_can_commit(view, member, notice)
+
+
+def holds_slot(view: ReplicaView, member: int, notice: Notice) -> bool:
+    """Return whether the applied log makes other changes like ``notice`` wait for ``member``.
+
+    Two proxies can choose the same key at once, and the log then has only one announcement's traits at first.
+    """
+    return _occupies_slot(view.dispatched_table[member], notice)
 
 
 def _is_usable_master(view: ReplicaView, notice: Notice) -> bool:
