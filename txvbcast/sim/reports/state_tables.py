@@ -1,4 +1,4 @@
-"""Transition tables of a node's state machines, covering every input in every state.
+"""Transition tables of the state machines, covering every input in every state.
 
 The tables are derived from the machines, for ``docs/design/state-machines.md`` and for the test that no combination of
 state and input is left undecided. Automat has no public introspection API, so this module uses its internals. Nothing
@@ -29,6 +29,7 @@ from txvbcast.core.transactions.flight_machines import (
 from txvbcast.node.absence.deferrable_changes import AbsenceInputs, AbsenceMachine, AbsenceState
 from txvbcast.node.databases.extra_snapshot_machine import ExtraSnapshotInputs, ExtraSnapshotMachine, ExtraSnapshotState
 from txvbcast.sql.supervisor_machine import SupervisorInputs, SupervisorMachine, SupervisorState
+from txvbcast.watcher.life_cycle import WatcherInputs, WatcherMachine, WatcherState
 
 #: Automat's name for the output of a transition declared with ``.returns(None)``, which does nothing.
 _NO_BEHAVIOUR = "returns(None)"
@@ -267,6 +268,30 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         Never(("starting", "idle", "active"), ("ended",), "Only a commit or restore in progress can end."),
         Never(("stopped",), ("tick", "stop"), "The timer is cancelled, and a second `stop` returns at once."),
     ),
+    "WatcherMachine": (
+        Never(
+            ("idle", "announcing", "held", "closed", "ending", "ended"),
+            ("admit",),
+            "The member's standing is assessed once for each operation.",
+        ),
+        Never(
+            ("idle", "begun", "held", "closed", "ending", "ended"),
+            ("announced",),
+            "A response counts only if the state has not changed since its request.",
+        ),
+        Never(
+            ("idle", "begun", "announcing", "held", "closed", "ended"),
+            ("accepted",),
+            "Ends are sent only while no operation is in progress, and only the first response counts.",
+        ),
+        Never(
+            ("idle", "begun", "closed", "ending", "ended"),
+            ("lapsed",),
+            "Only an operation that the watcher announces can lose its announcement.",
+        ),
+        Never(("idle", "closed", "ending", "ended"), ("close",), "Only an operation in progress is closed, and once."),
+        Never(("idle", "begun", "announcing", "held"), ("forget",), "An operation that may be announced needs an end."),
+    ),
 }
 
 # --- the machines ------------------------------------------------------------------------
@@ -368,6 +393,17 @@ STATE_TABLES: tuple[StateTable, ...] = (
         tuple(state.value for state in SupervisorState),
         FORBIDDEN["SupervisorMachine"],
     ),
+    StateTable(
+        "WatcherMachine",
+        "Watcher",
+        "A [watcher](absences.md#watchers) runs one of these machines for each guest and kind of VM change "
+        "(`txvbcast/watcher/life_cycle.py`). It sends announcements in `announcing`, extensions in `held` and ends in "
+        "`ending`, until a node accepts one.",
+        WatcherMachine,
+        WatcherInputs,
+        tuple(state.value for state in WatcherState),
+        FORBIDDEN["WatcherMachine"],
+    ),
 )
 
 # --- the page ----------------------------------------------------------------------------
@@ -377,8 +413,9 @@ _HEAD = """\
 
 <!-- Generated from sim/reports/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.sim.test_state_tables -->
 
-Eight small [Automat](https://github.com/glyph/automat) state machines determine a node's behaviour. Each diagram shows
-the inputs that change the state, to the right of their arrows. The initial state has a thick border.
+Eight small [Automat](https://github.com/glyph/automat) state machines determine a node's behaviour, and a ninth a
+watcher's. Each diagram shows the inputs that change the state, to the right of their arrows. The initial state has a
+thick border.
 
 Each table has a row for every input and a column for every state. A cell contains one of the following:
 
