@@ -14,6 +14,7 @@ class FakeProxmox:
     """A cluster in which the test's VM has the ID 103.
 
     :ivar down: the hosts that the API server cannot forward requests to.
+    :ivar offline: the hosts that have left the cluster.
     """
 
     def __init__(self) -> None:
@@ -28,6 +29,7 @@ class FakeProxmox:
         self.uuids = {101: OTHER_UUID, 102: OTHER_UUID, 103: UUID, 104: UUID}
         self.snapshots: list[dict[str, Any]] = [{"name": "old", "vmstate": 1}, {"name": "current", "running": 1}]
         self.down: set[str] = set()
+        self.offline: set[str] = set()
 
     def respond(self, path: str, headers: Any, _body: str) -> Reply:
         if headers["Authorization"] != f"PVEAPIToken={TOKEN}":
@@ -35,6 +37,9 @@ class FakeProxmox:
         match path.removeprefix("/api2/json/").split("/"):
             case ["cluster", "resources?type=vm"]:
                 return Reply(json.dumps({"data": self.guests}))
+            case ["cluster", "resources?type=node"]:
+                states = {host: "offline" if host in self.offline else "online" for host in ("pve1", "pve2")}
+                return Reply(json.dumps({"data": [{"node": host, "status": each} for host, each in states.items()]}))
             case ["nodes", host, *_] if host in self.down:
                 return Reply(status=595)
             case ["nodes", _, "qemu", vmid, "config?current=1"]:

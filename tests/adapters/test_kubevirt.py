@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
+from pathlib import Path
 from typing import Any
+
+from twisted.trial import unittest
 
 from tests.adapters.management import OTHER_UUID, UUID, ManagementCase
 from tests.api.etcd.dbfile.servers import etcd
@@ -13,6 +15,7 @@ from tests.tiers import extended
 from tests.tools import tool
 from txvbcast.adapters.kubevirt import PAGE_ITEMS
 from txvbcast.bench.apiserver import NAMESPACE, running_apiserver
+from txvbcast.security.cert_dir import CertDirectory
 
 INSTANCES = "/apis/kubevirt.io/v1/namespaces/default/virtualmachineinstances"
 RBAC = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
@@ -29,43 +32,55 @@ DEFINITION = {
 TIME = "2026-01-01T00:00:00Z"
 
 
+class Kubernetes:
+    """An API server that knows KubeVirt's instances, and runs until the end of a test.
+
+    :param instances: the firmware UUID of each instance, by name.
+    """
+
+    def __init__(self, test: unittest.TestCase, folder: Path, certs: CertDirectory, instances: dict[str, str]) -> None:
+        store = test.enterContext(etcd(folder / "etcd", certs))
+        server = test.enterContext(running_apiserver(tool("kube-apiserver"), [store.address], certs))
+        self.port, self.client = server.port, test.enterContext(server.connect())
+        self.client.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", DEFINITION)
+        get(self.client, INSTANCES)
+        for name, uuid in instances.items():
+            kind = {"apiVersion": "kubevirt.io/v1", "kind": "VirtualMachineInstance"}
+            self.create(INSTANCES, name, **kind, spec={"domain": {"firmware": {"uuid": uuid}}})
+
+    def create(self, path: str, name: str, **fields: Any) -> None:
+        self.client.call("POST", path, {"metadata": {"name": name}, **fields})
+
+    def set_status(self, name: str, **status: Any) -> None:
+        instance = get(self.client, f"{INSTANCES}/{name}")
+        self.client.call("PUT", f"{INSTANCES}/{name}", {**instance, "status": status})
+
+
 class KubeVirtTests(ManagementCase):
     plugin = "kubevirt"
 
     def start_kubernetes(self) -> None:
         """Start an API server with more than a page of instances, of which the last is the test's VM, ``web``."""
-        stack = contextlib.ExitStack()
-        self.addCleanup(stack.close)
-        store = stack.enter_context(etcd(self.folder / "etcd", self.certs))
-        server = stack.enter_context(running_apiserver(tool("kube-apiserver"), [store.address], self.certs))
-        self.kube = stack.enter_context(server.connect())
-        self.options.update(url=f"https://127.0.0.1:{server.port}", namespace="default")
-        self.kube.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", DEFINITION)
-        get(self.kube, INSTANCES)
-        for name, uuid in {**{f"other-{n}": OTHER_UUID for n in range(PAGE_ITEMS)}, "web": UUID}.items():
-            kind = {"apiVersion": "kubevirt.io/v1", "kind": "VirtualMachineInstance"}
-            self.create(INSTANCES, name, **kind, spec={"domain": {"firmware": {"uuid": uuid}}})
+        instances = {**{f"other-{n}": OTHER_UUID for n in range(PAGE_ITEMS)}, "web": UUID}
+        self.kube = Kubernetes(self, self.folder, self.certs, instances)
+        self.options.update(url=f"https://127.0.0.1:{self.kube.port}", namespace="default")
 
-    def create(self, path: str, name: str, **fields: Any) -> None:
-        self.kube.call("POST", path, {"metadata": {"name": name}, **fields})
-
-    def set_migration(self, **state: Any) -> None:
-        instance = get(self.kube, f"{INSTANCES}/web")
-        self.kube.call("PUT", f"{INSTANCES}/web", {**instance, "status": {"migrationState": state}})
+    def set_migration(self, status: dict[str, Any] | None = None, **state: Any) -> None:
+        self.kube.set_status("web", **(status or {}), migrationState=state)
 
     @extended
     async def test_service_account_with_the_documented_role_sees_each_migration(self) -> None:
         self.start_kubernetes()
-        self.create(f"{NAMESPACE}/serviceaccounts", "watch")
-        token = json.loads(self.kube.call("POST", f"{NAMESPACE}/serviceaccounts/watch/token", {}))["status"]["token"]
-        self.secret_file.write_text(token)
+        self.kube.create(f"{NAMESPACE}/serviceaccounts", "watch")
+        response = self.kube.client.call("POST", f"{NAMESPACE}/serviceaccounts/watch/token", {})
+        self.secret_file.write_text(json.loads(response)["status"]["token"])
         sink = self.start()
         self.assertIn("status 403; allow the credential to read this VM", await self.problem())
 
         rule = {"apiGroups": ["kubevirt.io"], "resources": ["virtualmachineinstances"], "verbs": ["get", "list"]}
-        self.create(f"{RBAC}/roles", "watch", rules=[rule])
+        self.kube.create(f"{RBAC}/roles", "watch", rules=[rule])
         subjects = [{"kind": "ServiceAccount", "name": "watch"}]
-        self.create(f"{RBAC}/rolebindings", "watch", roleRef={"kind": "Role", "name": "watch"}, subjects=subjects)
+        self.kube.create(f"{RBAC}/rolebindings", "watch", roleRef={"kind": "Role", "name": "watch"}, subjects=subjects)
         self.assertEqual(await self.absences(), [])
         self.assertEqual(sink.of("connected")[0], (f"VM web at {self.options['url']}",))
 
@@ -79,6 +94,13 @@ class KubeVirtTests(ManagementCase):
                 self.assertEqual(await self.absences(), ["migrate_out"])
             self.set_migration(migrationUid=f"uid-{outcome}", **end)
             self.assertEqual((await self.absences(), sink.of("end")[-1]), ([], (f"uid-{outcome}", outcome)))
+
+        paused = {"type": "Paused", "status": "True", "reason": "PausedIOError"}
+        for fault in ({"phase": "Failed"}, {"conditions": [paused]}):
+            self.set_migration({"conditions": [{**paused, "reason": "PausedByMigrationMonitor"}]}, migrationUid="uid")
+            self.assertEqual(await self.absences(), ["migrate_out"])
+            self.set_migration(fault, migrationUid="uid")
+            self.assertEqual((await self.absences(), sink.of("end")[-1]), ([], ("uid", "failed")))
 
         self.start(vm="missing")
         self.assertIn("virtualmachineinstances/missing returned status 404", await self.problem())

@@ -53,6 +53,28 @@ class LockTests(ProxmoxCase):
             self.proxmox.vm["lock"] = lock
             self.assertEqual(await self.absences(), [])
 
+    async def test_fault_of_the_guest_or_its_host_ends_the_absence(self) -> None:
+        self.proxmox.vm["lock"] = "migrate"
+        sink = self.start()
+        for status in ("stopped", "io-error", "internal-error", "guest-panicked", "watchdog"):
+            self.proxmox.vm["status"] = "running"
+            self.assertEqual(await self.absences(), ["migrate_out"])
+            self.proxmox.vm["status"] = status
+            self.assertEqual(await self.absences(), [], status)
+        self.proxmox.vm["status"] = "postmigrate"
+        self.proxmox.offline = {"pve1"}
+        self.assertEqual(await self.absences(), ["migrate_out"])
+        self.proxmox.offline = {"pve2"}
+        self.assertEqual((await self.absences(), sink.of("end")), ([], [("migrate", "failed")] * 6))
+
+    async def test_absence_ends_when_the_vm_is_gone(self) -> None:
+        self.proxmox.vm["lock"] = "migrate"
+        sink = self.start(vm=103)
+        await self.polled()
+        self.proxmox.guests.remove(self.proxmox.vm)
+        self.assertIn("does not list VM 103", await self.problem())
+        self.assertEqual(sink.of("end"), [("migrate", "failed")])
+
     async def test_stale_lock_ends_at_the_limit_and_the_next_one_is_announced(self) -> None:
         self.proxmox.vm["lock"] = "migrate"
         sink = self.start(limit="1ms")
@@ -120,7 +142,7 @@ class SearchTests(ProxmoxCase):
     async def test_container_is_reported_as_not_covered(self) -> None:
         self.proxmox.vm["type"] = "lxc"
         self.start(vm=103)
-        self.assertIn("103 is a container, which this adapter does not cover", await self.problem())
+        self.assertIn("103 is a container, whose pauses cannot be announced", await self.problem())
 
     async def test_missing_or_ambiguous_vm_is_reported(self) -> None:
         self.start(vm=999)
@@ -136,13 +158,13 @@ class SearchTests(ProxmoxCase):
 class ConnectionTests(ProxmoxCase):
     async def test_server_of_another_ca_receives_no_request(self) -> None:
         self.start(ca_file=str(directory(self.folder / "other", "f" * 32).ca))
-        self.assertRegex(await self.problem(), "certificate verify failed.*ca_file")
+        self.assertRegex(await self.problem(), "certificate verify failed.*CA file")
         self.assertEqual(self.server.paths, [])
 
     async def test_server_with_a_certificate_for_another_name_receives_no_request(self) -> None:
         server = HttpsServer(self, self.certs, self.proxmox.respond, "127.0.0.2")
         self.start(url=server.url)
-        self.assertIn("check the options url and ca_file", await self.problem())
+        self.assertIn("check the URL and the CA file", await self.problem())
         self.assertEqual(server.paths, [])
 
     async def test_system_bundle_is_trusted_without_a_ca_file(self) -> None:

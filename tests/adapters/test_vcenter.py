@@ -42,6 +42,8 @@ class FakeVCenter:
     """A vCenter with the VM ``vm-42``, whose UUID it has in the other byte order.
 
     :ivar tasks: the description ID and state of the VM's recent tasks, by task ID.
+    :ivar properties: the VM's properties.
+    :ivar idle_vms: further VMs, which have no tasks.
     """
 
     def __init__(self) -> None:
@@ -49,6 +51,8 @@ class FakeVCenter:
         self.logins = 0
         self.session = "none"
         self.vm = "vm-42"
+        self.idle_vms: list[str] = []
+        self.properties = {"name": "db", "runtime.powerState": "poweredOn", "runtime.connectionState": "connected"}
 
     def respond(self, _path: str, headers: Any, body: str) -> Reply:
         (call,) = fromstring(body).find("{*}Body")
@@ -67,10 +71,14 @@ class FakeVCenter:
                 extra = {"Set-Cookie": f"{self.session}; Path=/; HttpOnly; Secure;"}
             case "FindByUuid", "si", True:
                 result = f"<returnval>{self.vm}</returnval>" if call.findtext("{*}uuid") == SWAPPED_UUID else ""
+            case "RetrieveProperties", "pc", True if (vm := call.findtext(".//{*}obj")) in self.idle_vms:
+                result = object_content("VirtualMachine", vm, self.properties)
             case "RetrieveProperties", "pc", True:
                 if call.findtext(".//{*}obj") != self.vm:
                     return fault("ManagedObjectNotFound")
-                result = object_content("VirtualMachine", self.vm, {"name": "db"}) + "".join(
+                wanted = {each.text for each in call.iterfind(".//{*}pathSet")}
+                properties = {key: value for key, value in self.properties.items() if key in wanted}
+                result = object_content("VirtualMachine", self.vm, properties) + "".join(
                     object_content("Task", task, {"info.descriptionId": description, "info.state": state})
                     for task, (description, state) in self.tasks.copy().items()
                 )
@@ -116,6 +124,20 @@ class MockTests(VCenterCase):
             self.assertEqual(sink.of("end")[-1], (f"task-{description}", outcome))
         self.assertEqual((self.vcenter.logins, sink.of("lost")), (1, []))
 
+    async def test_task_is_no_absence_while_the_vm_is_off_blocked_or_cut_off(self) -> None:
+        self.vcenter.tasks["t1"] = ("vm.Snapshot.remove", "running")
+        sink, healthy = self.start(), self.vcenter.properties
+        for key, value in (
+            ("runtime.powerState", "poweredOff"),
+            ("runtime.connectionState", "disconnected"),
+            ("runtime.question", "<id>1</id>"),
+        ):
+            self.vcenter.properties = healthy
+            self.assertEqual(await self.absences(), ["snapshot"])
+            self.vcenter.properties = {**healthy, key: value}
+            self.assertEqual(await self.absences(), [], key)
+        self.assertEqual(sink.of("end"), [("t1", "failed")] * 3)
+
     async def test_expired_session_is_replaced_without_ending_the_absence(self) -> None:
         self.vcenter.tasks["t1"] = ("VirtualMachine.relocate", "running")
         sink = self.start(vm="vm-42")
@@ -130,7 +152,7 @@ class MockTests(VCenterCase):
         self.start()
         for _ in range(3):
             problem = await self.problem()
-            self.assertIn("'InvalidLogin'; check the options user and password_file", problem)
+            self.assertIn("'InvalidLogin'; check the user name and the password", problem)
             self.assertNotIn("5ec4e7", problem)
         self.assertEqual(self.vcenter.logins, 1)
         (self.folder / "new").write_bytes(PASSWORD.encode())
@@ -156,7 +178,7 @@ class MockTests(VCenterCase):
     async def test_unknown_vm_is_reported_and_the_session_is_kept(self) -> None:
         self.start(vm="vm-7")
         for _ in range(2):
-            self.assertIn("'ManagedObjectNotFound'; check the option vm", await self.problem())
+            self.assertIn("'ManagedObjectNotFound'; check the VM's ID", await self.problem())
         self.assertEqual(self.vcenter.logins, 1)
 
     async def test_invalid_xml_and_dtds_are_rejected(self) -> None:

@@ -57,8 +57,19 @@ class _MigrationState(msgspec.Struct, frozen=True, rename="camel"):
         return "done" if self.completed or self.end_timestamp else None
 
 
+class _Condition(msgspec.Struct, frozen=True):
+    status: str = ""
+    reason: str = ""
+
+
 class _Status(msgspec.Struct, frozen=True, rename="camel"):
     migration_state: _MigrationState | None = None
+    phase: str = ""
+    conditions: list[_Condition] | None = None
+
+    @property
+    def has_fault(self) -> bool:
+        return self.phase in ("Succeeded", "Failed") or _Condition("True", "PausedIOError") in (self.conditions or ())
 
 
 class _Instance(msgspec.Struct, frozen=True):
@@ -80,11 +91,14 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
     given = AdapterOptions(options)
     settings = ManagementSettings.parse(given, "token_file")
     namespace, vm = given.text("namespace"), given.text_or_none("vm")
-    for option, name in (("namespace", namespace), ("vm", vm)):
-        if name is not None and not _NAME.fullmatch(name):
-            raise ValueError(f"{option}: expected a Kubernetes name, such as db-1, got {name!r}")
     given.finish()
-    return ManagementAdapter(KubeVirt(namespace), vm, settings, context)
+    return ManagementAdapter(KubeVirt(namespace), vm, settings, context.reactor, context.timeouts)
+
+
+def _checked(option: str, name: str) -> str:
+    if not _NAME.fullmatch(name):
+        raise ValueError(f"{option}: expected a Kubernetes name, such as db-1, got {name!r}")
+    return name
 
 
 class KubeVirt:
@@ -93,7 +107,11 @@ class KubeVirt:
     kinds = ("migrate_out",)
 
     def __init__(self, namespace: str) -> None:
-        self._path = f"/apis/kubevirt.io/v1/namespaces/{namespace}/virtualmachineinstances"
+        self._path = f"/apis/kubevirt.io/v1/namespaces/{_checked('namespace', namespace)}/virtualmachineinstances"
+
+    def parse_vm(self, text: str) -> str:
+        """Check an instance's name."""
+        return _checked("vm", text)
 
     async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
         """Search the namespace's instances, and stop early if two match."""
@@ -108,8 +126,13 @@ class KubeVirt:
 
     async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
         """Return the instance's latest migration."""
-        state = (await _get(api, f"{self._path}/{quote(vm, safe='')}", _Instance)).status.migration_state
-        return [Operation(state.migration_uid, "migrate_out", state.outcome)] if state and state.migration_uid else []
+        status = (await _get(api, f"{self._path}/{quote(vm, safe='')}", _Instance)).status
+        state = status.migration_state
+        if state is None or not state.migration_uid:
+            return []
+        return [
+            Operation(state.migration_uid, "migrate_out", state.outcome or ("failed" if status.has_fault else None))
+        ]
 
 
 async def _get(api: ManagementApi, path: str, schema: type[Document], **query: str) -> Document:

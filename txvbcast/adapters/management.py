@@ -7,19 +7,19 @@ therefore covers the whole operation, and is extended while the polls succeed.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import attrs
 from zope.interface import implementer
 
 from txvbcast.adapters import smbios
-from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi, NotFound
+from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi, NotFound, SetupError
 from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.events import ChangeOutcome
-from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
+from txvbcast.interfaces import IChangeAdapter, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.extension import Extension
 from txvbcast.node.absence.policy import COPY
@@ -48,11 +48,19 @@ class Platform(Protocol):
     def kinds(self) -> tuple[str, ...]:
         """The kinds of VM change that the platform reports."""
 
+    def parse_vm(self, text: str) -> str:
+        """Return a VM's identifier in the platform's spelling.
+
+        :raises ValueError: it is malformed.
+        """
+
     async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
         """Return the identifiers of the VMs that have one of these SMBIOS UUIDs."""
 
     async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
         """Return the VM's operations. One that is no longer listed counts as done.
+
+        An operation counts as failed while its guest is off or stopped by a fault, which must not look planned.
 
         :raises NotFound: the platform has no such VM.
         """
@@ -78,26 +86,27 @@ class ManagementSettings:
 
 @implementer(IChangeAdapter)
 class ManagementAdapter(PlatformAdapter):
-    """An adapter that polls a management API for the operations on this node's VM.
+    """An adapter that polls a management API for the operations on one VM.
 
     :param vm: the platform's identifier of the VM, or None to find the VM by its SMBIOS UUID.
+    :param timeouts: the reactor for timers and requests.
     """
 
     policy = COPY
 
     def __init__(
-        self, platform: Platform, vm: str | None, settings: ManagementSettings, context: AdapterContext
+        self, platform: Platform, vm: str | None, settings: ManagementSettings, reactor: Any, timeouts: Any
     ) -> None:
         self.kinds = platform.kinds
         self._platform = platform
-        self._vm = vm
+        self._vm = None if vm is None else platform.parse_vm(vm)
         self._searches = vm is None
         self._settings = settings
-        self._timeouts = context.timeouts
-        self._disk = DiskCalls(context.reactor)
-        self._poller = Poller(context.timeouts, self._poll, settings.interval_s, POLL_S_MAX, self._on_lost)
+        self._timeouts = timeouts
+        self._disk = DiskCalls(reactor)
+        self._poller = Poller(timeouts, self._poll, settings.interval_s, POLL_S_MAX, self._on_lost)
         self._api: ManagementApi | None = None
-        self._limit = OperationLimit(settings.limit_s, context.timeouts.seconds)
+        self._limit = OperationLimit(settings.limit_s, timeouts.seconds)
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
@@ -112,17 +121,38 @@ class ManagementAdapter(PlatformAdapter):
         """Extend an operation for as long as the polls show it."""
         return Extension.ahead(self._settings.length_s) if is_connected else None
 
-    def _on_lost(self, problem: str) -> None:
-        api, self._api = self._api, None  # read the files again, because the credential or CA may have been replaced
-        self._sink.lost(problem.replace(api.secret, "***") if api else problem)
+    async def setup_problem(self) -> str:
+        """Query the platform once, before :meth:`start`. Return the problem if it is one of the set-up."""
+        try:
+            await self._operations(await self._open())
+        except PlatformUnreachable as error:
+            problem = self._close(str(error))
+            return problem if isinstance(error, SetupError) else ""
+        return ""
 
-    async def _poll(self) -> None:
+    async def _open(self) -> ManagementApi:
         settings = self._settings.api
         if self._api is None:
             files = await self._disk.run(lambda: ApiFiles.read(settings))
             self._api = ManagementApi(self._timeouts, settings, files)
-        operations = await self._operations(self._api)
-        self._sink.connected(f"VM {self._vm} at {settings.url}")
+        return self._api
+
+    def _close(self, problem: str) -> str:
+        """Forget the files, because they may have been replaced. Return ``problem`` without the credential."""
+        api, self._api = self._api, None
+        return problem.replace(api.secret, "***") if api else problem
+
+    def _on_lost(self, problem: str) -> None:
+        self._sink.lost(self._close(problem))
+
+    async def _poll(self) -> None:
+        try:
+            operations = await self._operations(await self._open())
+        except NotFound:
+            for source_id in self._sink.in_progress():
+                self._sink.end(source_id, "failed")
+            raise
+        self._sink.connected(f"VM {self._vm} at {self._settings.api.url}")
         self._report(operations)
 
     async def _operations(self, api: ManagementApi) -> list[Operation]:
@@ -159,3 +189,4 @@ class ManagementAdapter(PlatformAdapter):
         for source_id in self._sink.in_progress():
             if source_id not in running:
                 self._sink.end(source_id, outcomes.get(source_id) or "done")
+        self._sink.reconciled()

@@ -15,7 +15,8 @@ from urllib.parse import urlsplit
 import attrs
 import msgspec
 from OpenSSL import crypto
-from twisted.internet.ssl import Certificate, optionsForClientTLS, trustRootFromCertificates
+from twisted.internet.ssl import Certificate, VerificationError, optionsForClientTLS, trustRootFromCertificates
+from twisted.web.client import RequestTransmissionFailed, ResponseFailed
 from twisted.web.iweb import IPolicyForHTTPS
 from zope.interface import implementer
 
@@ -32,12 +33,23 @@ _ALL_STATUSES: Final = range(1000)
 _REMEDIES: Final = {
     401: "; check that the credential is correct and has not expired",
     403: "; allow the credential to read this VM",
-    404: "; check the adapter's options",
+    404: "; check that the VM exists and is running",
 }
 
 
 class NotFound(PlatformUnreachable):
     """The management API does not have the requested object."""
+
+
+class SetupError(PlatformUnreachable):
+    """A failure that lasts until the administrator corrects a file, a credential or a permission."""
+
+
+class UnknownVm(NotFound, SetupError):
+    """A platform that also lists stopped VMs does not list this one."""
+
+
+_ERRORS: Final = {401: SetupError, 403: SetupError, 404: NotFound}
 
 
 @attrs.frozen
@@ -99,16 +111,16 @@ class ApiFiles:
     def read(cls, settings: ApiSettings) -> ApiFiles:
         """Read the files. This waits for the disk, so call it in a thread.
 
-        :raises PlatformUnreachable: a file is unreadable or invalid.
+        :raises SetupError: a file is unreadable or invalid.
         """
         lines = _read(settings.secret_file, _SECRET_BYTES_MAX).splitlines()
         secret = b"\n".join(line for line in lines if line.strip()).decode(errors="surrogateescape")
         if not secret or not secret.isprintable():
-            raise PlatformUnreachable(f"{settings.secret_file} must contain the credential as one line of text")
+            raise SetupError(f"{settings.secret_file} must contain the credential as one line of text")
         # OpenSSL would search the system's CA directory during each handshake, in the reactor thread.
         ca_file = settings.ca_file or ssl.get_default_verify_paths().cafile
         if ca_file is None:
-            raise PlatformUnreachable("this system has no CA bundle; set the option ca_file")
+            raise SetupError("this system has no CA bundle; specify a CA file")
         trusted = trustRootFromCertificates(_read_authorities(Path(ca_file)))
         return cls(secret, _OneHostPolicy(optionsForClientTLS(urlsplit(settings.url).hostname or "", trusted)))
 
@@ -119,9 +131,9 @@ def _read_authorities(path: Path) -> list[Certificate]:
     try:
         authorities = [Certificate.loadPEM(pem) for pem in _PEM_CERTIFICATE.findall(_read(path, _CA_BYTES_MAX))]
     except crypto.Error as error:
-        raise PlatformUnreachable(problem) from error
+        raise SetupError(problem) from error
     if not authorities:
-        raise PlatformUnreachable(problem)
+        raise SetupError(problem)
     return authorities
 
 
@@ -130,10 +142,17 @@ def _read(path: Path, bytes_max: int) -> bytes:
         with path.open("rb") as file:
             content = file.read(bytes_max + 1)
     except OSError as error:
-        raise PlatformUnreachable(f"cannot read {path}: {error.strerror}") from error
+        raise SetupError(f"cannot read {path}: {error.strerror}") from error
     if len(content) > bytes_max:
-        raise PlatformUnreachable(f"{path} is larger than {bytes_max} bytes; check that it is the right file")
+        raise SetupError(f"{path} is larger than {bytes_max} bytes; check that it is the right file")
     return content
+
+
+def _is_untrusted(error: BaseException | None) -> bool:
+    """Return whether a connection failed because the server's certificate has another issuer or another name."""
+    if isinstance(error, (ResponseFailed, RequestTransmissionFailed)):
+        return any(_is_untrusted(each.value) for each in error.reasons)
+    return isinstance(error, VerificationError) or "certificate verify failed" in str(error)
 
 
 class ManagementApi:
@@ -146,7 +165,7 @@ class ManagementApi:
 
     def __init__(self, reactor: Any, settings: ApiSettings, files: ApiFiles) -> None:
         self.secret = files.secret
-        hint = "check the options url and ca_file"
+        hint = "check the URL and the CA file"
         self._client = MetadataClient(reactor, settings.url, settings.timeout_s, hint=hint, tls=files.tls)
 
     async def request(
@@ -162,11 +181,15 @@ class ManagementApi:
         :param also: statuses other than 200 that the caller handles itself.
         """
         method = "GET" if body is None else "POST"
-        response = await self._client.request(method, path, headers, query, body=body, also=_ALL_STATUSES)
+        try:
+            response = await self._client.request(method, path, headers, query, body=body, also=_ALL_STATUSES)
+        except PlatformUnreachable as error:
+            if _is_untrusted(error.__cause__):
+                raise SetupError(str(error)) from error
+            raise
         if response.status != 200 and response.status not in also:
             problem = f"{response.request_line} returned status {response.status}{_REMEDIES.get(response.status, '')}"
-            error = NotFound if response.status == 404 else PlatformUnreachable
-            raise error(problem, response.status_error().retry_after_s)
+            raise _ERRORS.get(response.status, PlatformUnreachable)(problem, response.status_error().retry_after_s)
         return response
 
     async def get_json(self, path: str, schema: type[Document], authorization: str, **query: str) -> Document:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 from urllib.parse import quote
 
 import msgspec
 
 from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
-from txvbcast.adapters.management_api import ManagementApi, NotFound
+from txvbcast.adapters.management_api import ManagementApi, SetupError, UnknownVm
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.interfaces import AdapterContext, IChangeAdapter
 
 Data = TypeVar("Data")
+
+#: The kind of VM change for each lock.
+_KINDS: Final = {"migrate": "migrate_out", "snapshot": "snapshot"}
+#: The states of a guest that is off or stopped by a fault. Apart from the first, they are QEMU's run states.
+_FAULTS: Final = ("stopped", "io-error", "internal-error", "guest-panicked", "watchdog")
 
 
 class _Reply(msgspec.Struct, Generic[Data]):
@@ -33,6 +39,11 @@ class _Guest(msgspec.Struct):
     @property
     def path(self) -> str:
         return f"/nodes/{quote(self.host, safe='')}/qemu/{self.vmid}"
+
+
+class _Host(msgspec.Struct):
+    node: str
+    status: str = ""
 
 
 class _GuestConfig(msgspec.Struct):
@@ -58,7 +69,8 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
     settings = ManagementSettings.parse(given, "token_file")
     vmid = given.number("vm", 100, 100, 999_999_999)
     given.finish()
-    return ManagementAdapter(Proxmox(), str(vmid) if "vm" in options else None, settings, context)
+    vm = str(vmid) if "vm" in options else None
+    return ManagementAdapter(Proxmox(), vm, settings, context.reactor, context.timeouts)
 
 
 class Proxmox:
@@ -68,6 +80,12 @@ class Proxmox:
 
     def __init__(self) -> None:
         self._uuids: dict[int, str] = {}  # of the running VMs, so that a repeated search does not query them all again
+
+    def parse_vm(self, text: str) -> str:
+        """Check a VM's ID."""
+        if not re.fullmatch("[1-9][0-9]{2,8}", text):
+            raise ValueError(f"vm: expected a VM's ID, such as 103, got {text!r}")
+        return text
 
     async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
         """Search the configurations of the running VMs.
@@ -95,19 +113,26 @@ class Proxmox:
         """Translate the VM's lock. The other locks, such as ``backup``, do not show whether the guest is paused."""
         guest = next((guest for guest in await _guests(api) if str(guest.vmid) == vm), None)
         if guest is None:
-            raise NotFound(f"Proxmox does not list VM {vm}; give the token VM.Audit on /vms/{vm}")
+            raise UnknownVm(f"Proxmox does not list VM {vm}; give the token VM.Audit on /vms/{vm}")
         if guest.type != "qemu":
-            raise PlatformUnreachable(
-                f"guest {vm} is a container, which this adapter does not cover; remove the adapter"
-            )
-        if guest.lock == "migrate":
-            return [Operation(guest.lock, "migrate_out")]
-        if guest.lock == "snapshot":
+            raise SetupError(f"guest {vm} is a container, whose pauses cannot be announced; do not watch it")
+        kind = _KINDS.get(guest.lock)
+        if kind is None:
+            return []
+        if guest.status in _FAULTS or await _is_offline(api, guest.host):
+            return [Operation(guest.lock, kind, "failed")]
+        if kind == "snapshot":
             # Without RAM, the guest agent's hook announces the VM snapshot, and can wait for an absence slot.
             snapshots = await _get(api, f"{guest.path}/snapshot", _Reply[list[_VmSnapshot]])
-            if any(each.snapstate == "prepare" and each.vmstate for each in snapshots):
-                return [Operation(guest.lock, "snapshot")]
-        return []
+            if not any(each.snapstate == "prepare" and each.vmstate for each in snapshots):
+                return []
+        return [Operation(guest.lock, kind)]
+
+
+async def _is_offline(api: ManagementApi, host: str) -> bool:
+    """Return whether a host has left the cluster. The VMs of a crashed host keep their lock and their last state."""
+    hosts = await _get(api, "/cluster/resources", _Reply[list[_Host]], type="node")
+    return _Host(host, "offline") in hosts
 
 
 async def _guests(api: ManagementApi) -> list[_Guest]:
@@ -117,5 +142,5 @@ async def _guests(api: ManagementApi) -> list[_Guest]:
 async def _get(api: ManagementApi, path: str, schema: type[_Reply[Data]], **query: str) -> Data:
     token = api.secret.strip()
     if "!" not in token or "=" not in token:
-        raise PlatformUnreachable("token_file must contain an API token in the form USER@REALM!ID=SECRET")
+        raise SetupError("the token file must contain an API token in the form USER@REALM!ID=SECRET")
     return (await api.get_json(f"/api2/json{path}", schema, f"PVEAPIToken={token}", **query)).data

@@ -12,8 +12,10 @@ from typing import Final
 from xml.etree.ElementTree import Element, ParseError, fromstring
 from xml.sax.saxutils import escape
 
+from twisted.internet.defer import DeferredLock
+
 from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
-from txvbcast.adapters.management_api import ManagementApi, NotFound
+from txvbcast.adapters.management_api import ManagementApi, SetupError, UnknownVm
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.events import ChangeOutcome
@@ -50,16 +52,17 @@ _ENVELOPE: Final = (
 #: The VM's name is requested because an expired session then shows as a fault of that property, even without tasks.
 _TASKS_QUERY: Final = (
     "<specSet>"
-    "<propSet><type>VirtualMachine</type><pathSet>name</pathSet></propSet>"
+    "<propSet><type>VirtualMachine</type><pathSet>name</pathSet><pathSet>runtime.powerState</pathSet>"
+    "<pathSet>runtime.connectionState</pathSet><pathSet>runtime.question</pathSet></propSet>"
     "<propSet><type>Task</type><pathSet>info.descriptionId</pathSet><pathSet>info.state</pathSet></propSet>"
     '<objectSet><obj type="VirtualMachine">{vm}</obj><skip>false</skip><selectSet xsi:type="TraversalSpec">'
     "<type>VirtualMachine</type><path>recentTask</path><skip>false</skip></selectSet></objectSet>"
     "</specSet>"
 )
 _REMEDIES: Final = {
-    "InvalidLogin": "; check the options user and password_file",
+    "InvalidLogin": "; check the user name and the password",
     "NoPermission": "; give the user the Read-only role on this VM",
-    "ManagedObjectNotFound": "; check the option vm",
+    "ManagedObjectNotFound": "; check the VM's ID",
 }
 
 
@@ -79,11 +82,10 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
     given = AdapterOptions(options)
     settings = ManagementSettings.parse(given, "password_file")
     user, vm = given.text("user"), given.text_or_none("vm")
-    if vm is not None and not re.fullmatch(r"vm-[0-9]+", vm):
-        raise ValueError(f"vm: expected a managed object ID, such as vm-42, got {vm!r}")
     given.finish()
     delays_s = login_delays_s(context.node_id, context.members.values())
-    return ManagementAdapter(VCenter(user, context.timeouts.seconds, delays_s), vm, settings, context)
+    platform = VCenter(user, context.timeouts.seconds, delays_s)
+    return ManagementAdapter(platform, vm, settings, context.reactor, context.timeouts)
 
 
 def login_delays_s(node_id: int, members: Collection[int]) -> tuple[float, float]:
@@ -93,7 +95,10 @@ def login_delays_s(node_id: int, members: Collection[int]) -> tuple[float, float
 
 
 class VCenter:
-    """The :class:`txvbcast.adapters.management.Platform` for vCenter. It keeps one session for as long as possible."""
+    """The :class:`txvbcast.adapters.management.Platform` for vCenter.
+
+    It keeps one session for as long as possible, which the adapters of several VMs can share.
+    """
 
     kinds = ("migrate_out", "snapshot", "storage")
 
@@ -105,6 +110,13 @@ class VCenter:
         self._services = Element("returnval")
         self._rejected_password = ""
         self._retry_at_s = 0.0
+        self._session = DeferredLock()
+
+    def parse_vm(self, text: str) -> str:
+        """Check a VM's managed object ID."""
+        if not re.fullmatch(r"vm-[0-9]+", text):
+            raise ValueError(f"vm: expected a managed object ID, such as vm-42, got {text!r}")
+        return text
 
     async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
         """Look the VM up by its BIOS UUID."""
@@ -121,7 +133,9 @@ class VCenter:
             result = await self._query(api, "propertyCollector", "RetrieveProperties", query)
         except _Fault as fault:
             if fault.name == "ManagedObjectNotFound":
-                raise NotFound(str(fault)) from fault
+                raise UnknownVm(str(fault)) from fault
+            if fault.name in _REMEDIES:
+                raise SetupError(str(fault)) from fault
             raise
         objects = {
             content.findtext("{*}obj", ""): {
@@ -130,23 +144,25 @@ class VCenter:
             for content in result.iterfind("{*}returnval")
         }
         if vm not in objects:
-            raise NotFound(f"vCenter does not list VM {vm!r}{_REMEDIES['NoPermission']}")
+            raise UnknownVm(f"vCenter does not list VM {vm!r}{_REMEDIES['NoPermission']}")
+        unfinished: ChangeOutcome | None = "failed" if _has_fault(objects[vm]) else None
         return [
-            Operation(task, KINDS[info["info.descriptionId"]], _OUTCOMES[info["info.state"]])
+            Operation(task, KINDS[info["info.descriptionId"]], _OUTCOMES[info["info.state"]] or unfinished)
             for task, info in objects.items()
             if info.get("info.descriptionId") in KINDS and info.get("info.state") in _OUTCOMES
         ]
 
     async def _query(self, api: ManagementApi, service: str, method: str, arguments: str) -> Element:
         """Call a method that needs a session, and log in first if there is none or it has expired."""
-        if self._cookie:
-            try:
-                return await self._call(api, self._service(service), method, arguments)
-            except _Fault as fault:
-                if fault.name != "NotAuthenticated":
-                    raise
-        await self._log_in(api)
-        return await self._call(api, self._service(service), method, arguments)
+        async with self._session:  # otherwise, the adapters that share it would each log in
+            if self._cookie:
+                try:
+                    return await self._call(api, self._service(service), method, arguments)
+                except _Fault as fault:
+                    if fault.name != "NotAuthenticated":
+                        raise
+            await self._log_in(api)
+            return await self._call(api, self._service(service), method, arguments)
 
     async def _log_in(self, api: ManagementApi) -> None:
         self._cookie = ""
@@ -175,13 +191,21 @@ class VCenter:
             detail = result.find("{*}detail/*")
             raise _Fault(method, "unknown" if detail is None else detail.tag.rpartition("}")[2])
         if result is None or not result.tag.endswith(f"}}{method}Response"):
-            raise PlatformUnreachable(f"{response.request_line} returned an invalid response to {method}; check url")
+            raise PlatformUnreachable(
+                f"{response.request_line} returned an invalid response to {method}; check the URL"
+            )
         if (missing := result.find("{*}returnval/{*}missingSet/{*}fault/{*}fault")) is not None:
             raise _Fault(method, missing.get(f"{{{_XSI}}}type", "unknown"))
         for header in response.headers.getRawHeaders(b"set-cookie", []):
             if cookie := _COOKIE.match(header.decode("latin-1")):
                 self._cookie = cookie[0]
         return result
+
+
+def _has_fault(vm: Mapping[str | None, str]) -> bool:
+    """Return whether a VM is off, has lost its host or its storage, or is blocked by a question, as on a full disk."""
+    is_cut_off = vm.get("runtime.connectionState") in ("disconnected", "inaccessible")
+    return is_cut_off or vm.get("runtime.powerState") == "poweredOff" or "runtime.question" in vm
 
 
 def _parse(body: bytes) -> Element | None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import signal
-import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,28 +18,29 @@ from twisted.logger import (
 )
 from twisted.python.failure import Failure
 
-from txvbcast.adapters.libvirt.adapter import LibvirtAdapter
-from txvbcast.adapters.libvirt.settings import watcher_settings
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.admin_client.http_client import Api
 from txvbcast.daemon.log_lines import as_text
+from txvbcast.daemon.systemd import Supervisor
 from txvbcast.monotonic import use_monotonic_time
 from txvbcast.watcher.cluster import WatchedCluster, in_thread
 from txvbcast.watcher.guests import WatchedGuests
-from txvbcast.watcher.sources import LIBVIRT, host_label
-from txvbcast.watcher.startup import check_cluster
+from txvbcast.watcher.platforms import GuestAdapters
+from txvbcast.watcher.startup import check_setup
 
 
-def run(nodes: Sequence[Api], uri: str, pairs: Mapping[str, str]) -> ExitCode:
-    """Watch libvirt until SIGTERM or SIGINT arrives. Stopping ends no absence, because its guest may still be paused.
+def run(nodes: Sequence[Api], make_adapters: Callable[[Any], GuestAdapters], pairs: Mapping[str, str]) -> ExitCode:
+    """Watch until SIGTERM or SIGINT arrives. Stopping ends no absence, because its guest may still be paused.
 
+    :param make_adapters: returns the guests' adapters, given the reactor.
     :param pairs: the member that runs in each guest.
-    :raises CommandError: if the cluster rejects the credentials or a member.
+    :raises CommandError: if the set-up is wrong.
     """
     from twisted.internet import reactor as installed
 
     reactor: Any = installed
     use_monotonic_time(reactor)
+    adapters = make_adapters(reactor)
     _log_to_stderr()
     results: list[Failure | ExitCode] = []
 
@@ -52,7 +52,7 @@ def run(nodes: Sequence[Api], uri: str, pairs: Mapping[str, str]) -> ExitCode:
     def start() -> None:
         signal.signal(signal.SIGINT, lambda *_: reactor.callFromThread(stop, ExitCode.INTERRUPTED))
         signal.signal(signal.SIGTERM, lambda *_: reactor.callFromThread(stop, ExitCode.DONE))
-        Deferred.fromCoroutine(_watch(reactor, nodes, uri, pairs)).addErrback(stop)
+        Deferred.fromCoroutine(_watch(reactor, nodes, adapters, pairs)).addErrback(stop)
 
     reactor.callWhenRunning(start)
     reactor.run()
@@ -62,13 +62,13 @@ def run(nodes: Sequence[Api], uri: str, pairs: Mapping[str, str]) -> ExitCode:
     return result
 
 
-async def _watch(reactor: Any, nodes: Sequence[Api], uri: str, pairs: Mapping[str, str]) -> None:
+async def _watch(reactor: Any, nodes: Sequence[Api], adapters: GuestAdapters, pairs: Mapping[str, str]) -> None:
     cluster = WatchedCluster(nodes, reactor, partial(in_thread, reactor))
-    await check_cluster(cluster, pairs.values())
-    guests = WatchedGuests(cluster, LIBVIRT, host_label(socket.gethostname(), uri), pairs)
-    for guest, sink in guests.sinks.items():
-        adapter = LibvirtAdapter(watcher_settings(uri, guest), reactor)
-        adapter.start(sink)
+    on_started = partial(Supervisor(reactor).notify, "READY=1")
+    await check_setup(cluster, pairs.values(), Deferred.fromCoroutine(adapters.check()), on_started)
+    guests = WatchedGuests(cluster, adapters.platform, adapters.host, pairs)
+    for guest, adapter in adapters.by_guest.items():
+        adapter.start(guests.sinks[guest])
         reactor.addSystemEventTrigger("before", "shutdown", adapter.stop)
 
 

@@ -1,38 +1,75 @@
-"""Check the watcher's arguments against the cluster, so that a mistake shows before the first pause."""
+"""Check the watcher's set-up against the cluster and the platform, so that a mistake shows before the first pause."""
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Callable, Collection
+from typing import Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, FirstError, gatherResults
 
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.watcher.cluster import WatchedCluster, is_rejection
+from txvbcast.node.absence.deferrable_changes import cancel
+from txvbcast.watcher.cluster import TIMEOUT_S, WatchedCluster, is_rejection
+
+#: The watcher counts as started after this long, because a host's guests may be waiting for it. It exceeds the time in
+#: which a poll of a dead node fails, so that the other nodes' rejection still fails the start.
+START_WAIT_S: Final = TIMEOUT_S + 0.5
 
 
-async def check_cluster(cluster: WatchedCluster, members: Collection[str]) -> None:
+async def check_setup(
+    cluster: WatchedCluster, members: Collection[str], platform_check: Deferred[None], on_started: Callable[[], None]
+) -> None:
     """Wait until a node responds, and check that the watcher may announce for ``members``.
 
     There is no time limit, because the watcher may start before the guests that run the nodes.
 
-    :raises CommandError: if the cluster rejects the credentials, or a member is unknown or listed twice.
+    :param platform_check: fails with :class:`CommandError` if the platform's set-up is wrong.
+    :param on_started: called when the checks have passed or no node is reachable, and after :data:`START_WAIT_S` at the
+        latest. It is not called after a failure.
+    :raises CommandError: if the set-up is wrong.
     """
+    timer = cluster.clock.callLater(START_WAIT_S, on_started)
     cluster.poll()
-    await _until(cluster, lambda: bool(cluster.members()) or _rejection(cluster) is not None)
-    if not cluster.members() and (error := _rejection(cluster)):
-        raise error.with_detail(f"the cluster rejected the watcher: {error.message}; check $VBCAST_TOKEN and --ca")
-    ids: list[int] = []
-    for name in members:
-        member = cluster.member(name)
-        if member is None:
-            known = ", ".join(each["name"] for each in cluster.members())
-            raise CommandError("bad-request", f"no member is named {name!r}; the members are: {known}")
-        if member["node_id"] in ids:
-            raise CommandError("bad-request", f"member {member['name']} is listed twice; it runs in only one guest")
-        ids.append(member["node_id"])
+    first_check = Deferred.fromCoroutine(_check_if_reachable(cluster, members))
+    try:
+        is_checked, _ = await gatherResults([first_check, platform_check], consumeErrors=True)
+    except FirstError as error:
+        cancel(timer)
+        error.subFailure.raiseException()
+    if timer.active():
+        timer.cancel()
+        on_started()
+    if not is_checked:
+        await _until(cluster, lambda: bool(cluster.members()) or _rejection(cluster) is not None)
+        await _check_if_reachable(cluster, members)
+
+
+async def _check_if_reachable(cluster: WatchedCluster, members: Collection[str]) -> bool:
+    """Check the credentials and the members. Return False if no node responds."""
+    await _until(cluster, lambda: bool(cluster.members()) or _are_all_polled(cluster))
+    if not cluster.members():
+        if error := _rejection(cluster):
+            raise error
+        return False
+    ids = _known_ids(cluster, members)
     await _until(cluster, lambda: _are_all_polled(cluster) or all(cluster.announcers(each) for each in ids))
     for node_id in ids:
         await _check_permission(cluster, node_id)
+    return True
+
+
+def _known_ids(cluster: WatchedCluster, members: Collection[str]) -> list[int]:
+    """Return the IDs of those ``members`` that the cluster has. The sinks log the others, and wait for them."""
+    ids: list[int] = []
+    for member in filter(None, map(cluster.member, members)):
+        if member["node_id"] in ids:
+            raise CommandError("bad-request", f"member {member['name']} is listed twice; it runs in only one guest")
+        ids.append(member["node_id"])
+    if not ids:
+        given, known = " or ".join(map(repr, members)), ", ".join(each["name"] for each in cluster.members())
+        raise CommandError("bad-request", f"no member is named {given}; the members are: {known}")
+    return ids
 
 
 async def _check_permission(cluster: WatchedCluster, member: int) -> None:
@@ -50,22 +87,25 @@ def _are_all_polled(cluster: WatchedCluster) -> bool:
 
 
 def _rejection(cluster: WatchedCluster) -> CommandError | None:
-    """Return a node's rejection, once all have been polled. One that is behind may not know a new token yet."""
-    errors = (each.error for each in cluster.endpoints if each.error and is_rejection(each.error))
-    return next(errors, None) if _are_all_polled(cluster) else None
+    """Return why the credentials do not work, once all nodes are polled. One that is behind may not know a token."""
+    if not _are_all_polled(cluster):
+        return None
+    for error in filter(None, (each.error for each in cluster.endpoints)):
+        if is_rejection(error):
+            return error.with_detail(f"the cluster rejected the watcher: {error.message}; check $VBCAST_TOKEN and --ca")
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+            return error
+    return None
 
 
-async def _until(cluster: WatchedCluster, condition: Callable[[], bool]) -> None:
-    while not condition():
-        await _next_poll(cluster)
+def _until(cluster: WatchedCluster, condition: Callable[[], bool]) -> Deferred[None]:
+    """Return a Deferred that fires as soon as ``condition`` holds, now or after a poll."""
+    met: Deferred[None] = Deferred()
 
+    def check() -> None:
+        if not met.called and condition():
+            met.callback(None)
 
-def _next_poll(cluster: WatchedCluster) -> Deferred[None]:
-    polled: Deferred[None] = Deferred()
-
-    def on_polled() -> None:
-        cluster.on_polled = lambda: None
-        polled.callback(None)
-
-    cluster.on_polled = on_polled
-    return polled
+    cluster.subscribe(check)
+    check()
+    return met

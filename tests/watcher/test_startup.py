@@ -1,0 +1,122 @@
+"""The watcher's start, with scripted nodes on virtual time. ``tests/test_debian.py`` runs it under systemd."""
+
+import json
+from contextlib import nullcontext
+
+import attrs
+from twisted.internet.defer import Deferred, execute, succeed
+from twisted.internet.task import Clock
+from twisted.trial import unittest
+
+from tests.cli.invocation import vbcast
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.watcher.cluster import TIMEOUT_S, WatchedCluster
+from txvbcast.watcher.startup import check_setup
+
+REFUSED, BAD_TOKEN = CommandError("unreachable", "refused"), CommandError("unauthenticated", "unknown token")
+TIMED_OUT = CommandError("unreachable", "timed out")
+
+
+@attrs.define
+class ScriptedNode:
+    """The client of the node whose ID is ``url``. It raises the node's entry in ``errors``."""
+
+    url: str
+    errors: dict[str, CommandError]
+
+    def persistent(self):
+        return nullcontext(self)
+
+    def for_address(self, address):
+        return ScriptedNode(address, self.errors)
+
+    def get(self, path, wait_s):
+        if self.url in self.errors:
+            raise self.errors[self.url]
+        members = [{"node_id": k, "name": f"node{k}", "http": str(k), "standing": "normal"} for k in (1, 2, 3)]
+        status = {"node_id": int(self.url), "state": "normal", "members": members, "quorum": {"ok": True}}
+        return ApiResponse(self.url, {}, json.dumps(status).encode(), False)
+
+    def send(self, method, path, query, body, wait_s):
+        return self.get(path, wait_s)
+
+
+class StartTests(unittest.SynchronousTestCase):
+    def setUp(self):
+        self.clock, self.errors, self.started_s = Clock(), {}, []
+        self.timeout_s = TIMEOUT_S
+
+    def start(self, *members, platform_check=None):
+        cluster = WatchedCluster([ScriptedNode(each, self.errors) for each in "123"], self.clock, self.run_request)
+        on_started = lambda: self.started_s.append(self.clock.seconds())  # noqa: E731
+        checking = check_setup(cluster, members or ["node1"], platform_check or succeed(None), on_started)
+        result = Deferred.fromCoroutine(checking)
+        self.advance(10)
+        return result
+
+    def run_request(self, call):
+        result = Deferred()
+
+        def finish(outcome):
+            is_slow = getattr(outcome, "value", None) is TIMED_OUT
+            self.clock.callLater(self.timeout_s if is_slow else 0, result.callback, outcome)
+
+        execute(call).addBoth(finish)
+        return result
+
+    def advance(self, seconds):
+        self.clock.pump([0] + [0.125] * (8 * seconds))
+
+    def problem(self, result):
+        return self.failureResultOf(result, CommandError).value.message
+
+    def test_unknown_member_does_not_stop_the_others(self):
+        self.successResultOf(self.start("node9", "node2"))
+        self.assertEqual(self.started_s, [0])
+
+    def test_start_fails_if_no_member_is_known(self):
+        self.assertIn("no member is named 'a' or 'b'; the members are: node1, ", self.problem(self.start("a", "b")))
+        self.assertEqual(self.started_s, [])
+
+    def test_rejected_token_fails_the_start_although_a_node_and_the_platform_hang(self):
+        self.errors.update({"1": TIMED_OUT, "2": BAD_TOKEN, "3": REFUSED})
+        self.assertIn("unknown token", self.problem(self.start(platform_check=Deferred())))
+        self.assertEqual(self.started_s, [])
+
+    def test_token_that_one_node_does_not_know_yet_is_accepted(self):
+        self.errors["1"] = BAD_TOKEN
+        self.successResultOf(self.start())
+
+    def test_stopped_cluster_does_not_delay_the_start_and_is_awaited(self):
+        self.errors.update(dict.fromkeys("123", REFUSED))
+        result = self.start()
+        self.assertNoResult(result)
+        self.errors.clear()
+        self.advance(2)
+        self.successResultOf(result)
+        self.assertEqual(self.started_s, [0])
+
+    def test_silent_cluster_delays_the_start_by_less_than_three_seconds_and_is_checked_later(self):
+        self.timeout_s = 3 * TIMEOUT_S
+        self.errors.update(dict.fromkeys("123", TIMED_OUT))
+        result = self.start()
+        (started_s,) = self.started_s
+        self.assertLess(started_s, 3)
+        self.errors.update(dict.fromkeys("123", BAD_TOKEN))
+        self.advance(10)
+        self.assertIn("unknown token", self.problem(result))
+
+
+class OptionTests(unittest.SynchronousTestCase):
+    def test_invalid_option_or_guest_is_named(self):
+        api = ("--node", "127.0.0.1:1", "--url", "https://127.0.0.1:1")
+        for words, expected in (
+            (("proxmox", "--token-file", "/t", "web1=node1"), "GUEST=MEMBER: expected a VM's ID"),
+            (("proxmox", "--token-file", "t", "103=node1"), "--token-file: expected the absolute path"),
+            (("vcenter", "--login", "a", "--password-file", "/p", "42=node1"), "such as vm-42, got '42'"),
+            (("vcenter", "--login", "", "--password-file", "/p", "vm-42=node1"), "--login: expected a string"),
+            (("kubevirt", "--namespace", "../a", "--token-file", "/t", "a=node1"), "--namespace: expected a Kub"),
+            (("kubevirt", "--namespace", "a", "--token-file", "/t", "../a=node1"), "GUEST=MEMBER: expected a Kub"),
+        ):
+            self.assertIn(expected, vbcast("watch", *words, *api, code=ExitCode.USAGE).stderr)
