@@ -13,6 +13,8 @@ from txvbcast.node.absence.policy import PLATFORM, Policy
 STEP_S, LIMIT_S = 30.0, 1800.0
 #: The kinds whose guess is extended for another member. One that stays frozen or off must become overdue.
 PROXY_KINDS: Final = ("migrate_out", "migrate_in", "snapshot")
+#: The kind with which a watcher's adapter reports a revert to a VM snapshot. Nodes know it as a ``suspend``.
+REVERT: Final = "revert"
 
 
 class PlatformAdapter:

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.adapters.platform_adapter import LIMIT_S
+from txvbcast.adapters.platform_adapter import LIMIT_S, REVERT
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
@@ -77,6 +77,7 @@ class GuestAbsence:
 
     def __init__(self, cluster: WatchedCluster, guest: AbsenceGuest, kind: str, source: str) -> None:
         self.kind = kind
+        self._announced_kind = SUSPEND if kind == REVERT else kind  # the source still says that it is a revert
         self.source = source
         self.life = AbsenceLife()
         self._machine = WatcherMachine(self.life)
@@ -125,7 +126,7 @@ class GuestAbsence:
             return
         if member["standing"] != "inactive":
             self._machine.forget()
-        elif member["kind"] == self.kind and (member["absent_ms"] or 0) / 1000 >= passed_s:
+        elif member["kind"] == self._announced_kind and (member["absent_ms"] or 0) / 1000 >= passed_s:
             self.end(self.life.outcome)
 
     def step(self) -> None:
@@ -221,7 +222,7 @@ class GuestAbsence:
         if node is None:
             return
         body = {
-            "kind": self.kind,
+            "kind": self._announced_kind,
             "member": member["node_id"],
             "source": self.source,
             # The statistics of a save tell how long it takes, but not how long the guest stays saved.

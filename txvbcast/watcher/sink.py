@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txvbcast.adapters.platform_adapter import PROXY_KINDS
+from txvbcast.adapters.platform_adapter import PROXY_KINDS, REVERT
 from txvbcast.adapters.sink import CHANGES_MAX
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.events import ChangeOutcome
@@ -18,6 +18,7 @@ from txvbcast.interfaces import Clearance, GuestPresence, IChangeSink
 from txvbcast.watcher.absence import GuestAbsence
 from txvbcast.watcher.cluster import Endpoint, WatchedCluster
 from txvbcast.watcher.life_cycle import GuestOperation
+from txvbcast.watcher.reverts import report_revert
 from txvbcast.watcher.sources import LIBVIRT, PLATFORM_KINDS, SUSPEND, source_of
 from txvbcast.wire.status import MemberStatus
 
@@ -59,7 +60,7 @@ class GuestSink:
     :ivar problem: why the platform is unreachable, or an empty string.
     """
 
-    kinds = CHANGE_KINDS
+    kinds = (*CHANGE_KINDS, REVERT)
 
     def __init__(self, group: GuestGroup, guest: str, member: str) -> None:
         self.label = f"guest {guest!r} (member {member})"
@@ -156,6 +157,8 @@ class GuestSink:
         return len(self._reports) < CHANGES_MAX
 
     def _begin(self, kind: str, facts: Mapping[str, object], copying: bool, extend: bool) -> None:
+        if kind == REVERT:
+            report_revert(self._cluster, self)
         # A management API shows only operations that copy a running guest.
         is_copy = copying or self._group.platform != LIBVIRT or kind in ("migrate_out", "migrate_in")
         is_gone = self._presence == "gone" and not self._is_stale

@@ -22,12 +22,14 @@ from txvbcast.adapters.libvirt.translation import (
     HOTPLUG_KINDS,
     JOB_KINDS,
     PAUSES,
+    REVERT_EVENTS,
     changes_of,
     device_kind,
     job_kind,
     outcome_of,
     tunable_kinds,
 )
+from txvbcast.adapters.platform_adapter import REVERT
 from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import GuestPresence, IChangeSink
@@ -85,6 +87,7 @@ class ChangeTracker:
         self._guests: dict[str, GuestState] = {}
         self._crashed: dict[int, str] = {}  # by member, the UUID of a guest that a fault has stopped
         self._presence: GuestPresence | None = None
+        self._revert_event: int | None = None  # the latest event of a revert of the watcher's guest, while that lasts
         self._rotation: list[str] = []
         self._hotplug_timers: dict[str, IDelayedCall] = {}
         self._facts: dict[str, Mapping[str, object]] = {}
@@ -221,6 +224,8 @@ class ChangeTracker:
 
     def _on_lifecycle(self, event: DomainEvent, subject: Subject) -> None:
         what, detail = event.facts
+        if self._settings.is_watcher:
+            self._follow_revert(event.uuid, what, detail)
         handle = {
             libvirt.VIR_DOMAIN_EVENT_STARTED: self._on_started,
             libvirt.VIR_DOMAIN_EVENT_RESUMED: self._on_resumed,
@@ -231,6 +236,20 @@ class ChangeTracker:
         }.get(what)
         if handle is not None:
             handle(event.uuid, subject, detail)
+
+    def _follow_revert(self, uuid: str, what: int, detail: int) -> None:
+        """Report a revert at the first of its events. It takes the place of a suspension, and ends like one."""
+        before, self._revert_event = self._revert_event, None
+        if (what, detail) not in REVERT_EVENTS:
+            return
+        if before is None or what == libvirt.VIR_DOMAIN_EVENT_STOPPED:
+            self._end("suspend", uuid, "done")
+            self._sink.begin(REVERT, {}, f"suspend {uuid}", holdable=False)
+        is_over = what == libvirt.VIR_DOMAIN_EVENT_DEFINED
+        stays_off = is_over and before in (None, libvirt.VIR_DOMAIN_EVENT_STOPPED)
+        if stays_off or uuid in self._crashed.values():
+            self._end("suspend", uuid, "done")
+        self._revert_event = None if is_over else what
 
     def _on_started(self, uuid: str, subject: Subject, detail: int) -> None:
         self._note_crashed(uuid, subject, False)

@@ -18,6 +18,16 @@ JOB_KINDS = ("migrate_out", "snapshot")
 #: Kinds of VM change that libvirt reports only after the fact. They end once no more events arrive.
 HOTPLUG_KINDS = ("memory", "vcpu", "device", "network", "storage")
 
+#: The life cycle events of a revert, in their order. It causes only those that apply: a guest that is off and stays
+#: off gets only the last. The restore of a saved state has other details, and is no revert, because it may be current.
+REVERT_EVENTS = (
+    (libvirt.VIR_DOMAIN_EVENT_STOPPED, libvirt.VIR_DOMAIN_EVENT_STOPPED_FROM_SNAPSHOT),
+    (libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_STARTED_FROM_SNAPSHOT),
+    (libvirt.VIR_DOMAIN_EVENT_SUSPENDED, libvirt.VIR_DOMAIN_EVENT_SUSPENDED_FROM_SNAPSHOT),
+    (libvirt.VIR_DOMAIN_EVENT_RESUMED, libvirt.VIR_DOMAIN_EVENT_RESUMED_FROM_SNAPSHOT),
+    (libvirt.VIR_DOMAIN_EVENT_DEFINED, libvirt.VIR_DOMAIN_EVENT_DEFINED_FROM_SNAPSHOT),
+)
+
 
 def job_kind(job: Mapping[str, Any], subject: Subject) -> str | None:
     """Return the kind of VM change that a job represents, or None if there is no job or it is not a VM change."""
