@@ -92,6 +92,9 @@ class PauseCase(unittest.TestCase):
         self.machine_id, self.board = self.folder / "machine-id", self.folder / "board"
         signs, paths = machines.signs, (str(self.machine_id), str(self.board))
         self.patch(machines, "signs", lambda: signs(paths))
+        self.qemu_file, self.container_sign = self.folder / "raw", self.folder / "container"
+        self.patch(machines, "QEMU_FILE", str(self.qemu_file))
+        self.patch(machines, "CONTAINER_SIGNS", (str(self.container_sign),))
         self.clock = Clock()
         self.slept_s = 0.0
         self.sink = RecordingSink()
@@ -465,6 +468,38 @@ class GenerationTests(PauseCase):
         self.restart(**files)
         self.assertEqual(self.sink.names(), ["loaded", "connected"])
         self.assert_loaded(f"the content of {first} changed")
+
+    def test_qemus_id_is_read_by_default_and_its_first_reading_is_no_restore(self) -> None:
+        self.machine()
+        self.begin().stop()
+        self.qemu_file.write_text("a")
+        adapter = self.restart()
+        self.assertIn(str(self.qemu_file), adapter.generation_sources)
+        self.assertEqual(self.sink.names(), ["connected"])
+        adapter.stop()
+        self.qemu_file.write_text("b")
+        self.restart()
+        self.assert_loaded(f"the content of {self.qemu_file} changed")
+
+    def test_qemus_id_is_read_once_whichever_files_are_configured(self) -> None:
+        other = self.folder / "other"
+        other.write_text("a")
+        self.qemu_file.write_text("a")
+        for files in ([other], [other, self.qemu_file]):
+            self.restart(generation_files=list(map(str, files))).stop()
+            self.assertEqual(self.sink.calls, [("connected", f"the system clocks, {other}, {self.qemu_file}")])
+
+    def test_unreadable_qemu_file_is_an_error_only_if_configured(self) -> None:
+        self.qemu_file.mkdir()
+        self.begin().stop()
+        self.assertEqual(self.sink.calls, [("connected", "the system clocks")])
+        self.restart(generation_files=[str(self.qemu_file)])
+        self.assertEqual(self.sink.names(), ["lost"])
+
+    def test_container_ignores_the_id_of_its_vm(self) -> None:
+        self.container_sign.touch()
+        self.qemu_file.write_text("a")
+        self.assertEqual(self.begin().generation_sources, [])
 
     def test_several_changed_sources_are_reported_in_one_call(self) -> None:
         machine, one, two = self.machine(), self.folder / "one", self.folder / "two"

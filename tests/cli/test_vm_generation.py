@@ -6,8 +6,9 @@ import json
 
 from tests.cli.test_platform import PlatformCase, install_logind, make_qemu_guest
 from txvbcast.admin_client.status_fields import complete
-from txvbcast.cli.platform.vm_generation import QEMU_FILE, of_status
+from txvbcast.cli.platform.vm_generation import of_status
 from txvbcast.config.file import load
+from txvbcast.runtime.machine_id import QEMU_FILE
 
 UNIT_LINK = "/etc/systemd/system/basic.target.wants/txvbcast-vm-generation.service"
 
@@ -18,10 +19,16 @@ class VmGenerationTests(PlatformCase):
         make_qemu_guest(self.machine)
         self.machine.write(QEMU_FILE, "id", 0o400)
 
-    def test_plain_setup_leaves_the_generation_invisible(self) -> None:
+    def test_plain_setup_leaves_access_to_the_nodes_unit(self) -> None:
         self.set_up()
         self.assertFalse(self.machine.has(UNIT_LINK))
-        self.assertRegex(self.vbcast("platform"), "VM generation: not visible.*setup --vm-generation")
+        self.assertIn("VM generation: unknown; start the node", self.vbcast("platform"))
+
+    def test_remedy_depends_on_whether_the_vm_has_the_device(self) -> None:
+        status = complete({"adapters": [{"adapter": "pause", "generation_sources": []}]})
+        self.assertIn("setup --vm-generation", of_status(self.machine, status).remedy)
+        self.machine.path(QEMU_FILE).unlink()
+        self.assertIn("give this VM a generation ID", of_status(self.machine, status).remedy)
 
     def test_option_can_be_previewed_repeated_and_undone(self) -> None:
         install_logind(self.machine)
@@ -34,27 +41,21 @@ class VmGenerationTests(PlatformCase):
         self.assertIsNone(json.loads(self.vbcast("platform", "--json"))["vm_generation"]["visible"])
         self.assertEqual(self.set_up("--vm-generation") + self.set_up(), [])
         self.set_up("--undo")
+        self.assertEqual(self.machine.path(QEMU_FILE).stat().st_mode & 0o777, 0o444)  # the node still needs it
+        self.machine.path(QEMU_FILE).chmod(0o400)
         self.assertEqual((self.files(), self.machine.has(UNIT_LINK)), (before, False))
 
-    def test_file_is_added_to_each_layout_of_the_pause_adapter(self) -> None:
-        base = self.config.read_text()
-        for layout in (
-            "[{plugin: logind}]",
-            "[{plugin: pause}]",
-            "[{plugin: pause, options: {}}]",
-            "\n- plugin: pause  # mine",
-            "\n  - plugin: pause\n    options:\n      shortest: 1s",
-            "\n  - options:\n      generation_files: [/mine]\n    plugin: pause",
-            "\n  - plugin: pause\n    options:\n      generation_files:\n      - /mine",
-            f"\n  - plugin: pause\n    options:\n      generation_files:\n        - {QEMU_FILE}",
+    def test_undo_removes_the_file_that_an_earlier_release_has_added(self) -> None:
+        base, mark = self.config.read_text(), "  # added by 'vbcast platform setup --vm-generation'\n"
+        for head, added, tail in (
+            ("\n- plugin: pause\n", f"  options: {{generation_files: [{QEMU_FILE}]}}{mark}", ""),
+            ("\n- plugin: pause\n  options:\n    generation_files:\n", f"    - {QEMU_FILE}{mark}", "    - /mine\n"),
+            (" [{plugin: pause, options: {", f"generation_files: [{QEMU_FILE}],{mark}  ", "}}]\n"),
         ):
-            self.config.write_text(f"{base}adapters: {layout}\n")
-            before = load(self.config).adapters
-            self.set_up("--vm-generation")
-            (pause,) = [each for each in load(self.config).adapters if each.plugin == "pause"]
-            self.assertEqual([*pause.options["generation_files"]], [QEMU_FILE] + ["/mine"] * ("/mine" in layout))
+            self.config.write_text(f"{base}adapters:{head}{added}{tail}")
+            self.assertIn(QEMU_FILE, load(self.config).adapters[0].options["generation_files"])
             self.set_up("--undo")
-            self.assertEqual(load(self.config).adapters, before)
+            self.assertEqual(self.config.read_text(), f"{base}adapters:{head}{tail}")
 
     def test_vm_without_the_device_is_left_unchanged(self) -> None:
         self.machine.path(QEMU_FILE).unlink()

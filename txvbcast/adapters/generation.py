@@ -31,7 +31,7 @@ class CorruptRecord(Exception):
 class MachineIdentity:
     """The content of the file that records the last seen VM generation, stored as JSON.
 
-    :ivar generations: the generation last read from each source (the vmclock device or a configured file), by path.
+    :ivar generations: the generation last read from each source (the vmclock device or a generation file), by path.
     :ivar changed: a description of a detected generation change, or an empty string. Only earlier txvbcast versions set
         this field; they stopped the node permanently after such a change.
     """

@@ -122,6 +122,10 @@ RuntimeDirectory=%N
 RuntimeDirectoryMode=0700
 ExecStartPre=-+/bin/sh -c 'umask 022; test ! -e $$0 || dd if=$$0 of=$$1 conv=excl status=none' \\
     /sys/class/dmi/id/product_uuid %t/%N/product_uuid
+# The same holds for QEMU's VM generation ID, by which the node detects that its VM was restored.
+ExecStartPre=-+/bin/sh -c 'test ! -e $$0 || systemd-detect-virt --quiet --container || \\
+    (modprobe --quiet qemu_fw_cfg; test ! -e $$1 || chmod 0444 $$1)' \\
+    /sys/bus/acpi/devices/QEMU0002:00 /sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw
 ExecStart={command}
 ExecReload=/bin/sh -c 'kill -HUP $$0' $MAINPID
 Restart=on-failure

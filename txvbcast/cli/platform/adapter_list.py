@@ -56,37 +56,8 @@ def without_added(path: Path, text: str) -> str:
     return _checked(path, text, edited, wanted, f"remove {', '.join(plugins)} from")
 
 
-def with_generation_file(path: Path, text: str, file: str) -> str:
-    """Return a configuration's text with ``file`` among the ``generation_files`` of the pause adapter that it lists.
-
-    :raises ConfigError: if the layout of the file does not allow that.
-    """
-    wanted, action = _adapters(text), f"add {file} to the pause adapter's generation_files in"
-    index = [each["plugin"] for each in wanted].index("pause")
-    options = wanted[index].get("options") or {}
-    files = options.get("generation_files") or []
-    if not isinstance(files, list):
-        raise ConfigError(f"{path}: the pause adapter's generation_files must be a list, not {files!r}")
-    if file in files:
-        return text
-    wanted[index]["options"] = {**options, "generation_files": [file, *files]}
-
-    item = _child(yaml.compose(text, yaml.SafeLoader), "adapters").value[index]
-    nodes = item, _child(item, "options"), _child(_child(item, "options"), "generation_files")
-    node, entry = [each for each in zip(nodes, _entries(file), strict=True) if each[0] is not None][-1]
-    indent = " " * node.start_mark.column
-    if getattr(node, "flow_style", False):
-        at, new = node.start_mark.index + 1, f"{entry},{_FILE_MARK}{indent} "
-    else:
-        text += "\n" * (not text.endswith("\n"))
-        after = (_child(item, "plugin") or item).start_mark.index
-        at = text.find("\n", after) + 1 if node is item else node.start_mark.index - len(indent)
-        new = f"{indent}{'- ' * (entry == file)}{entry}{_FILE_MARK}"
-    return _checked(path, text, text[:at] + new + text[at:], wanted, action)
-
-
 def without_generation_file(path: Path, text: str, file: str) -> str:
-    """Return a configuration's text without what :func:`with_generation_file` has added.
+    """Return a configuration's text without the generation file that the set-up of 0.12.0 has added.
 
     :raises ConfigError: if the user has changed that line since.
     """
@@ -100,11 +71,6 @@ def without_generation_file(path: Path, text: str, file: str) -> str:
 def _entries(file: str) -> tuple[str, str, str]:
     """Return the YAML that adds a generation file to an adapter, to its options, and to its list of such files."""
     return f"options: {{generation_files: [{file}]}}", f"generation_files: [{file}]", file
-
-
-def _child(node: yaml.Node | None, name: str) -> Any:
-    pairs = node.value if isinstance(node, yaml.MappingNode) else ()
-    return next((value for key, value in pairs if key.value == name), None)
 
 
 def _items(indent: str, plugins: Sequence[str]) -> str:

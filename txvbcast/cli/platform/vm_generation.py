@@ -1,4 +1,4 @@
-"""Report whether a node can see its VM generation, and give it access to the ID that QEMU provides."""
+"""Report whether a node can see its VM generation, and make QEMU's ID readable for a node without our units."""
 
 from __future__ import annotations
 
@@ -14,12 +14,11 @@ from txvbcast.cli.platform.hook_script import SETUP
 from txvbcast.cli.platform.machine import Machine, Platform, Step
 from txvbcast.config import Config
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.machine_id import QEMU_FILE
 from txvbcast.wire.status import NodeStatus
 
 _MODULE: Final = "qemu_fw_cfg"
 _FIRMWARE: Final = f"/sys/firmware/{_MODULE}"
-#: Contains QEMU's VM generation ID. After each boot, only root can read it.
-QEMU_FILE: Final = f"{_FIRMWARE}/by_name/etc/vmgenid_guid/raw"
 #: A generation file that reveals a clone, but no revert.
 _INSTANCE_ID: Final = "/var/lib/cloud/data/instance-id"
 
@@ -84,19 +83,24 @@ def of_status(machine: Machine, status: NodeStatus) -> Visibility:
 
 def of_config(machine: Machine, config: Config | None) -> Visibility:
     """Return the visibility for a node that is not running."""
-    if config is None or machine.has("/dev/vmclock0") or any(each.plugin == "pause" for each in config.adapters):
+    may_have_source = machine.has("/dev/vmclock0") or _may_have_device(machine)
+    if config is None or may_have_source or any(each.plugin == "pause" for each in config.adapters):
         return Visibility(None, remedy="start the node to check that it can read the ID")
     return Visibility(False, remedy=_remedy(machine))
 
 
 def _remedy(machine: Machine) -> str:
     if _may_have_device(machine):
-        return f"if migrations and starts keep this VM's generation ID ({_MANUAL}), run '{_COMMAND}'"
+        return f"the node's service does not make {QEMU_FILE} readable: run '{_COMMAND}'"
+    if machine.platform() in _QEMU_PLATFORMS:
+        return f"give this VM a generation ID ({_MANUAL}), or run 'vbcast new-disk' after restoring a disk"
     return f"run 'vbcast new-disk' after restoring a disk, and see {_MANUAL}"
 
 
 def _may_have_device(machine: Machine) -> bool:
     """Return whether QEMU's file exists, or may appear once the kernel module is loaded."""
+    if machine.platform() is Platform.CONTAINER:
+        return False
     return machine.has(QEMU_FILE) or (not machine.has(_FIRMWARE) and machine.platform() in _QEMU_PLATFORMS)
 
 
@@ -120,11 +124,8 @@ def grant_access(machine: Machine) -> list[Step]:
 
 
 def revoke_access(machine: Machine) -> list[Step]:
-    """Return the steps that undo :func:`grant_access`."""
-    steps = [Step(f"remove {name}", machine.path(name).unlink) for name in (_UNIT_LINK, _UNIT) if machine.has(name)]
-    if steps and machine.has(QEMU_FILE):
-        steps.append(Step(f"make {QEMU_FILE} readable only by root", partial(machine.path(QEMU_FILE).chmod, 0o400)))
-    return steps
+    """Return the steps that undo :func:`grant_access` from the next boot on. A running node keeps its access."""
+    return [Step(f"remove {name}", machine.path(name).unlink) for name in (_UNIT_LINK, _UNIT) if machine.has(name)]
 
 
 def _load_module(machine: Machine) -> None:
