@@ -128,7 +128,7 @@ class ReportTests(PlatformCase):
         out = self.vbcast("platform")
         self.assertRegex(out, r"(?s)^Platform: QEMU.*backups +no +unknown")
         self.assertIn(f"For backups, snapshots: {RUN_SETUP}", out)
-        self.assertIn("For migrations: on Proxmox VE, configure the proxmox adapter", out)
+        self.assertIn("For migrations: on Proxmox VE, run 'vbcast watch proxmox'", out)
         self.assertRegex(" ".join(out.split()), "run 'vbcast watch libvirt' on each hypervisor .* may be invisible")
 
     def test_libvirt_adapter_counts_only_for_what_it_sees_of_this_node(self) -> None:
@@ -152,11 +152,12 @@ class ReportTests(PlatformCase):
 
     def test_watcher_counts_for_the_pauses_that_this_node_has_seen_it_announce(self) -> None:
         make_qemu_guest(self.machine)
-        source = "node 2: libvirt-watcher host1 migrate_out [hypervisor]"
-        found = self.pauses(absences=[{"kind": "migrate_out", "source": source, "began": 1.0, "outcome": "done"}])
-        self.assertEqual(
-            (found["snapshots"].announced, found["migrations"].verdict), ("no", "best effort (seen working)")
-        )
+        for watcher in ("libvirt-watcher host1", "proxmox-watcher", "vcenter-watcher", "kubevirt-watcher"):
+            source = f"node 2: {watcher} migrate_out [hypervisor]"
+            found = self.pauses(absences=[{"kind": "migrate_out", "source": source, "began": 1.0, "outcome": "done"}])
+            self.assertEqual(
+                (found["snapshots"].announced, found["migrations"].verdict), ("no", "best effort (seen working)")
+            )
 
     def test_adapter_counts_only_for_its_kinds_and_while_it_is_connected(self) -> None:
         make_qemu_guest(self.machine)
@@ -346,11 +347,13 @@ class EvidenceTests(PlatformCase):
             put(self.machine, "/sys/fs/selinux/booleans/virt_qemu_ga_run_unconfined", boolean)
             self.assertEqual("setsebool -P virt_qemu_ga_run_unconfined on" in self.pauses()["backups"].remedy, is_named)
 
-    def test_vsphere_backups_also_need_the_vcenter_adapter(self) -> None:
+    def test_vsphere_backups_also_need_the_vcenter_watcher_or_adapter(self) -> None:
         put(self.machine, "/sys/class/dmi/id/sys_vendor", "VMware, Inc.\n")
         put(self.machine, "/usr/bin/vmtoolsd")
         self.set_up()
-        self.assertIn("configure the vcenter adapter", self.pauses()["backups"].remedy)
+        self.assertIn("run 'vbcast watch vcenter'", self.pauses()["backups"].remedy)
+        watched = {"kind": "snapshot", "source": "node 2: vcenter-watcher snapshot", "began": 1.0, "outcome": "done"}
+        self.assertEqual(self.pauses(absences=[watched])["backups"].remedy, "")
         self.assertEqual(self.pauses(AdapterView("vcenter"))["backups"].remedy, "")
 
     def test_hook_on_kubevirt_gets_a_time_limit(self) -> None:

@@ -61,12 +61,10 @@ _API_ADAPTER: Final = {
     Platform.VMWARE: "vcenter",
     Platform.KUBEVIRT: "kubevirt",
 }
-_FOR_REMOVALS: Final = "removing the VM snapshot runs no hook; configure the vcenter adapter (docs/adapters/vcenter.md)"
+_FOR_REMOVALS: Final = "removing the VM snapshot runs no hook; run 'vbcast watch vcenter' (docs/adapters/vcenter.md)"
 _FROM_HOST: Final = f"wrap the operation in 'vbcast inactive run --member'; see {MANUAL}"
-_WATCHER: Final = (
-    "on libvirt, run 'vbcast watch libvirt' on each hypervisor (docs/adapters/libvirt.md); "
-    "a watcher that already runs there may be invisible from this guest"
-)
+_ON_LIBVIRT: Final = "on libvirt, run 'vbcast watch libvirt' on each hypervisor (docs/adapters/libvirt.md)"
+_UNSEEN: Final = "a watcher that already runs may be invisible from this guest"
 
 
 @attrs.frozen
@@ -218,13 +216,15 @@ def report(
     """
     platform, pauses = machine.platform(), []
     has_run = any(_belongs(each, BACKUPS) for each in absences)
-    hook = list(_hook_coverage(machine, platform, adapters, has_run, nodes or {}))
+    is_watched = any(is_watcher(str(each.get("source"))) for each in absences)
+    sees_removals = is_watched or any(each.plugin == "vcenter" for each in adapters)
+    hook = list(_hook_coverage(machine, platform, sees_removals, has_run, nodes or {}))
     for pause in _KINDS:
         past = [each for each in absences if _belongs(each, pause)]
         seen = {_plugin_of(str(each.get("source"))) for each in past}
         sources = [*(each for each in hook if each.pause == pause), *_adapter_coverage(adapters, pause, seen)]
         if any(is_watcher(str(each.get("source"))) for each in past):  # only an adopted absence shows a watcher
-            sources.append(Coverage(pause, BEST_EFFORT, "a watcher on the hypervisor", evidence=SEEN))
+            sources.append(Coverage(pause, BEST_EFFORT, "a watcher", evidence=SEEN))
         best = min(sources, key=lambda each: (YES, BEST_EFFORT, PARTLY, NO).index(each.announced), default=None)
         best = best or Coverage(pause, NO)
         if best.announced == NO and not best.remedy and platform is Platform.NONE and pause != REBOOTS:
@@ -245,9 +245,12 @@ def _belongs(absence: Mapping[str, Any], pause: str) -> bool:
 
 
 def _hook_coverage(
-    machine: Machine, platform: Platform, adapters: Sequence[AdapterView], has_run: bool, nodes: Mapping[str, int]
+    machine: Machine, platform: Platform, sees_removals: bool, has_run: bool, nodes: Mapping[str, int]
 ) -> Iterator[Coverage]:
-    """Yield what the freeze hook covers: backups, and those VM snapshots that freeze the file systems."""
+    """Yield what the freeze hook covers: backups, and those VM snapshots that freeze the file systems.
+
+    :param sees_removals: whether something announces the removal of a vSphere snapshot.
+    """
     agent = agent_of(machine, platform)
     path = agent.script if agent else cloud_script(machine, platform)
     if not path:
@@ -267,7 +270,7 @@ def _hook_coverage(
         advice = advice or selinux_advice(machine)
     elif platform is Platform.VMWARE:
         by += ", if quiesced"
-        if not any(each.plugin == "vcenter" for each in adapters):
+        if not sees_removals:
             advice = advice or _FOR_REMOVALS
     yield Coverage(BACKUPS, YES, by, advice, evidence=evidence)
 
@@ -295,8 +298,10 @@ def _remedy(machine: Machine, platform: Platform, pause: str, adapters: Sequence
         if plugin == own:
             missing = _missing(machine, plugin)
             return f"install {missing}, and {RUN_SETUP}" if missing else RUN_SETUP
-        advice = f"configure the {plugin} adapter (docs/adapters/{plugin}.md)"
-        return f"on Proxmox VE, {advice}; {_WATCHER}; otherwise {_FROM_HOST}" if platform is Platform.QEMU else advice
+        advice = f"run 'vbcast watch {plugin}' outside the guests (docs/adapters/{plugin}.md)"
+        if platform is Platform.QEMU:
+            return f"on Proxmox VE, {advice}; {_ON_LIBVIRT}; {_UNSEEN}; otherwise {_FROM_HOST}"
+        return f"{advice}; {_UNSEEN}"
     if pause == MIGRATIONS and platform is Platform.AWS:
         return ""  # EC2 gives no notice, and its users do not start migrations
     return _FROM_HOST
