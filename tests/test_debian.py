@@ -22,7 +22,12 @@ from tests.tiers import extended
 
 UUID: Final = "/sys/class/dmi/id/product_uuid"
 WATCHER: Final = "txvbcast-watch-libvirt.service"
-WATCHER_RECIPE: Final = (ROOT / "docs/adapters/libvirt.md").read_text().partition("## Set-up")[2].partition("\n## ")[0]
+
+
+def recipe(platform: str) -> list[str]:
+    """Return the code blocks of a watcher's set-up, without ``sudo``."""
+    section = (ROOT / f"docs/adapters/{platform}.md").read_text().partition("## Set-up")[2].partition("\n## ")[0]
+    return re.findall("(?s)```[a-z]*\n(.*?)```\n", section.replace("sudo ", ""))
 
 
 def lack() -> str:
@@ -162,17 +167,49 @@ class DebianTests(unittest.TestCase):
             [self.service(each, WATCHER) for each in ("UnitFileState", "ActiveState")], ["disabled", "inactive"]
         )
         self.assertIn("libvirt-guests.service", self.service("Before", WATCHER).split())
-        grant, settings, start = re.findall("(?s)```(?:ini)?\n(.*?)```\n", WATCHER_RECIPE)
+        grant, files, settings, start, _ = recipe("libvirt")
         token = max(run(grant).split(), key=len)
-        settings = re.sub("(?m)^WATCH=.*", "WATCH=--uri test:///default test=node1", settings)
-        settings = re.sub("(?m)^VBCAST_NODE=.*", "VBCAST_NODE=127.0.0.1", settings).replace("=TOKEN", f"={token}")
-        run(f"mkdir /etc/txvbcast-watch; printf %s {shlex.quote(settings)} >/etc/txvbcast-watch/libvirt.env")
-        run("cp /etc/txvbcast/certs/ca.pem /etc/txvbcast-watch; mkdir -p /usr/lib/python3/dist-packages")
+        run(f"cd /etc/txvbcast/certs; {files} mkdir -p /usr/lib/python3/dist-packages")
         for module in (Path(libvirt.__file__), Path(libvirt.libvirtmod.__file__)):  # in place of python3-libvirt
             self.host.copy_in(module, f"/usr/lib/python3/dist-packages/{module.name}")
-        run(re.sub("(?m)^sudo apt.*", "", start).replace("sudo ", ""))
-        self.host.wait(f"journalctl --unit {WATCHER} | grep 'connected to libvirt'")
+        settings = re.sub("(?m)^WATCH=.*", "WATCH=--uri test:///default gone=node9 test=node1", settings)
+
+        self.configure_watcher("libvirt", settings, token[:-4] + "AAAA")
+        self.assert_start_fails(WATCHER, "the cluster rejected the watcher")
+        self.configure_watcher("libvirt", settings, token)
+        run("chmod 600 /etc/txvbcast-watch/ca.pem")
+        self.assert_start_fails(WATCHER, "ca.pem.*Permission denied")
+        run("chmod 644 /etc/txvbcast-watch/ca.pem")
+        self.host.wait(f"journalctl --unit {WATCHER} | grep 'connected to libvirt'")  # the unit has retried
+        self.host.wait(f"journalctl --unit {WATCHER} | grep 'node9.*no such member'")
+
+        run(f"systemctl stop {WATCHER} txvbcast@node1")
+        run(re.sub("(?m)^apt.*", "", start))
         self.assertEqual(run(f"ps -o user= -p {self.service('MainPID', WATCHER)}"), "txvbcast\n")
+        run("systemctl start txvbcast@node1")
+        self.check_management_watchers(token)
+
+    def check_management_watchers(self, token: str) -> None:
+        """The manual's settings start the other units, although their platform is down, once the secret is usable."""
+        run, ca = self.host.run, "/etc/txvbcast/certs/ca.pem"
+        run(f"install -D {ca} /etc/pve/pve-root-ca.pem; cp {ca} /tmp/vcenter-ca.pem")
+        for platform, secret in (("proxmox", "proxmox.token"), ("vcenter", "vcenter.password")):
+            unit, (files, settings) = f"txvbcast-watch-{platform}", recipe(platform)
+            run("cd /tmp; " + re.sub("(?m)^pveum.*\n", "", files))
+            self.configure_watcher(platform, re.sub(r"https://\S+", "https://127.0.0.1:1", settings), token)
+            self.assert_start_fails(unit, f"{secret} must contain the credential")
+            run(f"echo 'a@pve!b=c' >/etc/txvbcast-watch/{secret}; systemctl restart {unit}")
+            self.host.wait(f"journalctl --unit {unit} | grep 'cannot watch {platform}.*refused'")
+            run(f"systemctl is-active {unit}; systemctl stop {unit}")
+
+    def configure_watcher(self, platform: str, settings: str, token: str) -> None:
+        settings = re.sub("(?m)^VBCAST_NODE=.*", "VBCAST_NODE=127.0.0.1", settings).replace("=TOKEN", f"={token}")
+        self.host.run(f"printf %s {shlex.quote(settings)} >/etc/txvbcast-watch/{platform}.env")
+
+    def assert_start_fails(self, unit: str, reason: str) -> None:
+        """The start is repeated, because a busy machine can make the watcher take its node for unreachable."""
+        self.host.wait(f"systemctl stop {unit}; ! systemctl start {unit}")
+        self.host.wait(f"journalctl --unit {unit} | grep '{reason}'")
 
     def disk_id(self) -> str:
         return str(json.loads(self.host.run("vbcast status --json"))["disk_id"])
