@@ -19,13 +19,14 @@ from tests.sim.copy_mutants import COPY_PROFILES
 from tests.sim.difference_mutants import DIFFERENCE_PROFILES
 from tests.sim.group_mutants import GROUP_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
+from tests.sim.revert_mutants import REVERT_PROFILES
 from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
 
 COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
-PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES}
+PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES, **REVERT_PROFILES}
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -58,6 +59,7 @@ MAIN = (
     "any_round_keeps_pace",
     "newer_snapshot_restarts_transfer",
     "handover_is_delayed",
+    *(name for name, each in MUTANTS.items() if each.profile in REVERT_PROFILES),
     # bookings
     "instance_votes_before_it_has_caught_up",
     "attempt_is_aborted_like_a_request",

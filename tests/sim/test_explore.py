@@ -40,7 +40,7 @@ FAR = {
     "pair-disks": 100_000, "handover-claim": 100_000, "pair": 150_000, "standing": 100_000, "four": 100_000,
     "parted": 150_000, "voted-claim": 100_000, "states": 200_000,
     "joining": 100_000, "leaving": 100_000, "members": 100_000, "exchange": 100_000,
-    "stand-in": 100_000, "evacuation": 100_000, "platform": 100_000, "pair-waits": 100_000,
+    "stand-in": 100_000, "evacuation": 100_000, "platform": 100_000, "pair-waits": 100_000, "backup": 100_000,
 }  # fmt: skip
 #: Number of states that the extended tier searches in each scope that it does not exhaust.
 NEAR = 200

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from itertools import product
 
+import attrs
 from twisted.trial import unittest
 
+from tests.sim.revert_mutants import REVERT_PROFILES
 from tests.sim.test_snapshots import small
+from tests.tiers import cpu_bound, extended
 from txvbcast.config import QueueConfig
 from txvbcast.core.base.membership_table import recorded_traits
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import HOOK, OPERATOR
+from txvbcast.sim import campaign
 from txvbcast.sim.faults.reverts import Generations
+from txvbcast.sim.options import Options
 from txvbcast.sim.world import World
 from txvbcast.wire.levels import SNAPSHOT_TRAIT_LEVEL
 from txvbcast.wire.messages import AbsenceTraits, ChangeMember, MemberChange, Mode, Role
@@ -42,7 +47,7 @@ class ImageCase(unittest.SynchronousTestCase):
         world, disk_id = self.world, self.world.disks[node_id].disk_id
         world.crash(node_id, keep=0.0)
         world.restart(node_id)
-        world.run_until(lambda: node_id in world.serving, 5, "the restart")
+        world.run_until(lambda: world.nodes[node_id].is_listening, 5, "the restart")
         return world.nodes[node_id].driver.view.disk_id != disk_id
 
     def assert_recovers(self, *payloads):
@@ -199,3 +204,17 @@ class RecoveryTests(ImageCase):
                 world.run(gap_s)
             world.run(1.0)
             self.assert_recovers(b"x=acknowledged")
+
+
+@extended
+@cpu_bound
+class RandomRunTests(unittest.SynchronousTestCase):
+    timeout = 600
+
+    def test_reverts_with_a_sign_lose_no_write_that_a_disk_still_has(self):
+        for (name, options), nodes in product(REVERT_PROFILES.items(), (2, 3, 5)):
+            result = campaign.run_seed(nodes, options=attrs.evolve(options, nodes=nodes))
+            self.assertEqual(result.violation, "", (name, nodes))
+
+    def test_ordinary_seeds_include_such_runs(self):
+        self.assertTrue(any(Options.draw(seed).revert_signs for seed in range(200)))

@@ -94,6 +94,9 @@ ROTATION = (
     *("passing", "bookings", "confirmed", "member reverts", "lasting", "starved", "passing", "bookings", "passing"),
     *("reverts", "lossy", "lasting", "bookings", "evacuations"),
 )
+#: The signs of a revert in :mod:`.revert_signs`, and the fraction of such runs among the reverts with default quorums.
+REVERT_SIGNS = ("absence", "power", "generation", "report")
+SIGNED_REVERTS_SHARE = 0.35
 #: The situations of the ``starved`` runs. Each group has its turn, and within it each situation.
 SITUATIONS = (MOVING, STAYING, (*OCCASIONS, REINSTATEMENT))
 
@@ -127,6 +130,7 @@ class Options:
     :ivar traits: whether announcements have random traits.
     :ivar lasting_kinds: the kinds of lasting fault. By default, the run draws a few.
     :ivar reverts: whether the run with lasting faults begins with those of :mod:`.reverts`.
+    :ivar revert_signs: if not empty, one of these reveals the revert, as :mod:`.revert_signs` describes.
     :ivar compactions: whether the clients of :mod:`.compactions` run too, unless disks lose entries.
     :ivar kv_clients: whether the clients of :mod:`.kv_clients` run, unless disks lose entries.
     :ivar aimed: whether the faults of :mod:`.aimed_faults` are added, in a run that permits any fault.
@@ -185,6 +189,7 @@ class Options:
     traits: bool = False
     lasting_kinds: tuple[str, ...] = ()
     reverts: bool = False
+    revert_signs: tuple[str, ...] = ()
     compactions: bool = False
     kv_clients: bool = False
     aimed: bool = False
@@ -365,6 +370,8 @@ class Options:
         options = options.with_lasting_faults() if kind == "lasting" else options.with_reverts()
         if random.random() < SHORT_HOLD_SHARE:
             options = attrs.evolve(options, hold_max_s=SHORT_HOLD_S)
+        if options.reverts and has_defaults and random.random() < SIGNED_REVERTS_SHARE:
+            return attrs.evolve(options, comings=False, revert_signs=REVERT_SIGNS)
         if options.reverts:
             return attrs.evolve(options, comings=kind == "member reverts")
         if random.random() < SCARCE_LASTING_SHARE and options.nodes <= SCARCE_NODES_MAX:

@@ -33,6 +33,7 @@ from txvbcast.sim.faults.injection import FaultInjector, disk_failed
 from txvbcast.sim.faults.lasting_faults import LastingFaults
 from txvbcast.sim.faults.member_reverts import MemberReverts
 from txvbcast.sim.faults.platform_operations import PlatformOperations
+from txvbcast.sim.faults.revert_signs import SignedReverts
 from txvbcast.sim.faults.reverts import Reverts
 from txvbcast.sim.faults.starved_masters import StarvedMasters
 from txvbcast.sim.faults.unhealthy_members import OCCASIONS, UnhealthyMembers
@@ -261,8 +262,13 @@ class Swarm:
             aimed.strike_in_turn()
 
     def _reverts(self) -> Reverts:
-        kind = MemberReverts if self.options.comings else Reverts
-        return kind(self._injector, lambda: Swarm(self.seed, self.options)._reverts(), self.options.lasting_kinds)
+        def make_twin() -> Reverts:
+            return Swarm(self.seed, self.options)._reverts()
+
+        options = self.options
+        if options.revert_signs:
+            return SignedReverts(self._injector, make_twin, options.lasting_kinds, options.revert_signs)
+        return (MemberReverts if options.comings else Reverts)(self._injector, make_twin, options.lasting_kinds)
 
     def _run_reverts(self) -> World:
         reverts = self._reverts()

@@ -8,7 +8,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from txvbcast.core.base.effects import Effect, Persist, Send
-from txvbcast.core.base.inputs import DiskUntrusted, Input, PauseSeen, PeerUp, Received, WasBusy
+from txvbcast.core.base.inputs import (
+    DiskUntrusted,
+    Input,
+    MemberReverted,
+    PauseSeen,
+    PeerUp,
+    Received,
+    Restored,
+    WasBusy,
+)
 from txvbcast.errors import Aborted, NoQuorum, Overloaded
 from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.sim.base.outcomes import Outcome
@@ -16,7 +25,7 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire import messages
-from txvbcast.wire.messages import Doubt, Entry, Message, Stored
+from txvbcast.wire.messages import Doubt, Entry, Message, Standing, Stored
 
 #: The messages with which a node takes part in a quorum, or adds to the log.
 _ACTIONS = (
@@ -33,7 +42,10 @@ _ACTIONS = (
 
 
 class IntactDisks(Watcher):
-    """A check that a disk becomes untrusted only if its node was reverted, or its platform has reported that."""
+    """A check that a disk becomes untrusted only if its node was reverted, or may have been.
+
+    That is so if its platform reports a revert, or if it starts from a log that ends within a VM snapshot.
+    """
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         for effect in effects:
@@ -42,9 +54,16 @@ class IntactDisks(Watcher):
                     raise Violation(f"invariant 33: node {node.node_id} doubts an intact disk: {effect.message}")
             elif type(effect) is Persist and effect.disk_id and effect.was:
                 cause = event.message if type(event) is Received else event
-                was_told = isinstance(cause, DiskUntrusted | PauseSeen | Doubt)
+                was_told = isinstance(cause, DiskUntrusted | MemberReverted | PauseSeen | Doubt)
+                if type(event) is Restored and _ends_within_vm_snapshot(node):
+                    continue
                 if not was_told and effect.was.split()[-1] not in self.world.reverted_disks:
                     raise Violation(f"invariant 33: node {node.node_id} distrusts its intact disk after {event}")
+
+
+def _ends_within_vm_snapshot(node: SimNode) -> bool:
+    standings = [each.standing for each in node.disk.entries if each.standing and each.standing.node_id == node.node_id]
+    return any(each.standing is Standing.INACTIVE and each.traits and each.traits.snapshot for each in standings[-1:])
 
 
 class RepeatedOutcomes(Watcher):

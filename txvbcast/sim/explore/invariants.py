@@ -195,6 +195,7 @@ class InvariantChecker:
         if not was.term and now.committed == master.durable.begin:
             return  # as a candidate it has installed a snapshot of entries that were committed in an earlier epoch
         disks = [*((each.node_id, each.durable) for each in nodes), *lost]
+        disks += [(node_id, former) for node_id, disk in disks for former in disk.former]  # they acknowledged it then
         holders = [(node_id, disk) for node_id, disk in disks if _has_stored(disk, now.term, now.committed)]
         # The step that commits may have ordered entries that change the voters, before or after.
         if not any(_has_quorum(table, holders) for table in self._tables_meanwhile(was, now)):

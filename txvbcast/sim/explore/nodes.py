@@ -65,6 +65,8 @@ class Durable:
     """The contents of a node's disk in the model checker.
 
     Entries up to the seq ``begin`` count as compacted, and are kept only for the invariant checks.
+
+    :ivar former: the contents at each moment at which the node gave this disk a new ID, also only for those checks.
     """
 
     disk_id: str
@@ -76,6 +78,7 @@ class Durable:
     entries: tuple[Entry, ...] = ()
     begin: int = 0
     state: str = ""
+    former: tuple[Durable, ...] = ()
 
     def after(self, write: Persist) -> Durable:
         """Return the disk's contents after ``write``."""
@@ -83,7 +86,8 @@ class Durable:
         if write.begin and write.state:
             kept = SNAPSHOTS[write.state].entries
         numbers = {name: value for name in KEPT if (value := getattr(write, name)) is not None}
-        return attrs.evolve(self, entries=kept + write.entries, **numbers)
+        former = self.former if write.disk_id is None else (*self.former, self)
+        return attrs.evolve(self, entries=kept + write.entries, former=former, **numbers)
 
     def is_self_registered(self, node_id: int) -> bool:
         """Return whether this disk is the node's registered disk, according to the log that it holds.
@@ -626,7 +630,7 @@ def _submit(step: NodeStep, number: int) -> None:
 
 def _leave(step: NodeStep, holdable: int) -> None:
     copied, me = step.scope.copied, step.replica.context.me
-    step.do(inputs.ChangeBegan(0, "freeze", FAR_S, {}, bool(holdable), "operator", bool(copied), me in copied))
+    step.do(inputs.ChangeBegan(0, step.scope.kind, FAR_S, {}, bool(holdable), "operator", bool(copied), me in copied))
 
 
 def _end(step: NodeStep, change_id: int) -> None:

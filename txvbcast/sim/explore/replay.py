@@ -299,9 +299,9 @@ class ReplayNode:
             self.notes.append(ClientResult((submission.payload,), None))
 
     def on_leave(self, holdable: int) -> None:
-        """Make this node announce an absence, as if a VM freeze were imminent."""
+        """Make this node announce an absence, as if a VM change were imminent."""
         policy = requested_policy(bool(self._copied), self.node_id in self._copied)
-        self.driver.absences.begin("freeze", FAR_S, holdable=bool(holdable), policy=policy)
+        self.driver.absences.begin(self._scope.kind, FAR_S, holdable=bool(holdable), policy=policy)
 
     def on_end(self, change_id: int) -> None:
         """End this node's announced absence."""

@@ -112,6 +112,7 @@ class Scope:
     :ivar crashing: the nodes that may crash.
     :ivar leaving: the nodes that may announce an absence.
     :ivar absent: the nodes that announce an absence, in this order, between the settling and the search.
+    :ivar kind: the kind of VM change of all absences.
     :ivar copied: if not empty, all absences are a platform's, and those of these nodes are copies.
     :ivar frozen: the nodes that may be paused.
     :ivar moves_to: the nodes to which an operator may move mastership.
@@ -139,6 +140,7 @@ class Scope:
     crashing: tuple[int, ...] = ()
     leaving: tuple[int, ...] = ()
     absent: tuple[int, ...] = ()
+    kind: str = "freeze"
     copied: tuple[int, ...] = ()
     frozen: tuple[int, ...] = ()
     moves_to: tuple[int, ...] = ()
@@ -294,6 +296,18 @@ SCOPES: Mapping[str, Scope] = _named(
         claiming=(1, 2),
         crashing=(1, 2),
         disks=("wiped", "reverted"),
+        prompt=PROMPT_LOG,
+    ),
+    Scope(
+        "backup",
+        "two nodes are absent for VM snapshots, a flight, two crashes after which a disk is untrusted, two elections",
+        nodes=2,
+        submissions=(_A,),
+        budgets={"submits": 1, "claims": 2, "crashes": 2},
+        claiming=(1, 2),
+        crashing=(1, 2),
+        absent=(2, 1),
+        kind="snapshot",
         prompt=PROMPT_LOG,
     ),
     Scope(
