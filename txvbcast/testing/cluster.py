@@ -144,7 +144,7 @@ class MemoryCluster(Generic[M]):
         if node in self._absences:
             raise ValueError(f"node {node} has already announced an absence; resume it first")
         notice = Notice(
-            "snapshot", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True, policy=OPERATOR
+            "freeze", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True, policy=OPERATOR
         )
         if force:
             notice = attrs.evolve(notice, holdable=False, refusable=False, policy=PLATFORM)
