@@ -102,7 +102,6 @@ def lock(proxmox: FakeProxmox, name: str, *nodes: int) -> None:
 def roll_back(guest: DebianGuest, folder: Path) -> dict[str, object]:
     guest.run(_RELAY)
     proxmox = add_adapters(guest, folder)
-    log(guest.run("vbcast platform setup --vm-generation"))
     wait("the old value is written", lambda: in_guest("PUT", "/v1/kv/marker", "old"))
     for node in (2, 3, 1):  # the last to announce would be the one that keeps its vote
         lock(proxmox, "snapshot", node)

@@ -45,7 +45,7 @@ class GuestBackupTests(GuestCase):
             self.assertEqual(follower["written"], [WRITES] * (1 + reverts), name)
             self.assertEqual(follower["wrong"], [], name)
 
-        self.assertIs(observed["platform"]["vm_generation"]["visible"], False)
+        self.assertIs(observed["platform"]["vm_generation"]["visible"], True)
         kept = observed["no_revert"]
         self.assertEqual(kept["identities"], kept["identities"][:1] * 3)
         self.assertEqual((kept["vm_generation"]["sources"], kept["failed_reads"]), ([debian_guest.GENERATION_FILE], 0))
