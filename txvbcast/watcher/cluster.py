@@ -101,14 +101,10 @@ class Endpoint:
 
 
 class WatchedCluster:
-    """The given nodes, and those that they list as members.
-
-    :ivar on_polled: called after each poll of a node.
-    """
+    """The given nodes, and those that they list as members."""
 
     def __init__(self, given: Sequence[Api], clock: Clock, run: Runner) -> None:
         self.clock = clock
-        self.on_polled: Callable[[], None] = lambda: None
         self._subscribers: list[Callable[[], None]] = []
         self._run = run
         self._endpoints = {api.url: Endpoint(api, is_given=True) for api in given}
@@ -186,7 +182,6 @@ class WatchedCluster:
         else:
             endpoint.status = None
             self._on_error(endpoint, CommandError("unreachable", f"{endpoint.api.url} is a node of another cluster"))
-        self.on_polled()
         for subscriber in self._subscribers:
             subscriber()
 
