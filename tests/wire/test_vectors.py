@@ -57,6 +57,7 @@ LATER_FIELDS = {
     "HeartbeatReply.databases",
     "HeartbeatReply.scan",
     "HeartbeatReply.slow",
+    "Hello.absences",
     "Hello.cluster_level",
     "Hello.has_database",
     "Inactive.continues",

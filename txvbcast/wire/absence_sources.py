@@ -8,6 +8,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
+#: Selects the planned changes of all sources. The HTTP API accepts no such source.
+ANY_SOURCE: Final = ""
+
 _PROXY_PREFIX: Final = re.compile(r"\Anode \d+: ")
 
 
