@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from twisted.internet.defer import CancelledError
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.lease_cluster import LeaseCluster
 from tests.kv.test_slices import EPOCH, Node
 from tests.turns import most_per_turn, turn
+from txvbcast.errors import NoQuorum
 from txvbcast.kv import lease_requests, lease_term, lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.runtime import pacer
@@ -47,6 +49,32 @@ class RenewalTests(SynchronousTestCase):
         self.keep(2)
         self.assertLess(most_per_turn(self.cluster.clock, lambda: len(self.renewed) + len(self.times)), 6 * BATCH)
         self.assert_all_renewed(2 * LEASES)
+
+    def test_lookups_with_one_response_keep_their_order_despite_lost_messages(self) -> None:
+        self.cluster.do(GrantLease(LEASES + 1, 2 * TTL_S))
+        sent: list[LeaseMessage] = []
+        self.cluster.is_lost = lambda message: sent.append(message) or len(sent) in (1, 4)
+        listed = self.cluster.nodes[2].lessor.look_up_all([LEASES + 1, LEASES + 2, *range(1, 3 * BATCH)])
+        self.keep(2, count=1)
+        self.cluster.run(3)
+        found_s = [time.full_s for time in self.successResultOf(listed)]
+        self.assertEqual(found_s, [2 * TTL_S, 0, *[TTL_S] * (3 * BATCH - 1)])
+        self.assert_all_renewed(1)
+
+    def test_cancelled_lookups_are_not_repeated(self) -> None:
+        sent: list[LeaseMessage] = []
+        self.cluster.is_lost = lambda message: not sent.append(message)
+        listed = self.cluster.nodes[2].lessor.look_up_all([1, 2, 3])
+        self.cluster.run(0)
+        listed.cancel()
+        self.failureResultOf(listed, CancelledError)
+        self.cluster.run(2)
+        self.assertEqual([each.leases for each in sent if isinstance(each, KeepLeases)], [(1, 2, 3)])
+
+    def test_lookups_with_one_response_fail_once_when_the_lessor_stops(self) -> None:
+        listed = self.cluster.nodes[2].lessor.look_up_all([1, 2, 3])
+        self.cluster.nodes[2].lessor.stop()
+        self.failureResultOf(listed, NoQuorum)
 
     def test_queued_duplicates_are_renewed_once_per_poll_and_all_answered(self) -> None:
         self.cluster.barrier_s = 2
