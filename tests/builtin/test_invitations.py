@@ -5,11 +5,12 @@ from __future__ import annotations
 import msgspec
 from twisted.trial import unittest
 
-from txvbcast.builtin.users import AccountRow, UsersManager
+from txvbcast.builtin.users import UsersManager
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.row_checksums import row_fields
 from txvbcast.security import invitations
 from txvbcast.security.users import Users
+from txvbcast.wire.account_rows import AccountRow
 from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import LEVEL, Mode, Role
 from txvbcast.wire.users import (

@@ -12,6 +12,8 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cli.cli_case import CliCase
 from tests.patience import WAIT_S
+from txvbcast.cli.main import COMMANDS
+from txvbcast.wire.messages import LEVEL
 
 PROGRAM = """\
 import sys
@@ -69,6 +71,17 @@ class ImportTests(CliCase):
     async def test_platform_and_hooks_load_neither_twisted_nor_certificates_nor_the_store(self) -> None:
         for words in (("platform", "--help"), ("hook", "freeze", "--help")):
             self.assertEqual(await self.imported(*words) & {"twisted", "cryptography", "apsw", "msgspec"}, set(), words)
+
+    async def test_help_loads_no_command_and_no_http_client(self) -> None:
+        program = PROGRAM.replace("- before", "")
+        ran = subprocess.run([sys.executable, "-c", program, "--help"], cwd=ROOT, capture_output=True, text=True)
+        slow = {"http.client", *(command.path.partition(":")[0] for command in COMMANDS.values())}
+        self.assertEqual((ran.returncode, slow.intersection(ran.stderr.split())), (0, set()))
+
+    async def test_members_backup_and_lock_load_neither_twisted_nor_certificates_nor_the_store(self) -> None:
+        self.node.kv.on_level(LEVEL, 1)
+        for words in (("members", "list"), ("backup", "--help"), ("kv", "lock", "name", "--", "true")):
+            self.assertEqual(await self.imported(*words) & {"twisted", "cryptography", "apsw", "yaml"}, set(), words)
 
 
 class CredentialsImportTests(unittest.TestCase):

@@ -21,6 +21,7 @@ from txvbcast.security.invitations import Changes, Invitation
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import FIRST_USERS, Token, User, Users
 from txvbcast.security.withdrawals import REVOKED_MAX
+from txvbcast.wire.account_rows import ETCD_ACCESS, ETCD_AUTH, AccountRow, etcd_had_auth, kept_etcd_access
 from txvbcast.wire.levels import AUTH_REVISION_LEVEL, USERS_LEVEL
 from txvbcast.wire.users import (
     ALL_MEMBERS,
@@ -68,26 +69,6 @@ _SESSION_KEYS: Final = "session keys "
 _LOGOUTS: Final = "logouts "
 _ACTIONS: Final = "actions "
 _ANNOUNCE: Final = "announce "
-#: Only a restore writes these rows, and the restored cluster has feature level 12 or higher.
-_ETCD_AUTH: Final = "etcd authentication"
-_ETCD_ACCESS: Final = "etcd access"
-
-
-class AccountRow(msgspec.Struct, frozen=True, array_like=True):
-    """The snapshot row of a user, a role or an invitation.
-
-    A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``. A role that may
-    run actions or announce absences has a further row for each, which lists the actions or members in ``roles``. An
-    invitation is encoded in ``password``, because stored snapshots and their checksums have no other field.
-
-    A revoked key's row has its note in ``roles``. A node's session keys and a user's logouts are encoded in
-    ``password``.
-    """
-
-    roles: tuple[str, ...] = ()
-    password: bytes = b""
-    tokens: tuple[tuple[bytes, str], ...] = ()
-    permissions: tuple[tuple[str, bytes, bytes | None], ...] = ()
 
 
 class _Rejected(Exception):
@@ -204,8 +185,8 @@ class UsersManager:
         ]
         announce = ((_ANNOUNCE + name, _members_row(ids)) for name, ids in self._users.announceable.copy().items())
         had_auth = self._users.etcd_had_auth
-        origin = [] if had_auth is None else [(_ETCD_AUTH, _encoded(had_auth))]
-        origin += [(_ETCD_ACCESS, _encoded(True))] if self._users.kept_etcd_access else []
+        origin = [] if had_auth is None else [(ETCD_AUTH, _encoded(had_auth))]
+        origin += [(ETCD_ACCESS, _encoded(True))] if self._users.kept_etcd_access else []
         return chain(users, roles, revision, actions, announce, invitations, origin, self._withdrawal_rows())
 
     def _withdrawal_rows(self) -> list[tuple[str, AccountRow]]:
@@ -325,10 +306,10 @@ class UsersManager:
 
     def _keep_etcd_access(self, command: KeepEtcdAccess) -> None:
         self._users.kept_etcd_access = True
-        self._changed[_ETCD_ACCESS] = _encoded(True)
+        self._changed[ETCD_ACCESS] = _encoded(True)
         if command.had_auth:
             self._users.etcd_had_auth = True
-            self._changed[_ETCD_AUTH] = _encoded(True)
+            self._changed[ETCD_AUTH] = _encoded(True)
 
     # --- roles ---
 
@@ -452,16 +433,6 @@ def _with_permissions(permissions: Iterable[Permission], more: Iterable[Permissi
 
 
 # --- rows ---
-
-
-def etcd_had_auth(rows: Mapping[str, AccountRow]) -> bool | None:
-    """Return whether the etcd from which the data came had authentication enabled, or None if no row records that."""
-    return msgspec.msgpack.decode(rows[_ETCD_AUTH].password, type=bool) if _ETCD_AUTH in rows else None
-
-
-def kept_etcd_access(rows: Mapping[str, AccountRow]) -> bool:
-    """Return whether a row records that the cluster has had etcd's access policy."""
-    return _ETCD_ACCESS in rows
 
 
 def _row(user: User) -> AccountRow:

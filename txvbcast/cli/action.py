@@ -35,7 +35,7 @@ _EXIT_CODES: Final = {"applied": ExitCode.DONE, "passed": ExitCode.DONE, "failed
 run_argument: Final = click.argument("run_id", metavar="RUN")
 
 
-@click.group(short_help="Run a command on every host or on none.")
+@click.group()
 def action() -> None:
     """Run a configured command on every host or on none, and inspect the runs.
 

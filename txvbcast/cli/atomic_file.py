@@ -12,8 +12,24 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+import click
+
 from txvbcast.runtime.files import replacing, sync_directory, unique_draft
 from txvbcast.runtime.links import open_target, pinned_target
+
+
+def output_name(name: str) -> str:
+    """Check the name of a command's output file. Return it, or ``-`` for any name of stdout, such as ``/dev/stdout``.
+
+    :raises click.UsageError: if only a directory can have that name.
+    """
+    if os.path.basename(name) in ("", "."):  # Path would drop this ending, and so name another file
+        raise click.UsageError(f"cannot write {name!r}: expected the name of a file, not of a directory")
+    with suppress(OSError):
+        found = os.stat(name)
+        if os.path.samestat(found, os.fstat(1)) and not os.path.samestat(found, os.stat(os.devnull)):
+            return "-"
+    return name
 
 
 @contextmanager

@@ -1,7 +1,4 @@
-"""The entry point of the ``vbcast`` command.
-
-Subcommands are imported on demand, so that none adds to the startup time of the others.
-"""
+"""The entry point of the ``vbcast`` command."""
 
 from __future__ import annotations
 
@@ -10,54 +7,69 @@ import gc
 import os
 import sys
 from collections.abc import Sequence
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from txvbcast import __version__
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode, OutputClosed
-from txvbcast.cli.session import root_options
+from txvbcast.cli.connection.options import root_options
+from txvbcast.cli.lazy_group import LazyCommand, LazyGroup
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-#: The module and attribute of each command, in the order of the command reference.
-COMMANDS: dict[str, tuple[str, str]] = {
-    "demo": ("txvbcast.cli.demo.command", "demo"),
-    "create": ("txvbcast.cli.hosts.create", "create"),
-    "join": ("txvbcast.cli.hosts.join", "join"),
-    "reset": ("txvbcast.cli.hosts.reset", "reset"),
-    "init": ("txvbcast.cli.hosts.init", "init"),
-    "check-config": ("txvbcast.cli.hosts.check_config", "check_config"),
-    "reload": ("txvbcast.cli.hosts.reload", "reload"),
-    "cert": ("txvbcast.cli.access.cert", "cert"),
-    "status": ("txvbcast.cli.diagnostics.status", "status"),
-    "wait": ("txvbcast.cli.cluster.wait", "wait"),
-    "kv": ("txvbcast.cli.kv.command", "kv"),
-    "submit": ("txvbcast.cli.submit", "submit"),
-    "settle": ("txvbcast.cli.settle", "settle"),
-    "action": ("txvbcast.cli.action", "action"),
-    "inactive": ("txvbcast.cli.absences.inactive", "inactive"),
-    "hook": ("txvbcast.cli.absences.hook", "hook"),
-    "watch": ("txvbcast.cli.watch", "watch"),
-    "platform": ("txvbcast.cli.hosts.platform", "platform"),
-    "members": ("txvbcast.cli.cluster.members", "members"),
-    "master": ("txvbcast.cli.cluster.master", "master"),
-    "user": ("txvbcast.cli.access.user", "user"),
-    "role": ("txvbcast.cli.access.role", "role"),
-    "events": ("txvbcast.cli.diagnostics.events", "events"),
-    "backup": ("txvbcast.cli.backups.backup", "backup"),
-    "restore": ("txvbcast.cli.backups.backup", "restore"),
-    "verify": ("txvbcast.cli.backups.backup", "verify"),
-    "new-disk": ("txvbcast.cli.hosts.new_disk", "new_disk"),
-    "doctor": ("txvbcast.cli.diagnostics.doctor", "doctor"),
-    "check-corruption": ("txvbcast.cli.diagnostics.check_corruption", "check_corruption"),
-    "support": ("txvbcast.cli.diagnostics.support", "support"),
-    "conformance": ("txvbcast.cli.conformance", "conformance"),
-    "bench": ("txvbcast.bench.command", "bench"),
-    "version": ("txvbcast.cli.about", "version"),
-    "completion": ("txvbcast.cli.about", "completion"),
+#: The number of new objects after which the garbage collector runs.
+GC_THRESHOLD = 100_000
+
+#: The commands, in the order of the command reference.
+COMMANDS: dict[str, LazyCommand] = {
+    "demo": LazyCommand("txvbcast.cli.demo.command:demo", "Run a local cluster through freezes and a crash."),
+    "create": LazyCommand("txvbcast.cli.hosts.create:create", "Create a cluster on this host."),
+    "join": LazyCommand("txvbcast.cli.hosts.join:join", "Join a cluster with a token."),
+    "reset": LazyCommand("txvbcast.cli.hosts.reset:reset", "Set this host's node aside."),
+    "init": LazyCommand("txvbcast.cli.hosts.init:init", "Write the configuration for a new cluster or a new node."),
+    "check-config": LazyCommand("txvbcast.cli.hosts.check_config:check_config", "Validate a configuration file."),
+    "reload": LazyCommand("txvbcast.cli.hosts.reload:reload", "Reload a node's configuration."),
+    "cert": LazyCommand("txvbcast.cli.access.cert:cert", "Show, renew, issue and revoke certificates."),
+    "status": LazyCommand("txvbcast.cli.diagnostics.status:status", "Show the cluster's status, as one node sees it."),
+    "wait": LazyCommand("txvbcast.cli.cluster.wait:wait", "Wait until a node is ready."),
+    "kv": LazyCommand("txvbcast.cli.kv.command:kv", "Use the built-in key-value store."),
+    "submit": LazyCommand(
+        "txvbcast.cli.submit:submit", "Submit a transaction to the resource manager RM and print the result."
+    ),
+    "settle": LazyCommand("txvbcast.cli.settle:settle", "Find out whether the request ID took effect."),
+    "action": LazyCommand("txvbcast.cli.action:action", "Run a command on every host or on none."),
+    "inactive": LazyCommand("txvbcast.cli.absences.inactive:inactive", "Announce, update, end and list absences."),
+    "hook": LazyCommand(
+        "txvbcast.cli.absences.hook:hook", "Hook scripts that announce VM changes for a hypervisor or its guest agent."
+    ),
+    "watch": LazyCommand("txvbcast.cli.watch:watch", "Announce the pauses of members' guests from their hypervisor."),
+    "platform": LazyCommand(
+        "txvbcast.cli.hosts.platform:platform", "Show and set up the announcement of this machine's pauses."
+    ),
+    "members": LazyCommand("txvbcast.cli.cluster.members:members", "List, invite, add and remove members."),
+    "master": LazyCommand("txvbcast.cli.cluster.master:master", "Show or move the master (the leader)."),
+    "user": LazyCommand("txvbcast.cli.access.user:user", "Manage users, passwords and tokens."),
+    "role": LazyCommand("txvbcast.cli.access.role:role", "Manage roles and their permissions."),
+    "events": LazyCommand("txvbcast.cli.diagnostics.events:events", "Show the cluster's events, as one node saw them."),
+    "backup": LazyCommand("txvbcast.cli.backups.backup:backup", "Back up the cluster's data to a file."),
+    "restore": LazyCommand("txvbcast.cli.backups.restore:restore", "Restore a backup into a new cluster."),
+    "verify": LazyCommand("txvbcast.cli.backups.restore:verify", "Check a backup or a data directory for corruption."),
+    "new-disk": LazyCommand("txvbcast.cli.hosts.new_disk:new_disk", "Mark a data directory as restored or copied."),
+    "doctor": LazyCommand(
+        "txvbcast.cli.diagnostics.doctor:doctor", "Diagnose a node and its environment, and suggest fixes."
+    ),
+    "check-corruption": LazyCommand(
+        "txvbcast.cli.diagnostics.check_corruption:check_corruption", "Compare the data of all nodes now."
+    ),
+    "support": LazyCommand("txvbcast.cli.diagnostics.support:support", "Collect a diagnostic bundle for a bug report."),
+    "conformance": LazyCommand(
+        "txvbcast.cli.conformance:conformance", "Test a node's conformance to the wire protocol."
+    ),
+    "bench": LazyCommand("txvbcast.bench.command:bench", "Measure throughput, latency and the cost of absences."),
+    "version": LazyCommand("txvbcast.cli.about:version", "Show the version of this command."),
+    "completion": LazyCommand("txvbcast.cli.about:completion", "Print the completion script for a shell."),
 }
 
 #: The sections of the help, each with its commands.
@@ -73,43 +85,20 @@ SECTIONS: dict[str, tuple[str, ...]] = {
 }
 
 
-def _keep_summaries_whole(command: click.Command) -> None:
-    """Make click wrap the summaries of a command and its subcommands, instead of cutting them off."""
-    command.short_help = command.get_short_help_str(limit=sys.maxsize)
-    if isinstance(command, click.Group):
-        for inner in command.commands.values():
-            _keep_summaries_whole(inner)
-
-
-class LazyGroup(click.Group):
-    """A click group that imports its commands on demand, and omits those whose module is not installed."""
+class RootGroup(LazyGroup):
+    """The group of all commands. Its help and its completion import none of them."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return all command names, in the order of :data:`COMMANDS`."""
         return list(COMMANDS)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return a command, or return None if it does not exist."""
-        if cmd_name not in COMMANDS:
-            return None
-        module, attribute = COMMANDS[cmd_name]
-        try:
-            command: click.Command = getattr(import_module(module), attribute)
-        except ModuleNotFoundError as error:
-            if error.name != module:
-                raise
-            return None
-        _keep_summaries_whole(command)
-        return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section, with all summaries in one column."""
         width = max(map(len, COMMANDS))
         formatter.write("\nCommands:\n")  # scripts find the commands after this heading, indented by two spaces
         for title, names in SECTIONS.items():
-            found = {name: command for name in names if (command := self.get_command(ctx, name))}
             with formatter.section(f" {title}"):
-                formatter.write_dl([(name.ljust(width), each.get_short_help_str()) for name, each in found.items()])
+                formatter.write_dl([(name.ljust(width), COMMANDS[name].summary) for name in names])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -143,7 +132,9 @@ class LazyGroup(click.Group):
             raise OutputClosed from error
 
 
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.group(
+    cls=RootGroup, lazy=COMMANDS, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
+)
 @click.version_option(__version__, prog_name="vbcast")
 @root_options
 def root() -> None:
@@ -164,6 +155,8 @@ def root() -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run ``vbcast`` with ``arguments`` (default: those of the process) and return its exit code."""
     atexit.register(gc.freeze)  # the interpreter's final collections would take a tenth of a short command's time
+    if arguments is None:  # this process is ours: by default, imports and long listings cause hundreds of collections
+        gc.set_threshold(GC_THRESHOLD)
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="backslashreplace")  # do not fail on characters that the terminal cannot encode

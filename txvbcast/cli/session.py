@@ -14,11 +14,11 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
-from txvbcast.cli.connection.credentials import credential_options
-from txvbcast.cli.connection.failover import DEFAULT_NODE, Failover, apis, first_ready, first_responsive
+from txvbcast.cli.connection.failover import Failover, apis, first_ready, first_responsive
+from txvbcast.cli.connection.options import NODE_VARIABLE as NODE_VARIABLE
+from txvbcast.cli.connection.options import json_option, shared_options
 from txvbcast.config.units import format_duration, parse_duration
 
-NODE_VARIABLE = "VBCAST_NODE"
 #: More than the largest request body that a node accepts with the highest possible ``limits.payload``.
 INPUT_BYTES_MAX = 33 << 20
 
@@ -50,9 +50,6 @@ class CommandSession:
         click.echo(json.dumps(document) if self.json else text)
 
 
-json_option = click.option("--json", "as_json", is_flag=True, help="Print only JSON on stdout.")
-
-
 def wants_json(context: click.Context, as_json: bool) -> bool:
     """Return whether ``--json`` was given, either to this command or to ``vbcast`` itself."""
     return as_json or (context.find_object(tuple) or (None, False))[1]
@@ -80,31 +77,6 @@ def json_command(command: Command) -> Command:
             return command(*args, as_json=as_json, **kwargs)
 
     return json_option(with_json)  # type: ignore[return-value]
-
-
-def _shared(command: Command, is_root: bool) -> Command:
-    """Add ``--node``, ``--json`` and the credential options. The latter appear only in the root command's help."""
-    command = credential_options(command, hidden=not is_root)
-    node = click.option(
-        "--node",
-        "node",
-        metavar="HOST:PORT",
-        help="HTTP address of a node, or several (A,B) to try in order. "
-        f"Default: ${NODE_VARIABLE}, this machine's only node, or {DEFAULT_NODE}.",
-    )
-    return node(json_option(command))
-
-
-def root_options(command: Command) -> Command:
-    """Add the shared options to the root command, which stores their values for its subcommands."""
-
-    @functools.wraps(command)
-    @click.pass_context
-    def store_options(context: click.Context, /, *args: Any, node: str | None, as_json: bool, **kwargs: Any) -> Any:
-        context.obj = (node, as_json)
-        return command(*args, **kwargs)
-
-    return _shared(store_options, is_root=True)  # type: ignore[return-value]
 
 
 def node_command(command: Command) -> Command:
@@ -157,7 +129,7 @@ def _with_session(command: Command, select: Callable[[Sequence[Api]], Api]) -> C
                 raise explained(failed, known, may_be_closed=True) from failed
             return command(CommandSession(selected, as_json, known, given is None), *args, **kwargs)
 
-    return _shared(with_session, is_root=False)  # type: ignore[return-value]
+    return shared_options(with_session, is_root=False)  # type: ignore[return-value]
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]

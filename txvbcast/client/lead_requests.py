@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from txvbcast.client import recipes, results
 from txvbcast.client.async_base import LoopClient
 from txvbcast.client.async_kv import Lease, Lock
 from txvbcast.client.failures import ClientClosed, ClusterReplaced
 from txvbcast.client.kv_results import KeyInfo
+from txvbcast.client.lead_rules import RM, TIMEOUT_S, OnEvent
 from txvbcast.client.session_driver import CLOSED
 from txvbcast.wire.client_messages import AskStatus
 from txvbcast.wire.kv_operations import RevokeLease, encode_command
 
 T = TypeVar("T")
-
-#: The store and the timeout of each request, which are the defaults of the client's ``lock`` method.
-RM: Final = "kv"
-TIMEOUT_S: Final = 5.0
-
-#: Receives an event and its age in seconds.
-OnEvent = Callable[[Mapping[str, Any], float], None]
 
 
 class LeadRequests(Protocol):

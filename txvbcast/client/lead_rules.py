@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, Final
 
 from txvbcast.client.kv_results import KeyInfo
 from txvbcast.client.recipes import LockClaim
 from txvbcast.events import as_event
+
+#: The store and the timeout of each request, which are the defaults of the client's ``lock`` method.
+RM: Final = "kv"
+TIMEOUT_S: Final = 5.0
+
+#: Receives an event and its age in seconds.
+OnEvent = Callable[[Mapping[str, Any], float], None]
 
 #: The age up to which an announcement counts before the status confirms it, which saves a round trip in the race with
 #: the pause. An older event may be the replay of a finished absence. A wrong clock usually costs only that round trip.

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.admin_client.http_client import Api
+from txvbcast.admin_client.http_client import CHANGE_S, Api
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import CERTS, PORTS_PER_NODE, NodeSpec, bare, certify, write_nodes
@@ -25,9 +25,6 @@ from txvbcast.deploy.unit import unit_name
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.links import pinned
 from txvbcast.security.cert_dir import CertDirectory
-
-#: Client timeout for a membership change. The cluster's own timeout is shorter.
-CHANGE_S: Final = 150.0
 
 #: Time to wait for a master, for example right after bootstrap, and the polling interval.
 MASTER_S: Final = 15.0

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Final, TypeVar, cast
 
-from twisted.internet.task import deferLater
-
 T = TypeVar("T")
 
 #: The number of rows, which may be large, that one step frees.
@@ -45,6 +43,8 @@ def emptied(rows: dict[Any, Any]) -> Steps[None]:
 
 async def run(steps: Steps[T], clock: Any) -> T:
     """Run the next step now and each further one in a reactor turn of its own, and return the result."""
+    from twisted.internet.task import deferLater  # imported late: commands read the file formats without Twisted
+
     while True:
         try:
             next(steps)

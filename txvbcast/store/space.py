@@ -6,12 +6,14 @@ import os
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 import attrs
 
-from txvbcast.config.settings import ProtocolConfig
 from txvbcast.config.units import format_approximate_size, format_duration
+
+if TYPE_CHECKING:
+    from txvbcast.config.settings import ProtocolConfig
 
 #: A disk with less free space than this is reported as low on space, however slowly it fills.
 FREE_BYTES_MIN = 1 << 30

@@ -20,7 +20,7 @@ from txvbcast.security.invitations import TTL_S_MAX
 WAIT_S = 30.0
 
 
-@click.command(short_help="Invite a host to join the cluster.")
+@click.command()
 @click.option("--ttl", "ttl_s", type=Duration(least_s=1), default="1h", help="Validity, up to 30 days. Default: 1h.")
 @click.option("--id", "node_id", metavar="ID", type=NODE_ID, help="The new node's id. Default: the next unused id.")
 @click.option("--witness", is_flag=True, help="Invite a witness, which votes but serves no data.")
@@ -50,7 +50,7 @@ def invite(session: CommandSession, ttl_s: float, node_id: int | None, witness: 
     session.emit(response.to_json(), printable(response.field("token", str)))
 
 
-@click.command(short_help="List the invitations.")
+@click.command()
 @node_command
 def invitations(session: CommandSession) -> None:
     """List the invitations: open, joining (the host has not connected yet), used, expired or revoked."""
@@ -63,7 +63,7 @@ def invitations(session: CommandSession) -> None:
     console().print(table((">id", "role", "state", "expires"), rows))
 
 
-@click.command(short_help="Revoke an invitation.")
+@click.command()
 @click.argument("node_id", metavar="ID", type=NODE_ID)
 @node_command
 def revoke(session: CommandSession, node_id: int) -> None:

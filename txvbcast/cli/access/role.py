@@ -28,7 +28,7 @@ def _keys(command: Command) -> Command:
     return click.argument("key", metavar="[KEY]", required=False)(prefix(command))
 
 
-@click.group(short_help="Manage roles and their permissions.")
+@click.group()
 def role() -> None:
     """Manage roles and their permissions.
 

@@ -1,27 +1,36 @@
-"""Find the facts about a backup's cluster that decide the settings of the restored node."""
+"""Find the facts about a backup's cluster that decide the settings of the restored node.
+
+Modules that only a restore needs are imported late, because they would double the time of a small backup.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
 
 import attrs
 import msgspec
 
-from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
-from txvbcast.builtin.users import AccountRow, etcd_had_auth, kept_etcd_access
-from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import StoreError
 from txvbcast.node.formats.backup_format import BackupHeader, Content, unpack
-from txvbcast.node.formats.restored_log import membership_of
 from txvbcast.node.formats.snapshot_format import Rows
-from txvbcast.node.managers.manager_snapshots import OF_TABLE
-from txvbcast.security.permissions import ADMIN
+from txvbcast.wire.account_rows import AccountRow, etcd_had_auth, kept_etcd_access
 from txvbcast.wire.actions import ACTIONS_MANAGER
 from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.external_messages import state_manager
 from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, SETTLEMENT, labels_of
 from txvbcast.wire.messages import Entry
 from txvbcast.wire.users import USERS_MANAGER
+
+if TYPE_CHECKING:
+    from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
+    from txvbcast.deploy.takeover import Takeover
+
+from typing import Final
+
+LACKS_POLICY: Final = (
+    "the backup lacks the etcd access policy, and etcd's file has only that of the move, so later restrictions are lost"
+)
 
 
 @attrs.define
@@ -50,12 +59,16 @@ class BackupOrigin:
     @property
     def managers(self) -> set[str]:
         """The names of the resource managers that have data in the backup, except those that every node has."""
+        from txvbcast.node.managers.manager_snapshots import OF_TABLE
+
         names = {part.partition(OF_TABLE)[0].removeprefix(INTERNAL_PREFIX) for part in self.parts - {SETTLEMENT}}
         return names - {NOBODY, CHECK_MARKER, USERS_MANAGER, ACTIONS_MANAGER, *map(state_manager, names)}
 
     @classmethod
     def of_etcd(cls, snapshot: EtcdSnapshot) -> BackupOrigin:
         """Examine an etcd snapshot."""
+        from txvbcast.security.permissions import ADMIN
+
         has_admin = snapshot.has_auth and any(user.name == ADMIN.encode() for user in snapshot.users())
         return cls(
             had_auth=snapshot.had_auth,
@@ -70,6 +83,8 @@ class BackupOrigin:
 
         :raises StoreError: if the backup is corrupt.
         """
+        from txvbcast.node.formats.restored_log import membership_of
+
         origin = cls()
         table = membership_of(chunks, origin.unpack)
         origin.removed = frozenset(table.removed)
@@ -101,6 +116,8 @@ class BackupOrigin:
 
     def applied_to(self, takeover: Takeover) -> Takeover:
         """Complete a takeover; see :meth:`~txvbcast.deploy.takeover.Takeover.with_authentication`."""
+        from txvbcast.security.permissions import ADMIN
+
         settings = takeover.port.settings
         if self.has_etcd_admin and settings.client_ca and settings.client_certificates == "users":
             takeover = takeover.with_warnings(

@@ -6,12 +6,13 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from txvbcast.api.etcd.dbfile.accounts import BUILT_IN_ROLES, permissions_of
-from txvbcast.builtin.users import AccountRow, UsersManager
+from txvbcast.builtin.users import UsersManager
 from txvbcast.interfaces import Tx
 from txvbcast.security.identity import check_user
 from txvbcast.security.passwords import from_bcrypt
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import Users
+from txvbcast.wire.account_rows import AccountRow
 from txvbcast.wire.messages import LEVEL, Mode
 from txvbcast.wire.users import (
     NAME_CHARS_MAX,

@@ -8,7 +8,7 @@ from typing import Final
 import attrs
 import click
 
-from txvbcast.cli.backups.backup_origin import BackupOrigin
+from txvbcast.cli.backups.backup_origin import LACKS_POLICY, BackupOrigin
 from txvbcast.cli.hosts.host import Host
 from txvbcast.cli.hosts.join_etcd import JoiningPort, certificate_advice
 from txvbcast.config import Config
@@ -21,10 +21,6 @@ from txvbcast.deploy.takeover import Takeover, open_warnings
 from txvbcast.wire.etcd_offer import EtcdOffer
 
 KEEP_ACCESS: Final = "restore with --keep-access"
-
-_LACKS_POLICY: Final = (
-    "the backup lacks the etcd access policy, and etcd's file has only that of the move, so later restrictions are lost"
-)
 
 
 def restored_port(
@@ -77,12 +73,6 @@ def is_policy_in_doubt(origin: BackupOrigin, keep_access: bool) -> bool:
     return keep_access and origin.is_from_node and not origin.offer.settings
 
 
-def backup_warnings(origin: BackupOrigin) -> Iterator[str]:
-    """Yield a warning if a new backup lacks its cluster's policy."""
-    if origin.kept_access and not origin.offer.settings:
-        yield f"{_LACKS_POLICY} in a restore; back up a node that has etcd.authentication"
-
-
 def restore_warnings(origin: BackupOrigin, config: Config, keep_access: bool, remedy: str) -> Iterator[str]:
     """Yield the differences between the clients of a restored node and those of the backup's cluster.
 
@@ -91,7 +81,7 @@ def restore_warnings(origin: BackupOrigin, config: Config, keep_access: bool, re
     saved = origin.offer.settings
     if origin.is_from_node and not saved and (origin.kept_access or keep_access):
         when = " before you start the node" if is_policy_in_doubt(origin, keep_access) else ""
-        yield f"{_LACKS_POLICY}; check the section 'etcd' of {config.file}{when}"
+        yield f"{LACKS_POLICY}; check the section 'etcd' of {config.file}{when}"
     if origin.kept_access and not config.etcd.has_policy:
         urls = [f"https://{each}" for each in saved.get("tls_addresses", ())]
         urls += [f"http://{each}" for each in saved.get("plaintext_addresses", ())]

@@ -23,7 +23,7 @@ from txvbcast.store.force_quorum import Survivor, inspect_survivor
 from txvbcast.store.force_quorum import force_quorum as force
 
 
-@click.command(name="force-quorum", short_help="Recover from permanent quorum loss with one node.")
+@click.command(name="force-quorum")
 @click.argument("config", metavar="CONFIG", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--yes", is_flag=True, help="Make the change. Without --yes, only describe it.")
 @revision_jump_option

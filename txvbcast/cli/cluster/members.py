@@ -7,26 +7,31 @@ from contextlib import suppress
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.admin_client.http_client import CHANGE_S, ApiResponse
 from txvbcast.admin_client.status_fields import complete, read_status
-from txvbcast.cli.access.invite import invitations, invite, revoke
-from txvbcast.cli.cluster.force_quorum import force_quorum
-from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
+from txvbcast.cli.lazy_group import LazyCommand, LazyGroup
 from txvbcast.cli.output.status_text import absence_text, fetch, master_of, standing
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import NODE_ID, CommandSession, node_command, single_node_command
 from txvbcast.config.addresses import parse_address
-from txvbcast.deploy.init_join import CHANGE_S
 from txvbcast.runtime.text import printable
-from txvbcast.security.expiry import renewal_advice
 from txvbcast.wire.status import MemberStatus
 
 #: Client timeout for the election after a disk is replaced. The node's own timeout is shorter.
 ELECTION_S = 60.0
 
+_SLOW_TO_LOAD = {
+    "invite": LazyCommand("txvbcast.cli.access.invite:invite", "Invite a host to join the cluster."),
+    "invitations": LazyCommand("txvbcast.cli.access.invite:invitations", "List the invitations."),
+    "revoke": LazyCommand("txvbcast.cli.access.invite:revoke", "Revoke an invitation."),
+    "force-quorum": LazyCommand(
+        "txvbcast.cli.cluster.force_quorum:force_quorum", "Recover from permanent quorum loss with one node."
+    ),
+}
 
-@click.group()
+
+@click.group(cls=LazyGroup, lazy=_SLOW_TO_LOAD)
 def members() -> None:
     """List, invite, add and remove members."""
 
@@ -54,10 +59,6 @@ def list_members(session: CommandSession) -> None:
         for each in status["members"]
     ]
     console().print(table((">id", "name", "address", "standing", "vote", "absence", "vms"), rows))
-
-
-for command in (invite, invitations, revoke, force_quorum):
-    members.add_command(command)
 
 
 def _vote_text(member: MemberStatus) -> str:
@@ -108,6 +109,8 @@ def remove(session: CommandSession, node_id: int) -> None:
 
 def _is_last_signer(session: CommandSession, node_id: int) -> bool:
     """Return whether this member responds as a signer, and no other member does."""
+    from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses  # slow to load
+
     is_signer = False
     with suppress(CommandError):
         authorities = certificates_in(session.api.get("/v1/ca"), "ca")
@@ -140,6 +143,8 @@ def set_address(session: CommandSession, node_id: int, address: str) -> None:
     Established links stay up. Afterwards stop the node, change listen.peer and members in its configuration, and start
     it at the new address. If the host changes, also renew the node's certificate with vbcast cert renew.
     """
+    from txvbcast.security.expiry import renewal_advice  # imported late: slow to load
+
     response = session.nodes.send("PATCH", f"/v1/members/{node_id}", body={"peer": address}, wait_s=CHANGE_S)
     advice = renewal_advice([parse_address(address).host], f"the host of node {node_id}")
     text = f"the peer address of node {node_id} is now {address}; if its certificate lacks that address, {advice}"

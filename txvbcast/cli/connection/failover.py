@@ -12,9 +12,9 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.local_node import only_node
 from txvbcast.cli.connection.credentials import given_credentials, given_login
+from txvbcast.cli.connection.options import DEFAULT_NODE
 from txvbcast.config.addresses import HTTP_PORT, split_address
 
-DEFAULT_NODE = f"127.0.0.1:{HTTP_PORT}"
 #: Time that a node gets to respond to a health check when there are other nodes to try.
 HEALTH_TIMEOUT_S = 1.0
 #: Delay before trying the nodes again.

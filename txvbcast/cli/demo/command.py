@@ -40,7 +40,7 @@ quorum:
 """
 
 
-@click.command(short_help="Run a local cluster through freezes and a crash.")
+@click.command()
 @click.option("--keep", is_flag=True, help="Leave the cluster running, and print how to use and stop it.")
 @click.option(
     "--nodes",

@@ -24,7 +24,7 @@ _RESULTS = {
 }
 
 
-@click.command("check-corruption", short_help="Compare the data of all nodes now.")
+@click.command("check-corruption")
 @click.option(
     "--timeout",
     type=Duration(0.001),

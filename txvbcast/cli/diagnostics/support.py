@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import io
 import json
+import sys
 import tarfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from importlib.metadata import version
 from typing import IO, Any, Final
 
@@ -17,7 +19,7 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.status_fields import complete
-from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.cli.atomic_file import atomic_write, output_name
 from txvbcast.cli.diagnostics.doctor import of_machine, of_status
 from txvbcast.cli.diagnostics.finding import Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
@@ -59,11 +61,11 @@ class NodeReport:
         return complete(self.node.get("status"))
 
 
-@click.command(short_help="Collect a diagnostic bundle for a bug report.")
+@click.command()
 @click.argument("file", metavar="FILE")
 @node_command
 def support(session: CommandSession, file: str) -> None:
-    """Write a diagnostic bundle for a bug report to FILE (.tar.gz).
+    """Write a diagnostic bundle for a bug report to FILE (.tar.gz), or to stdout (-).
 
     For each node, the bundle contains its versions, settings, status, events, absences, metrics, latest log lines and
     the findings of vbcast doctor. The other nodes are discovered automatically, and unreachable ones are listed with
@@ -72,24 +74,31 @@ def support(session: CommandSession, file: str) -> None:
     The bundle contains no values of keys, payloads, passwords, tokens, private keys or output of your own commands. It
     does contain names and addresses, so review it before you share it.
     """
+    file = output_name(file)
+    if file == "-" and (sys.stdout is None or sys.stdout.isatty()):
+        raise click.UsageError("cannot write a binary bundle to a terminal: specify a FILE, or redirect stdout")
     reports = _gather(session.nodes.all)
     reached = [report for report in reports if report.node]
     if not reached and reports[0].failed is not None:
         raise reports[0].failed
     missing = _missing(reports)
     try:
-        with atomic_write(file) as opened:
+        with nullcontext(sys.stdout.buffer) if file == "-" else atomic_write(file) as opened:
             _write(opened, reached, missing)
+            opened.flush()
     except OSError as error:
         raise CommandError(
             "output-failed", f"cannot write {file!r}: {error.strerror}", code=ExitCode.OUTPUT_FAILED
         ) from error
     nodes = [_name(report) for report in reached]
     summary = [
-        f"Wrote {file} with diagnostics from {', '.join(nodes)}.",
+        f"Wrote {'stdout' if file == '-' else file} with diagnostics from {', '.join(nodes)}.",
         *(f"Not included: {who}: {why}" for who, why in missing.items()),
     ]
-    session.emit({"file": file, "nodes": nodes, "missing": missing}, "\n".join(summary))
+    if file == "-":
+        click.echo("\n".join(summary), err=True)
+    else:
+        session.emit({"file": file, "nodes": nodes, "missing": missing}, "\n".join(summary))
 
 
 def _gather(named: Sequence[Api]) -> list[NodeReport]:

@@ -19,7 +19,7 @@ from txvbcast.security.renewal import load_renewable
 from txvbcast.service import Service
 
 
-@click.command("check-config", short_help="Validate a configuration file.")
+@click.command("check-config")
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
 @json_command
 def check_config(file: Path, as_json: bool) -> None:

@@ -7,7 +7,7 @@ import click
 from txvbcast.cli.session import CommandSession, single_node_command
 
 
-@click.command(short_help="Reload a node's configuration.")
+@click.command()
 @click.option("--drop-ca", is_flag=True, help="Stop trusting a removed CA even if that locks members out.")
 @single_node_command
 def reload(session: CommandSession, drop_ca: bool) -> None:

@@ -24,7 +24,7 @@ from txvbcast.client.async_kv import Lease
 from txvbcast.client.asyncio_loop import AsyncioLoop
 from txvbcast.client.failures import BadRequest
 from txvbcast.client.kv_results import FoundKeys, KeyInfo
-from txvbcast.client.lead_requests import RM, TIMEOUT_S, OnEvent
+from txvbcast.client.lead_rules import RM, TIMEOUT_S, OnEvent
 from txvbcast.client.recipe_runner import RecipeRunner
 from txvbcast.errors import Aborted, NoQuorum
 from txvbcast.runtime.randomness import new_lease_id

@@ -21,9 +21,9 @@ from txvbcast.cli.kv.locked_command import LockedCommand
 from txvbcast.client import recipes
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.failures import LockNotFree
+from txvbcast.client.holder import describe_holder
 from txvbcast.client.keepalive import RETRY_DELAY_S
-from txvbcast.client.lead_requests import RM, TIMEOUT_S
-from txvbcast.client.session_driver import describe_holder
+from txvbcast.client.lead_rules import RM, TIMEOUT_S
 from txvbcast.config.units import format_duration
 from txvbcast.errors import Aborted, Forbidden, SubmissionError
 

@@ -1,0 +1,41 @@
+"""The options of ``vbcast`` that may precede or follow a command's name. They load no HTTP client."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import click
+
+from txvbcast.cli.connection.credentials import Command, credential_options
+from txvbcast.config.addresses import HTTP_PORT
+
+NODE_VARIABLE = "VBCAST_NODE"
+DEFAULT_NODE = f"127.0.0.1:{HTTP_PORT}"
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print only JSON on stdout.")
+
+
+def shared_options(command: Command, is_root: bool) -> Command:
+    """Add ``--node``, ``--json`` and the credential options. The latter appear only in the root command's help."""
+    command = credential_options(command, hidden=not is_root)
+    node = click.option(
+        "--node",
+        "node",
+        metavar="HOST:PORT",
+        help="HTTP address of a node, or several (A,B) to try in order. "
+        f"Default: ${NODE_VARIABLE}, this machine's only node, or {DEFAULT_NODE}.",
+    )
+    return node(json_option(command))
+
+
+def root_options(command: Command) -> Command:
+    """Add the shared options to the root command, which stores their values for its subcommands."""
+
+    @functools.wraps(command)
+    @click.pass_context
+    def store_options(context: click.Context, /, *args: Any, node: str | None, as_json: bool, **kwargs: Any) -> Any:
+        context.obj = (node, as_json)
+        return command(*args, **kwargs)
+
+    return shared_options(store_options, is_root=True)  # type: ignore[return-value]
