@@ -159,6 +159,7 @@ _FAULTS = (
     libvirt.VIR_DOMAIN_PAUSED_CRASHED,
     getattr(libvirt, "VIR_DOMAIN_PAUSED_API_ERROR", 14),  # missing in older libraries
 )
+_GOING_DOWN = (libvirt.VIR_DOMAIN_SHUTDOWN, libvirt.VIR_DOMAIN_SHUTOFF)
 _CLOSED = {
     libvirt.VIR_CONNECT_CLOSE_REASON_ERROR: "the connection failed",
     libvirt.VIR_CONNECT_CLOSE_REASON_EOF: "the daemon closed the connection",
@@ -181,6 +182,8 @@ def _inspect(guest: GuestState, domain: libvirt.virDomain, is_qemu: bool) -> Gue
         return guest
     if state != libvirt.VIR_DOMAIN_PAUSED:
         reason = None
+    if state in _GOING_DOWN or reason == libvirt.VIR_DOMAIN_PAUSED_SHUTTING_DOWN:
+        return guest  # this is no pause, and the next event tells the outcome
     # QEMU stops by itself at the end of a job's memory copy, or after an internal error. Other drivers give no reasons.
     is_unexplained = is_qemu and reason == libvirt.VIR_DOMAIN_PAUSED_UNKNOWN and job == {}
     # libvirt rejects the query for an incoming migration, whose statistics "are available only on the source host".
