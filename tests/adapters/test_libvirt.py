@@ -809,7 +809,7 @@ class TestDriverTests(LibvirtCase):
 
     async def test_watcher_without_read_only_socket_does_not_connect(self) -> None:
         self.remove_read_only_socket()
-        sink, instance = RecordingSink(), adapter.LibvirtAdapter(watcher_settings("test:///default", {"a": 1}), reactor)
+        sink, instance = RecordingSink(), adapter.LibvirtAdapter(watcher_settings("test:///default", "a"), reactor)
         instance.start(sink)
         self.addCleanup(instance.stop)
         await sink.until_called("lost")

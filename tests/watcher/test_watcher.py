@@ -33,7 +33,7 @@ from txvbcast.watcher.cluster import WatchedCluster
 from txvbcast.watcher.guests import WatchedGuests
 from txvbcast.watcher.sources import DEFAULT_URI, PLATFORM_KINDS, host_label, is_watcher, source_of
 
-SUSPENSION = "libvirt-watcher suspend"
+SUSPENSION, REVERT = "libvirt-watcher suspend", "libvirt-watcher host1 revert"
 UNREACHABLE, UNANSWERED = CommandError("unreachable", "refused"), CommandError("outcome-unknown", "no response")
 
 
@@ -64,7 +64,7 @@ class ScriptedApi:
     def send(self, method, path, query, body, wait_s):
         if self.url in self.test.down:
             raise UNREACHABLE
-        self.test.requests.append((method, self.url, (body or query)["source"]))
+        self.test.requests.append((method, self.url, (body or query).get("source")))
         self.test.bodies.append(body)
         if self.url in self.test.old and "copying" in (body or {}):
             raise CommandError("bad-request", "unknown field", {"field": "copying"})
@@ -347,7 +347,7 @@ class EndingTests(WatcherCase):
     def test_start_ends_all_absences_of_running_guest(self):
         self.start()
         self.poll()
-        self.assertEqual(self.ended_sources(), {*self.OWN, SUSPENSION})
+        self.assertEqual(self.ended_sources(), {*self.OWN, SUSPENSION, REVERT})
 
     def test_start_keeps_suspension_of_guest_that_may_be_saved(self):
         self.start()
@@ -384,7 +384,7 @@ class EndingTests(WatcherCase):
         self.assertEqual(self.sent(), [])
         self.poll()
         self.poll()
-        self.assertEqual(self.requests, [("DELETE", "2", SUSPENSION)])
+        self.assertEqual(self.requests, [("DELETE", "2", SUSPENSION), ("DELETE", "2", REVERT)])
 
     def watch_absence(self, kind, absent_s):
         """Let the guest run for 20 s while its member is listed as inactive, initially since ``absent_s``."""
@@ -395,6 +395,8 @@ class EndingTests(WatcherCase):
 
     def test_end_is_repeated_while_status_shows_the_same_absence(self):
         self.start_running()
+        self.advance(END_AGAIN_S, step_s=1)
+        self.poll()
         self.begin()
         self.end()
         self.sent()
@@ -516,6 +518,17 @@ class ShutdownTests(WatcherCase):
         self.sink.lost("gone")
         self.begin()
         self.assertEqual(self.sent(), ["POST 2"])
+
+
+class RevertTests(WatcherCase):
+    def test_guest_that_is_reverted_to_a_paused_state_is_announced(self):
+        """libvirt does not list the guest in the middle of a revert."""
+        self.start_running()
+        self.sink.begin("revert", {}, "revert uuid1", False)
+        self.poll(is_here=False)
+        self.end("revert")
+        self.begin()
+        self.assertIn(("POST", "2", SUSPENSION), self.requests)
 
 
 class CopyingTests(WatcherCase):

@@ -24,6 +24,9 @@ from txvbcast.wire.status import MemberStatus
 
 log = Logger("txvbcast.watcher")
 
+#: The kinds of VM change that last until the guest runs again, even if the platform does not list it meanwhile.
+_SUSPENSIONS: Final = (SUSPEND, REVERT)
+
 
 class GuestGroup(Protocol):
     """The guests of one watcher. Implemented by :class:`txvbcast.watcher.guests.WatchedGuests`."""
@@ -181,7 +184,7 @@ class GuestSink:
         if report is None or outcome not in CHANGE_OUTCOMES:
             return
         report.is_over = True
-        if report.kind == SUSPEND and outcome == "done" and self._presence is not None:
+        if report.kind in _SUSPENSIONS and outcome == "done" and self._presence is not None:
             self._presence = "running"  # the next poll need not end the suspension again
         if all(each.is_over for each in self._reports.values() if each.kind == report.kind):
             self.absences[report.kind].end(outcome)
@@ -206,9 +209,9 @@ class GuestSink:
         if before is None and guest == "gone":
             log.info("waiting for {guest}, which is not running on this host", guest=self.label)
         for kind, absence in self.absences.items():
-            if absence.operation is not None or (kind == SUSPEND and guest != "running"):
+            if absence.operation is not None or (kind in _SUSPENSIONS and guest != "running"):
                 continue
-            if before is None or (kind == SUSPEND and before != "running"):
+            if before is None or (kind in _SUSPENSIONS and before != "running"):
                 absence.end("done")
             else:
                 absence.check_end()

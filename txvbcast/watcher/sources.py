@@ -21,7 +21,7 @@ SUSPEND: Final = "suspend"
 LIBVIRT: Final = "libvirt"
 #: The kinds of VM change that each platform's adapter reports. A new watcher ends what an earlier one left of them.
 PLATFORM_KINDS: Final = {
-    LIBVIRT: ("migrate_out", "migrate_in", "snapshot", SUSPEND),
+    LIBVIRT: ("migrate_out", "migrate_in", "snapshot", SUSPEND, "revert"),
     "proxmox": ("migrate_out", "snapshot"),
     "vcenter": ("migrate_out", "snapshot", "storage"),
     "kubevirt": ("migrate_out",),
