@@ -74,6 +74,11 @@ class BackupTests(BackupCase):
         facts = {"seq": 300, "cluster": "name", "cluster_id": "id", "made_by": 2, "made": 7.25}
         self.assertEqual(document, {"file": str(path), "bytes": len(self.data), **facts})
 
+    async def test_any_name_of_stdout_gets_only_the_backup(self) -> None:
+        child = self.start("backup", "/dev/stdout", VBCAST_NODE=self.canned(chunked(self.data)))
+        self.assertEqual((await child.done, child.out), (0, self.data))
+        self.assertTrue(child.err.startswith(b"stdout: "), child.err)
+
     async def test_backup_to_stdout_prints_summary_on_stderr(self) -> None:
         code, out, err = await self.run_here("backup", "-", node=self.canned(chunked(self.data)))
         self.assertEqual((code, out), (0, self.data))

@@ -13,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 from twisted.internet import reactor
+from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from tests.cli.cli_case import CliCase
@@ -20,13 +21,14 @@ from tests.embedded_case import EmbeddedCase
 from tests.patience import WAIT_S
 from tests.polling import until
 from tests.tiers import extended
+from txvbcast.admin_client.http_client import Api
 from txvbcast.api.http import kv
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.listeners.http_channel import ApiChannel
 from txvbcast.cli.kv import bulk_writer
-from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown
-from txvbcast.wire.kv import encode_result, encode_snapshot, put_payload
+from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown
+from txvbcast.wire.kv import encode_snapshot, put_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, GrantLease, PutOp, encode_command
 from txvbcast.wire.messages import LEVEL
 
@@ -95,6 +97,19 @@ class ExportTests(CliCase):
         self.assertEqual(await self.to_json("kv", "export", str(path)), {"file": str(path), "keys": 2})
         self.assertEqual(sorted(path.parent.iterdir()), sorted([path, link]))
 
+    async def test_any_name_of_stdout_gets_only_the_keys(self) -> None:
+        self.put(a=b"1")
+        for name in ("/dev/stdout", "/dev/fd/1"):
+            child = self.start("kv", "export", name)
+            self.assertEqual((await child.done, child.out.decode()), (0, await self.text("kv", "export")))
+
+    async def test_name_of_a_directory_replaces_no_file(self) -> None:
+        path = self.file(b"before")
+        for command in (("kv", "export"), ("backup",), ("support",)):
+            for name in (f"{path}/", f"{path}/.", f"{path}-new/"):
+                await self.fails(2, *command, name, says=f"cannot write {name!r}: expected the name of a file")
+        self.assertEqual((path.read_bytes(), list(path.parent.iterdir())), (b"before", [path]))
+
     async def test_device_is_not_replaced_and_write_errors_are_reported(self) -> None:
         self.put(a=b"1")
         await self.text("kv", "export", os.devnull)
@@ -139,7 +154,33 @@ class ExportTests(CliCase):
         self.assertEqual((await self.run_here("kv", "export"))[:2], (3, b""))
 
 
-class ImportTests(CliCase):
+class PutTests(CliCase):
+    async def test_empty_stdin_is_refused_and_other_empty_values_are_stored(self) -> None:
+        await self.text("kv", "put", "k", "before")
+        for words in (("-",), ("--file", "-")):
+            await self.fails(2, "kv", "put", "k", *words, says="nothing was changed, because stdin is empty")
+        child = self.start("kv", "put", "k", "--file", "/dev/stdin")
+        child.transport.closeStdin()
+        self.assertEqual((await child.done, await self.text("kv", "get", "k")), (2, "before"))
+        for key, *words in (("k", ""), ("other", "--file", os.devnull)):
+            await self.text("kv", "put", key, *words)
+            self.assertEqual(await self.text("kv", "get", key), "")
+
+
+class StoreCase(CliCase):
+    """A test case whose node has the latest feature level, and lists its store in its status."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.node.kv.on_level(LEVEL, 1)
+        status = self.node.status
+        self.patch(self.node, "status", lambda *given, **named: {**status(), "kv_stores": [self.node.kv.to_json()]})
+
+
+class ImportTests(StoreCase):
+    def lines(self, count: int, value: bytes = b"v") -> bytes:
+        return b"".join(b'{"key": "%d", "value": "%b"}\n' % (n, value) for n in range(count))
+
     def held(self) -> dict[str, bytes]:
         return {key: value for key, value, _ in self.node.kv.items()}
 
@@ -225,10 +266,38 @@ class ImportTests(CliCase):
         self.assertIn("the limit is 4096; 0 of 2 keys are set", message)
         self.assertEqual(self.held(), {})
 
-    async def test_partial_failure_reports_progress_and_can_be_repeated(self) -> None:
-        content = b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(100))
+    async def test_keys_share_transactions_and_existing_ones_are_skipped_in_them(self) -> None:
+        self.patch(bulk_writer, "OPERATIONS_MAX", 64)  # within this node's limit on payloads
+        await self.text("kv", "import", "-", stdin=self.lines(100))
+        before = self.node.applied
+        out = await self.text("kv", "import", "-", "--if-absent", stdin=self.lines(257, b"new"))
+        self.assertEqual((out, self.node.applied - before), ("keys set: 157; existing keys skipped: 100\n", 5))
+        self.assertEqual(self.held(), {str(n): b"v" if n < 100 else b"new" for n in range(257)})
+
+    async def test_batches_shrink_to_the_limit_on_payloads(self) -> None:
+        self.patch(bulk_writer, "WRITERS", 1)
+        requests, send = [], Api.send
+        self.patch(Api, "send", lambda *given, **named: (requests.append(given), send(*given, **named))[1])
+        self.assertEqual(await self.text("kv", "import", "-", stdin=self.lines(600, b"-" * 200)), "keys set: 600\n")
+        self.assertEqual(self.held(), {str(n): b"-" * 200 for n in range(600)})
+        self.assertLess(len(requests), 50)
+
+    async def test_refusal_of_a_batch_names_the_key_that_caused_it(self) -> None:
         submit = self.node.submit
-        for failure, code in ((NoQuorum("alone"), 3), (OutcomeUnknown("no answer"), 4)):
+
+        def refusing(rm: str, payload: bytes, *given: Any) -> Any:
+            self.node.failure = Aborted("not this one") if b"bad" in payload else None
+            return submit(rm, payload, *given)
+
+        self.patch(self.node, "submit", refusing)
+        content = self.lines(250) + b'{"key": "bad", "value": "v"}\n' + self.lines(500)
+        document = await self.to_json("kv", "import", "-", code=1, stdin=content)
+        self.assertIn(f"line 251, key bad: not this one; {len(self.held())} of 501 keys are set;", document["detail"])
+
+    async def test_partial_failure_reports_progress_and_can_be_repeated(self) -> None:
+        self.patch(bulk_writer, "WRITERS", 1)
+        content, submit = self.lines(300), self.node.submit
+        for failure, code, in_doubt in ((NoQuorum("alone"), 3, 0), (OutcomeUnknown("no answer"), 4, 128)):
 
             def failing(*given: Any, failure: Exception = failure) -> Any:
                 self.node.failure = failure if len(self.held()) >= 30 else None
@@ -236,11 +305,15 @@ class ImportTests(CliCase):
 
             with mock.patch.object(self.node, "submit", failing):
                 document = await self.to_json("kv", "import", "-", code=code, stdin=content)
-            self.assertEqual((document["keys"], document["set"]), (100, len(self.held())))
-            self.assertIn("30 of 100 keys are set; the same import can be run again", document["detail"])
-            self.assertEqual(await self.text("kv", "import", "-", stdin=content), "keys set: 100\n")
-            self.assertEqual(len(self.held()), 100)
-            self.node.kv.restore(encode_snapshot(()), 0)
+            counts = document["keys"], document["set"], document["in_doubt"]
+            self.assertEqual(counts, (300, len(self.held()), in_doubt))
+            doubt = ", 128 more may be set" if in_doubt else ""
+            self.assertRegex(document["detail"], r"^line \d+, key \d+, and 127 more: ")
+            self.assertIn(f"129 of 300 keys are set{doubt}; the same import can be run again", document["detail"])
+            self.node.failure = None
+            self.assertEqual(await self.text("kv", "import", "-", stdin=content), "keys set: 300\n")
+            self.assertEqual(len(self.held()), 300)
+            self.node.submit("kv", encode_command(DeleteRangeOp(b"\0", None)))
 
     async def test_connections_are_reused_across_keys(self) -> None:
         opened: list[Any] = []
@@ -251,11 +324,11 @@ class ImportTests(CliCase):
             made(channel)
 
         self.patch(ApiChannel, "connectionMade", counting)
-        content = b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(200))
-        await self.text("kv", "import", "-", stdin=content)
+        await self.text("kv", "import", "-", stdin=self.lines(2000))
         self.assertLessEqual(len(opened), bulk_writer.WRITERS + 1)
 
-    async def test_failover_applies_outstanding_writes_only_once(self) -> None:
+    def leaving_at(self, keys: int) -> str:
+        """Return two addresses. The first has the default limits, and fails as soon as there are ``keys`` keys."""
         opened: list[Any] = []
         made = ApiChannel.connectionMade
         self.patch(ApiChannel, "connectionMade", lambda channel: (opened.append(channel), made(channel)))
@@ -265,7 +338,7 @@ class ImportTests(CliCase):
 
         def failing(*given: Any) -> Any:
             submitted = submit(*given)
-            if len(self.held()) == 30:
+            if len(self.held()) == keys:
                 port.stopListening()
                 for channel in opened:
                     if channel.site is leaving.site:
@@ -273,37 +346,43 @@ class ImportTests(CliCase):
             return submitted
 
         self.patch(self.node, "submit", failing)
-        content = b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(100))
-        nodes = f"127.0.0.1:{port.getHost().port},{self.url}"
-        out = await self.text("kv", "import", "-", "--if-absent", stdin=content, node=nodes)
-        self.assertEqual(out, "keys set: 100; existing keys skipped: 0\n")
+        return f"127.0.0.1:{port.getHost().port},{self.url}"
+
+    async def test_failover_applies_outstanding_writes_only_once(self) -> None:
+        self.patch(bulk_writer, "OPERATIONS_MAX", 10)
+        out = await self.text("kv", "import", "-", "--if-absent", stdin=self.lines(201), node=self.leaving_at(31))
+        self.assertEqual(out, "keys set: 201; existing keys skipped: 0\n")
+
+    async def test_batch_in_doubt_stays_in_doubt_if_the_next_node_refuses_it(self) -> None:
+        options = {"stdin": self.lines(129), "node": self.leaving_at(129), "code": 4}
+        document = await self.to_json("kv", "import", "-", "--if-absent", **options)
+        self.assertEqual((document["set"], document["in_doubt"], document["left_alone"]), (1, 128, 0))
+        self.assertIn("the retry failed: payload: the payload is", document["detail"])
 
     async def test_ctrl_c_waits_for_outstanding_writes_and_reports_progress(self) -> None:
         path = Path(self.mktemp()).absolute()
-        path.write_bytes(b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(1000)))
-        submit = self.node.submit
+        path.write_bytes(self.lines(20_000))
+        submit, waiting = self.node.submit, []
 
         def holding(*given: Any) -> Any:
             """Apply the first write, and hold back all later ones."""
-            submitted = submit(*given)
-            self.node.holding = self.node.holding or []
-            return submitted
+            if not self.held():
+                return submit(*given)
+            waiting.append(Deferred().addCallback(lambda _: submit(*given)))
+            return waiting[-1]
 
         self.patch(self.node, "submit", holding)
         child = self.start("kv", "import", str(path), "--timeout", "20s")
-        await until(lambda: self.node.holding and len(self.node.holding) == bulk_writer.WRITERS)
-        waiting = self.node.holding
-        assert waiting is not None
+        await until(lambda: len(waiting) == bulk_writer.WRITERS)
         child.transport.signalProcess("INT")
-        answered = 1
         while not child.done.called:
             if waiting:
-                waiting.pop(0).callback(Committed(2, 0, encode_result(True, 2, 0)))
-                answered += 1
+                waiting.pop(0).callback(None)
             await deferLater(reactor, 0.005)
-        self.assertEqual(await child.done, 130)
-        self.assertLess(answered, 1000)
-        expected_error = f"vbcast: interrupted; {answered} of 1000 keys are set; the same import can be run again\n"
+        self.assertEqual((await child.done, waiting), (130, []))
+        count = len(self.held())
+        self.assertTrue(128 * bulk_writer.WRITERS < count < 20_000, count)
+        expected_error = f"vbcast: interrupted; {count} of 20000 keys are set; the same import can be run again\n"
         self.assertEqual(child.err.decode(), expected_error)
 
     async def test_ctrl_c_during_thread_start_sets_no_uncounted_key(self) -> None:
@@ -324,14 +403,8 @@ class ImportTests(CliCase):
         self.assertIn("interrupted; 1 of 100 keys are set", err)
 
 
-class RoundTripTests(CliCase):
+class RoundTripTests(StoreCase):
     KEYS = (b"\xff\x01", b"app/\xc3", b"\\xff", b"\0", b"k" * 513, b"..", b".", b"//", b"YQ==")
-
-    def setUp(self) -> None:
-        super().setUp()
-        self.node.kv.on_level(LEVEL, 1)
-        status = self.node.status
-        self.patch(self.node, "status", lambda *given, **named: {**status(), "kv_stores": [self.node.kv.to_json()]})
 
     def put(self, key: bytes, value: bytes, lease: int = 0) -> None:
         self.node.submit("kv", encode_command(PutOp(key, value, lease)))

@@ -10,6 +10,8 @@ OUTPUT_MARK: Final = "; output: "
 
 def printable(text: str) -> str:
     """Escape newlines and other control characters in ``text``, so that it is safe to print on a terminal."""
+    if text.isprintable():
+        return text
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 

@@ -18,8 +18,15 @@ def chunks(items: Iterable[tuple[bytes, StoredValue]], applied: int, keys_only: 
     chunk = bytearray(b'{"items":[')
     for number, (key, row) in enumerate(items):
         chunk += b",\n" if number else b"\n"
-        item = {**bytes_field("key", key), **({} if keys_only else bytes_field("value", row.value)), "version": row.seq}
-        chunk += msgspec.json.encode({**item, "lease": row.lease} if row.lease else item)
+        item: dict[str, object]
+        try:  # the common case, without calls of bytes_field
+            item = {"key": key.decode()} if keys_only else {"key": key.decode(), "value": row.value.decode()}
+        except UnicodeDecodeError:
+            item = {**bytes_field("key", key), **({} if keys_only else bytes_field("value", row.value))}
+        item["version"] = row.seq
+        if row.lease:
+            item["lease"] = row.lease
+        chunk += msgspec.json.encode(item)
         if len(chunk) >= CHUNK_BYTES:
             yield bytes(chunk)
             chunk.clear()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from itertools import chain, repeat
 from typing import Any
 from urllib.parse import quote
 
@@ -17,6 +18,7 @@ from txvbcast.cli.kv.lease import lease
 from txvbcast.cli.kv.lock import lock
 from txvbcast.cli.kv.txn import transact, txn
 from txvbcast.cli.kv.watch import watch
+from txvbcast.cli.output.listings import print_lines, print_table
 from txvbcast.cli.output.raw import is_terminal, json_output, value_output
 from txvbcast.cli.session import (
     LEASE_ID,
@@ -39,6 +41,7 @@ from txvbcast.runtime.text import printable
 
 #: Maximum number of characters of a value shown in a listing.
 SHOWN_CHARS = 60
+_STDIN_NAMES = ("-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0")
 
 if_version_option = click.option(
     "--if-version",
@@ -87,9 +90,13 @@ def put(
 ) -> None:
     """Set KEY to VALUE, or to the contents of stdin if VALUE is -.
 
+    An empty stdin is refused. To store an empty value, use '' as VALUE.
+
     Put two dashes before a value that starts with a dash: vbcast kv put temperature -- -5
     """
     content = read_input(value, file, "value")
+    if not content and (value == "-" or file in _STDIN_NAMES):  # most likely, the command before the pipe has failed
+        raise click.UsageError("nothing was changed, because stdin is empty; for an empty value, use '' as VALUE")
     response = _write(session, "PUT", key, content, lease=lease, **options)
     session.emit(response.to_json(), f"{printable(key)}: version {response.field('version', int)}")
 
@@ -181,9 +188,7 @@ def list_keys(
     if session.json or keys_only:
         _print_items(session, response, keys=True, values=False)
         return
-    from txvbcast.cli.output.tables import console, table  # imported late: slow to load, and only listings need it
-
-    console().print(table((">version", "key", "value"), [_row(item) for item in response.objects("items")]))
+    print_table((">version", "key", "value"), [_row(item) for item in response.objects("items")])
 
 
 @kv.command()
@@ -202,9 +207,10 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
     The export is a consistent view of one point in time, and is streamed, so its size is not limited. FILE is replaced
     only when the export is complete. A new FILE gets mode 0600.
     """
-    from txvbcast.cli.atomic_file import data_file  # imported late: these are slow to load
+    from txvbcast.cli.atomic_file import data_file, output_name  # imported late: these are slow to load
     from txvbcast.cli.kv.jsonl import listed
 
+    file = output_name(file)
     lines = listed(session.nodes, _listing_query(prefix, consistency, timeout), timeout + GRACE_S)
     if file == "-":
         _write_out(lines)
@@ -243,9 +249,10 @@ def import_keys(
     keys get new versions and have no leases. If a key occurs more than once, its last entry wins. Keys that are not in
     FILE are kept.
 
-    All entries are validated and copied to a temporary file before the first key is set. --timeout applies to each key.
-    If --node lists several nodes and the current one fails, the import continues on another. An import that fails
-    partway reports how many keys were set, and can be run again.
+    All entries are validated and copied to a temporary file before the first key is set. Up to 128 keys are then
+    set in one transaction, and --timeout applies to each transaction. If --node lists several nodes and the current one
+    fails, the import continues on another. An import that fails partway reports how many keys were set, and can be run
+    again.
     """
     from txvbcast.cli.kv.bulk_writer import KeyWriter
     from txvbcast.cli.kv.import_file import open_import
@@ -296,11 +303,10 @@ def _print_items(session: CommandSession, response: ApiResponse, keys: bool, val
     if session.json:
         session.emit(response.to_json(), "")
         return
-    for item in items:
-        if keys:
-            click.echo(printable(_shown_key(item)))
-        if values:
-            click.echo(value_output(field_bytes(item, "value")))
+    columns: list[Iterable[str | bytes]] = [map(_shown_key, items)] if keys else []
+    if values:
+        columns.append(map(field_bytes, items, repeat("value")))
+    print_lines(chain.from_iterable(zip(*columns, strict=True)))
 
 
 def _listing_query(prefix: str, consistency: str, timeout: float) -> dict[str, Any]:
@@ -343,4 +349,4 @@ def _row(item: dict[str, Any]) -> tuple[object, ...]:
 
 
 def _shown_key(item: dict[str, Any]) -> str:
-    return field_bytes(item, "key").decode(errors="backslashreplace")
+    return str(item["key"]) if "key" in item else field_bytes(item, "key").decode(errors="backslashreplace")
