@@ -1,4 +1,4 @@
-"""Tests of the output of ``vbcast bench freeze`` and ``vbcast bench kubernetes``. They do not check performance."""
+"""Tests of the output of ``vbcast bench freeze``, ``commands`` and ``kubernetes``. They do not check performance."""
 
 from __future__ import annotations
 
@@ -109,6 +109,12 @@ class CommandTests(CliCase):
             [(OURS, "announced"), (OURS, "nothing"), (ETCD, "leader moved"), (ETCD, "nothing")],
         )
         self.assertTrue(all(each["requests"] and each["slowest_ms"] for each in freezes), freezes)
+
+    async def test_commands_are_measured_at_each_size_on_both_systems(self) -> None:
+        tool("etcd")
+        report = await self.report("commands", "--keys", "10,600", "--rounds", "1")
+        self.assertEqual([each["size"] for each in report["costs"]], [*[0] * 5, 10, 10, 10, 2, 600, 600, 600, 120])
+        self.assertTrue(all(each["measured"] for each in report["targets"]), report["targets"])
 
     async def test_table_measures_lost_connections_on_both_systems(self) -> None:
         tool("etcd")
