@@ -111,7 +111,7 @@ class Reverts(LastingFaults):
         self._has_lost_all_copies = False
         self._may_fork = False
         checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence, self._repeated)
-        self._watch(*checks, self._generations, ForgottenAbsences())
+        self._watch(*checks, self._generations)
 
     def run(self, seconds: float) -> None:
         """Revert the machines, continue with other faults until the virtual time ``seconds``, and end all faults."""
@@ -193,6 +193,7 @@ class Reverts(LastingFaults):
     def _take_snapshots(self) -> Iterator[int]:
         """Run the cluster up to each VM snapshot, and yield the node's ID at that moment."""
         world, random = self._world, self._random
+        self._watch(ForgottenAbsences())
         world.run_until(world.settled, 30.0, "the start of the cluster", every_s=0.05)
         victims = self._choose_victims()
         with_memory = random.random() < 0.7
