@@ -24,6 +24,7 @@ from txvbcast import Unsafe
 from txvbcast.adapters import BUILT_IN
 from txvbcast.adapters.supervisor import LoadedAdapter
 from txvbcast.admin_client.http_client import Api
+from txvbcast.api.http.health import why_not_ready
 from txvbcast.config import CHANGE_KINDS, PluginConfig
 from txvbcast.node.absence import extension
 from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, PLATFORM, VMOTION
@@ -137,8 +138,25 @@ class EntryPointTests(EmbeddedCase):
             (f"inactive begin {options} --keep-vote", PLATFORM),
             (f"inactive run {options} {job}", OPERATOR),
             (f"inactive run {options} --keep-vote {job}", PLATFORM),
+            (f"inactive begin {options} --keep-vote --copying", COPY),
+            (f"inactive run {options} --keep-vote --copying {job}", COPY),
         )
         await self.check(*((partial(self.vbcast, words), policy) for words, policy in rows))
+
+    async def test_copied_member_is_ready_on_both_ports_only_while_no_other_is_normal(self) -> None:
+        await self.start()
+
+        def statuses(k: int) -> list[int]:
+            listen = self.configs[k - 1].listen
+            return [Api(f"http://{address}").readiness(WAIT_S) for address in (listen.http, listen.etcd)]
+
+        await self.post(2, copying=True)
+        await self.post(3, copying=True)
+        self.assertEqual(await deferToThread(statuses, 2), [503, 503])
+        await self.services[0].begin_change("snapshot", 600.0, holdable=False)
+        view = self.services[1].driver.view
+        await self.until(lambda: view.master not in (0, 1) and not why_not_ready(view))
+        self.assertEqual([await deferToThread(statuses, k) for k in (1, 2)], [[503, 503], [200, 200]])
 
     async def test_block_extends_its_estimate(self) -> None:
         await self.start()

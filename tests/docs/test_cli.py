@@ -43,6 +43,7 @@ GUIDES = {
     "kv txn": "reference/http-api.md#multi-key-transactions",
     "inactive run": "operations/planned-pauses.md#announcing-from-a-script",
     "hook libvirt": "adapters/libvirt.md#migration-hook",
+    "hook libvirt-turn": "adapters/libvirt.md#one-migration-at-a-time",
     "backup": "operations/backup-restore.md#taking-a-backup",
     "restore": "operations/backup-restore.md#restoring-a-backup",
     "action": "operations/actions.md",
