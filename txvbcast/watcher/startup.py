@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, FirstError, gatherResults
 
@@ -31,9 +31,9 @@ async def check_setup(
     """
     timer = cluster.clock.callLater(START_WAIT_S, on_started)
     cluster.poll()
-    first_check = Deferred.fromCoroutine(_check_if_reachable(cluster, members))
+    checks: list[Deferred[Any]] = [Deferred.fromCoroutine(_check_if_reachable(cluster, members)), platform_check]
     try:
-        is_checked, _ = await gatherResults([first_check, platform_check], consumeErrors=True)
+        is_checked, _ = await gatherResults(checks, consumeErrors=True)
     except FirstError as error:
         cancel(timer)
         error.subFailure.raiseException()
