@@ -26,6 +26,7 @@ from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.cli import main as cli
+from txvbcast.wire.messages import LEVEL
 
 
 class Child(ProcessProtocol):
@@ -156,3 +157,13 @@ class CliCase(unittest.TestCase):
 
         self.addCleanup(stop)
         return child
+
+
+class StoreCase(CliCase):
+    """A test case whose node has the latest feature level, and lists its store in its status."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.node.kv.on_level(LEVEL, 1)
+        status = self.node.status
+        self.patch(self.node, "status", lambda *given, **named: {**status(), "kv_stores": [self.node.kv.to_json()]})

@@ -11,6 +11,7 @@ import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.dbfile.samples import database, lease, put, recorded, restored, sealed
+from tests.cli.cli_case import StoreCase
 from tests.cli.test_backup import BackupCase
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.cli.hosts import host
@@ -104,7 +105,7 @@ class RestoreTests(BackupCase):
         self.assertIn("has no key-value store", str(error))
 
 
-class ImportTests(BackupCase):
+class ImportTests(StoreCase, BackupCase):
     def held(self) -> dict[str, bytes]:
         return {key: value for key, value, _ in self.node.kv.items()}
 

@@ -16,7 +16,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from tests.cli.cli_case import CliCase
+from tests.cli.cli_case import CliCase, StoreCase
 from tests.embedded_case import EmbeddedCase
 from tests.patience import WAIT_S
 from tests.polling import until
@@ -30,7 +30,6 @@ from txvbcast.cli.kv import bulk_writer
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown
 from txvbcast.wire.kv import encode_snapshot, put_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, GrantLease, PutOp, encode_command
-from txvbcast.wire.messages import LEVEL
 
 #: Keys and values with awkward characters, encodings and sizes.
 VALUES = {
@@ -165,16 +164,6 @@ class PutTests(CliCase):
         for key, *words in (("k", ""), ("other", "--file", os.devnull)):
             await self.text("kv", "put", key, *words)
             self.assertEqual(await self.text("kv", "get", key), "")
-
-
-class StoreCase(CliCase):
-    """A test case whose node has the latest feature level, and lists its store in its status."""
-
-    def setUp(self) -> None:
-        super().setUp()
-        self.node.kv.on_level(LEVEL, 1)
-        status = self.node.status
-        self.patch(self.node, "status", lambda *given, **named: {**status(), "kv_stores": [self.node.kv.to_json()]})
 
 
 class ImportTests(StoreCase):

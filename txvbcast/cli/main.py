@@ -44,7 +44,7 @@ COMMANDS: dict[str, LazyCommand] = {
     "hook": LazyCommand(
         "txvbcast.cli.absences.hook:hook", "Hook scripts that announce VM changes for a hypervisor or its guest agent."
     ),
-    "watch": LazyCommand("txvbcast.cli.watch:watch", "Announce the pauses of members' guests from their hypervisor."),
+    "watch": LazyCommand("txvbcast.cli.watch:watch", "Announce the pauses of members' guests from their platform."),
     "platform": LazyCommand(
         "txvbcast.cli.hosts.platform:platform", "Show and set up the announcement of this machine's pauses."
     ),
