@@ -150,6 +150,9 @@ class Access(Protocol):
         :raises Forbidden: if the caller lacks the permission.
         """
 
+    def may_announce(self, auth: AuthContext, member: int | None) -> bool:
+        """Return whether the caller may announce absences of ``member`` or, if that is None, of at least one member."""
+
     def check_announce(self, auth: AuthContext, member: int | None) -> None:
         """Require permission to announce absences of ``member`` or, if that is None, of at least one member.
 
@@ -235,6 +238,10 @@ class Open:
 
     def check_run(self, auth: AuthContext, name: str) -> None:
         """Permit every cluster-wide action."""
+
+    def may_announce(self, auth: AuthContext, member: int | None) -> bool:
+        """Permit every announcement."""
+        return True
 
     def check_announce(self, auth: AuthContext, member: int | None) -> None:
         """Permit every announcement."""

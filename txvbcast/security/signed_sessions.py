@@ -34,6 +34,7 @@ class Claims(msgspec.Struct, frozen=True, array_like=True):
     :ivar credential: the session itself or, in a viewer token, the credential that the viewer presented.
     :ivar until_s: the Unix time at which the token expires, unless it is a session that is in use.
     :ivar key_id: the first bytes of the public key with which node ``node_id`` signed the token.
+    :ivar may_end: whether a viewer token also lets its user end absences.
     """
 
     user: str
@@ -42,6 +43,7 @@ class Claims(msgspec.Struct, frozen=True, array_like=True):
     until_s: int
     node_id: int
     key_id: bytes
+    may_end: bool = False
 
 
 _claims = msgspec.msgpack.Decoder(Claims)
@@ -79,18 +81,18 @@ class SignedSessions:
         session_id, now_ms = secrets.token_bytes(SESSION_ID_BYTES), int(self._wall_s() * 1000)
         return self._sign(user, Credential(CredentialKind.SESSION, session_id, 0, password, now_ms), is_viewer=False)
 
-    def begin_viewing(self, user: str, credential: Credential) -> str:
+    def begin_viewing(self, user: str, credential: Credential, may_end: bool = False) -> str:
         """Create a viewer token that ends after an hour, or together with ``credential``."""
-        return self._sign(user, credential, is_viewer=True)
+        return self._sign(user, credential, is_viewer=True, may_end=may_end)
 
-    def _sign(self, user: str, credential: Credential, is_viewer: bool) -> str:
+    def _sign(self, user: str, credential: Credential, is_viewer: bool, may_end: bool = False) -> str:
         own, until_s = self.own_key, int(self._wall_s()) + SESSION_S
-        claims = Claims(user, credential, is_viewer, until_s, own.node_id, own.public_key[:KEY_ID_BYTES])
+        claims = Claims(user, credential, is_viewer, until_s, own.node_id, own.public_key[:KEY_ID_BYTES], may_end)
         payload = msgspec.msgpack.encode(claims)
         self.on_signed()
         return urlsafe_b64encode(self._private.sign(payload) + payload).decode()
 
-    def use(self, token: str, is_viewer: bool = False) -> AuthContext | None:
+    def use(self, token: str, is_viewer: bool = False, may_end: bool = False) -> AuthContext | None:
         """Return the caller that a token identifies, or None if it is invalid or has expired.
 
         As in etcd, using a session extends its lifetime on this node.
@@ -103,7 +105,11 @@ class SignedSessions:
         except (ValueError, msgspec.MsgspecError, InvalidSignature):
             return None
         now_s = self._wall_s()
-        if claims.is_viewer != is_viewer or now_s >= until_s or self._public_key(claims) is None:
+        if (
+            (claims.is_viewer, claims.may_end) != (is_viewer, may_end)
+            or now_s >= until_s
+            or self._public_key(claims) is None
+        ):
             return None
         if not is_viewer:
             self._used[data] = claims, max(claims.until_s, now_s + SESSION_S)

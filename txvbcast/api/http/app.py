@@ -20,6 +20,7 @@ from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http.absences import AbsenceRequests
 from txvbcast.api.http.actions import ActionRequests
 from txvbcast.api.http.backup import BackupRequests
+from txvbcast.api.http.dashboard_absences import EndAbsenceRequests
 from txvbcast.api.http.dashboard_keys import KeyBrowser
 from txvbcast.api.http.dashboard_login import LoginRequests
 from txvbcast.api.http.dashboard_routes import DashboardRequests
@@ -64,6 +65,7 @@ class HttpApi:
         ActionRequests,
         BackupRequests,
         DashboardRequests,
+        EndAbsenceRequests,
         EnrolmentRequests,
         EventRequests,
         HealthRequests,
@@ -106,7 +108,8 @@ class HttpApi:
         limits = limits or HttpLimits()
         submitter = Submitter(node, limits.payload_bytes_max, access)
         self._backups = BackupRequests(node, backups, limits, timeouts or clock, access)
-        self._dashboard = DashboardRequests(node, node_id, limits, clock, access, viewer_tokens or ViewerTokens())
+        viewer_tokens = viewer_tokens or ViewerTokens()
+        self._dashboard = DashboardRequests(node, node_id, limits, clock, access, viewer_tokens)
         self._events = EventRequests(node, limits, clock, access)
         self._health = HealthRequests(node, Metrics(node, clock), access, stalled)
         self._keys = KeyRequests(node, kv, submitter, limits, clock, access)
@@ -115,6 +118,7 @@ class HttpApi:
             ActionRequests: ActionRequests(node, actions, access),
             BackupRequests: self._backups,
             DashboardRequests: self._dashboard,
+            EndAbsenceRequests: EndAbsenceRequests(node, access, viewer_tokens),
             EnrolmentRequests: enrolment or Unavailable("this node has no configuration, so it cannot enrol hosts"),
             EventRequests: self._events,
             HealthRequests: self._health,

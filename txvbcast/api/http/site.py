@@ -37,6 +37,9 @@ _QUOTED_CHARS_MAX: Final = 80
 #: always served.
 _CLIENT_PATHS = (b"/v1/tx", b"/v1/settlements", b"/v1/kv", b"/v1/leases", b"/v1/events")
 
+#: The only path to which another site may post. Its handler requires a token from such a site.
+CROSS_SITE_PATH: Final = "/page/end-absence"
+
 _PROBLEM_KIND = b"application/problem+json"
 _SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS"})
 #: The headers that make a request conditional. No route evaluates them.
@@ -162,7 +165,7 @@ class ApiRequest(BoundedRequest):
         except UnicodeDecodeError:
             raise Problem("bad-request", "the path is not UTF-8", {"field": "path"}) from None
         site = other_site(self.field("origin"), host)
-        if site is not None and self.method not in _SAFE_METHODS:
+        if site is not None and self.method not in _SAFE_METHODS and self.path != CROSS_SITE_PATH.encode():
             raise Problem("forbidden", f"cross-site request rejected: origin {site} is not this node")
         for header in () if self.method in _SAFE_METHODS else _PRECONDITIONS:
             if self.requestHeaders.hasHeader(header):
