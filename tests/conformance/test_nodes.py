@@ -24,7 +24,18 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER = {"LINK-20", "LINK-21", "ABS-11", "ABS-32", "CLIENT-25", "ELECT-19", "MEMB-12", "REVERT-17"}
+STRICTER = {
+    "LINK-20",
+    "LINK-21",
+    "ABS-11",
+    "ABS-32",
+    "CLIENT-25",
+    "ELECT-19",
+    "MEMB-12",
+    "REVERT-17",
+    "REVERT-18",
+    "REVERT-19",
+}
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE = {
     "test_node_with_an_empty_log_rejects_a_peer_below_level_16",
