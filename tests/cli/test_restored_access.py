@@ -13,9 +13,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.cli.test_takeover import YAML_FILE, EtcdFiles
 from tests.net.samples import free_port
 from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.cli.backups.backup import backup_warnings
 from txvbcast.cli.backups.backup_origin import BackupOrigin
 from txvbcast.cli.backups.etcd_accounts import ImportedAccounts
-from txvbcast.cli.backups.restored_access import backup_warnings, restored_port
+from txvbcast.cli.backups.restored_access import restored_port
 from txvbcast.cli.hosts import host as host_module
 from txvbcast.cli.hosts.host import Host, node_at
 from txvbcast.cli.main import root
