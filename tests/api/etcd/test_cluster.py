@@ -74,6 +74,7 @@ class HealthTests(ServicesCase):
     def setUp(self) -> None:
         super().setUp()
         self.driver.view.is_normal = True
+        self.driver.view.serves_during_copy = False
 
     def statuses(self, stream: int) -> list[int]:
         """Let the node poll once, and return the statuses that have arrived since the last call."""

@@ -29,7 +29,7 @@ class EndpointSide(Side):
         self.stopping = self.lag = ""
         self.alarms: list[Alarm] = []
         self.rendering: Deferred[tuple[bytes, str]] = Deferred()
-        self.view = SimpleNamespace(master=1, is_normal=True, level_wait="")
+        self.view = SimpleNamespace(master=1, is_normal=True, serves_during_copy=False, level_wait="")
         node: Any = SimpleNamespace(
             driver=SimpleNamespace(view=self.view, lag_reason=lambda: self.lag),
             kv=SimpleNamespace(alarms=self.alarms),
