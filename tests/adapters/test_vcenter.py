@@ -35,7 +35,8 @@ def fault(name: str) -> Reply:
 
 def object_content(kind: str, name: str, properties: dict[str, str]) -> str:
     values = "".join(f"<propSet><name>{key}</name><val>{value}</val></propSet>" for key, value in properties.items())
-    return f'<returnval><obj type="{kind}">{name}</obj>{values}</returnval>'
+    unset = "<propSet><name>runtime.question</name></propSet>" if kind == "VirtualMachine" else ""
+    return f'<returnval><obj type="{kind}">{name}</obj>{unset}{values}</returnval>'
 
 
 class FakeVCenter:

@@ -139,7 +139,7 @@ class VCenter:
             raise
         objects = {
             content.findtext("{*}obj", ""): {
-                each.findtext("{*}name"): each.findtext("{*}val", "") for each in content.iterfind("{*}propSet")
+                each.findtext("{*}name"): each.findtext("{*}val", "") for each in content.iterfind("{*}propSet[{*}val]")
             }
             for content in result.iterfind("{*}returnval")
         }
