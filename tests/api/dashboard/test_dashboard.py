@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from operator import itemgetter
 from typing import Any
 
 from selenium.webdriver.common.by import By
@@ -25,8 +26,9 @@ from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http import dashboard_stream
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
+from txvbcast.api.listeners.http_channel import ApiChannel
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
-from txvbcast.security.access import NOBODY, AuthContext, Credential, CredentialKind, Trust
+from txvbcast.security.access import NOBODY, AuthContext, Credential, CredentialKind, Trust, Unauthenticated
 from txvbcast.security.signed_sessions import SESSION_S
 from txvbcast.security.users import Users
 from txvbcast.wire.messages import Mode
@@ -48,6 +50,7 @@ class DashboardCase(HttpCase):
         self.clock = self.clock or Clock()
         self.others = {2: ("192.0.2.2:8422", OTHER_KEY), 3: ("[2001:db8::3]:8432", ""), 4: ("", "")}
         super().setUp()
+        self.api._dashboard.live._wall_s = self.clock.seconds
         self.api.start()
 
     def make(self) -> HttpApi:
@@ -222,6 +225,49 @@ class UnwatchedTests(DashboardCase):
         self.assertGreater(update["samples"][0][0], whole["now_ms"])
 
 
+class GapTests(DashboardCase):
+    """Times about which the node knows nothing."""
+
+    async def lanes(self) -> dict[int, list[tuple[str, int, int | None]]]:
+        periods = dict(parse_events((await self.watch()).got))["whole"]["periods"]
+        ordered = [each for each in sorted(periods, key=itemgetter("since_ms")) if each["since_ms"] != each["until_ms"]]
+        lane = itemgetter("state", "since_ms", "until_ms")
+        return {member: [lane(each) for each in ordered if each["member"] == member] for member in (1, 3)}
+
+    async def test_paused_node_records_its_pause_and_nothing_about_the_others(self) -> None:
+        self.let_pass_a_second()
+        self.clock.advance(5)
+        before, after = ("normal", 0, 1000), ("normal", 6000, None)
+        self.assertEqual(await self.lanes(), {1: [before, ("paused", 1000, 6000), after], 3: [before, after]})
+
+    async def test_announced_pause_is_part_of_the_absence(self) -> None:
+        status = self.node.status()
+        status["members"][0]["standing"] = "inactive"
+        self.patch(self.node, "status", lambda: status)
+        self.node.events.add("node_inactive", 1)
+        self.let_pass_a_second()
+        self.clock.advance(5)
+        self.assertIn(("inactive", 1000, 6000), (await self.lanes())[1])
+
+    async def test_time_in_which_the_clock_was_stopped_is_a_gap(self) -> None:
+        self.let_pass_a_second()
+        self.api._dashboard.live._wall_s = lambda: self.clock.seconds() + 30
+        lane = [("normal", 0, 1000), ("normal", 31_000, None)]
+        self.assertEqual(await self.lanes(), {1: lane, 3: lane})
+
+    async def test_node_that_is_behind_records_no_member_as_normal(self) -> None:
+        self.let_pass_a_second()
+        status = {**self.node.status(), "state": "catching_up"}
+        self.patch(self.node, "status", lambda: status)
+        self.assertEqual((await self.lanes())[3], [("normal", 0, 1000)])
+
+    def test_absence_that_was_overdue_when_it_was_first_seen_has_no_due_time(self) -> None:
+        status, standings = self.node.status(), timeline.StandingTimeline()
+        status["members"][1].update(remaining_ms=0)
+        standings.observe(status, 9000, 0.0)
+        self.assertEqual([period.due_ms for period in standings.all(9000) if period.member == 2], [None])
+
+
 class ViewerLimitTests(DashboardCase):
     """The limit on the number of viewers."""
 
@@ -239,7 +285,9 @@ class ViewerTokenTests(UsersCase):
     """Viewers that fail over from another node."""
 
     def make(self) -> HttpApi:
-        self.viewer_tokens = ViewerTokens("own key", wall_s=self.clock.seconds, users=self.node.users)
+        self.viewer_tokens = ViewerTokens(
+            "own key", lambda: {2: ("h:2", OTHER_KEY)}, self.clock.seconds, self.node.users
+        )
         return HttpApi(
             self.node,
             1,
@@ -277,6 +325,37 @@ class ViewerTokenTests(UsersCase):
         self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S - 1))[0], 401)
         self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S))[0], 403)
         self.assertEqual((await self.ask("GET", "/page/live?follow=0&pass=x"))[0], 403)
+
+    async def end_with(self, token: str) -> int:
+        """Ask from another site to end an absence of node 2, and return the status code."""
+        head = "POST /page/end-absence?member=2 HTTP/1.1\r\nHost: n\r\nOrigin: https://other.example"
+        client = await self.raw(f"{head}\r\nContent-Length: {len(token)}\r\n\r\n{token}".encode())
+        await until(lambda: b"\r\n\r\n" in client.got)
+        return int(client.got.split()[1])
+
+    async def test_only_the_second_token_ends_absences_and_only_within_the_users_permissions(self) -> None:
+        eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
+        issuer = ViewerTokens("", lambda: {1: ("h:1", "own key")}, self.clock.seconds, self.node.users)
+        (tokens,) = issuer.issue(eve, may_end=True)
+        allow(self.node, "operate")
+        connection = eve  # a browser presents its certificate on behalf of any site
+        self.patch(ApiChannel, "auth", property(lambda channel: connection, lambda channel, auth: None))
+        self.assertEqual([await self.end_with(token) for token in ("", "x", tokens["pass"])], [403] * 3)
+        connection = NOBODY
+        self.assertEqual(await self.end_with(tokens["end_pass"]), 200)
+        self.assertRaises(Unauthenticated, self.node.users.by_token, tokens["end_pass"])
+        allow(self.node, "read")
+        self.assertEqual(await self.end_with(tokens["end_pass"]), 403)
+
+    async def test_viewer_token_yields_no_token_for_ending_absences(self) -> None:
+        eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
+        allow(self.node, "operate")
+        self.authenticate_as(eve)
+        here = dict(parse_events((await self.ask("GET", "/page/live?follow=0"))[1]))["here"]
+        self.assertTrue(here["others"][0]["end_pass"])
+        self.authenticate_as(NOBODY)
+        here = dict(parse_events((await self.ask_with("own key", eve))[1]))["here"]
+        self.assertEqual((here["may_end"], here["others"][0]["end_pass"]), ([1, 2, 3], ""))
 
     async def test_cross_origin_read_without_a_token_is_not_allowed(self) -> None:
         for path in ("/page/live?follow=0", "/"):
@@ -379,8 +458,8 @@ import('/page/summary.js').then(({ announcements }) => {
     { member: 3, state: 'normal', since_ms: 0, until_ms: 9, due_ms: null },
     ...[2, 3].map((member) => ({ member, state: 'failed', since_ms: 9, until_ms: null, due_ms: null })),
   ];
-  const model = { view: { master: 1, members }, periods: new Map(periods.entries()) };
-  done(announcements({ master: 1, members: [] }, model));
+  const model = { view: { master: 1, members }, isElecting: false, periods: new Map(periods.entries()) };
+  done(announcements({ master: 1, members: [], isElecting: false }, model));
 });
 """
 

@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import base64
-import os
-from collections.abc import Callable
+import time
 from typing import Any
 
 import bcrypt
-from selenium import webdriver
-from selenium.common.exceptions import WebDriverException
 from selenium.webdriver.common.by import By
-from selenium.webdriver.support.ui import WebDriverWait
+from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.support.ui import Select
 from twisted.internet import reactor
 from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from tests.api.dashboard.test_dashboard import parse_events
 from tests.api.http.test_users import EVE, UsersCase
-from tests.cluster.browser import chromium
+from tests.cluster.browser import Page, chromium
+from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.api.dashboard.recent_events import EVENTS_MAX
 from txvbcast.api.http import dashboard_keys
@@ -26,6 +25,7 @@ from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.http_channel import ApiChannel
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY
+from txvbcast.security.signed_sessions import SESSION_S
 from txvbcast.security.users import User
 from txvbcast.wire.kv_operations import PutOp, encode_command
 from txvbcast.wire.users import Allowed, Permission
@@ -112,39 +112,15 @@ class KeyBrowserTests(LoginCase):
 
 
 @extended
-class BrowserTests(LoginCase):
-    """The dashboard in Chromium. Set ``TXVBCAST_SCREENSHOTS`` to a directory to keep a picture of each step."""
+class BrowserTests(Page, LoginCase):
+    """The dashboard in Chromium."""
 
-    timeout = 120
+    timeout = 2 * WAIT_S
     clock: Any = reactor
-    browser: webdriver.Chrome
-
-    def text(self, selector: str) -> str:
-        return "\n".join(each.text for each in self.browser.find_elements(By.CSS_SELECTOR, selector))
-
-    def wait(self, condition: Callable[[], object]) -> None:
-        # An element that is read during a reload raises one of several exceptions.
-        WebDriverWait(self.browser, 30, 0.05, [WebDriverException]).until(lambda _: condition())
-
-    def wait_for(self, selector: str, text: str) -> None:
-        self.wait(lambda: text in self.text(selector))
-
-    def click(self, selector: str) -> None:
-        self.browser.find_element(By.CSS_SELECTOR, selector).click()
-
-    def type(self, **fields: str) -> None:
-        for name, text in fields.items():
-            field = self.browser.find_element(By.NAME, name)
-            field.clear()
-            field.send_keys(text)
 
     def log_in(self, password: str = PASSWORD) -> None:
         self.wait_for("#login", "Log in")
         self.type(user="eve", password=f"{password}\n")
-
-    def picture(self, name: str) -> None:
-        if folder := os.environ.get("TXVBCAST_SCREENSHOTS"):
-            self.browser.save_screenshot(f"{folder}/{name}.png")
 
     async def test_user_logs_in_browses_own_keys_and_logs_out(self) -> None:
         self.write(b"secret", b"z", *(b"app/many/%02d" % number for number in range(60)))
@@ -197,3 +173,89 @@ class BrowserTests(LoginCase):
     def remove_user(self) -> None:
         self.node.users.put("eve", None)
         self.node.users.recheck_held()
+
+    async def test_timeline_keys_and_session(self) -> None:
+        self.write(*(b"app/many/%02d" % number for number in range(60)), b"app/ab", b"app/a b", b"app/a  b")
+        self.write(b"app/ab ", "app/a\N{NO-BREAK SPACE}b".encode())
+        nine_minutes_ago_ms = round((reactor.seconds() - 540) * 1000)
+        self.api._dashboard.live._standings.observe(self.node.status(), nine_minutes_ago_ms, 0.0)
+        self.api.start()
+        await deferToThread(self.take_steps)
+
+    def take_steps(self) -> None:
+        with chromium() as self.browser:
+            self.second_tab_follows_the_login_of_the_first()
+            self.timeline_shows_ten_minutes_on_request()
+            self.election_is_no_alarm_until_it_takes_long()
+            self.keys_that_differ_in_spaces_look_different()
+            self.refresh_keeps_the_page_and_the_open_key()
+            self.open_key_is_in_view_on_a_phone()
+            self.expired_session_leads_to_the_login_form()
+
+    def second_tab_follows_the_login_of_the_first(self) -> None:
+        self.browser.get(f"http://{self.address}/")
+        self.wait_for("#login", "Log in")
+        waiting = self.browser.current_window_handle
+        self.browser.switch_to.new_window("tab")
+        self.browser.get(f"http://{self.address}/")
+        self.log_in()
+        self.wait_for("#user", "eve")
+        self.browser.close()
+        self.browser.switch_to.window(waiting)
+        self.wait_for("#headline", "n1 is master")
+
+    def timeline_shows_ten_minutes_on_request(self) -> None:
+        self.assertFalse(self.is_drawn_normal(1, time.time() - 500))
+        Select(self.find("#span")).select_by_visible_text("10 min")
+        self.wait(lambda: self.is_drawn_normal(1, time.time() - 500))
+        self.picture("ten-minutes")
+
+    def election_is_no_alarm_until_it_takes_long(self) -> None:
+        self.record("#headline")
+        self.node.master = None
+        self.wait_for("#summary", "No master", "Cannot commit")
+        self.assertEqual(
+            [each.partition(".")[0] for each in self.recorded()][1:], ["The master is changing", "No master"]
+        )
+        self.node.master = 1
+
+    def keys_that_differ_in_spaces_look_different(self) -> None:
+        self.wait_for("#key-list", "app/a\\u{a0}b")
+        buttons = self.browser.find_elements(By.CSS_SELECTOR, "#key-list button")[:5]
+        two_spaces, one_space, no_space, trailing_space, _ = (each.rect["width"] for each in buttons)
+        self.assertTrue(two_spaces > one_space > no_space < trailing_space)
+        self.assertEqual([len(each.find_elements(By.CLASS_NAME, "space")) for each in buttons], [2, 1, 0, 1, 0])
+        buttons[0].click()
+        self.wait_for("#key", "1 write")
+        self.picture("spaces")
+
+    def refresh_keeps_the_page_and_the_open_key(self) -> None:
+        self.find("#keys-next").send_keys(Keys.ENTER)
+        self.wait_for("#key-list", "app/many/59")
+        self.assertTrue(self.has_focus("#key-list button"))  # the last page has no Next button
+        self.press(Keys.ENTER)
+        self.wait_for("#key", "app/many/45", "1 write")
+        blockingCallFromThread(reactor, self.write, b"app/many/45", b"app/many/99", value=b"changed")
+        self.click("#key-search button")
+        self.wait_for("#key-list", "app/many/99")
+        self.wait_for("#key", "app/many/45", "changed")
+        self.assertEqual(self.text("#key-list [aria-current]"), "app/many/45")
+
+    def open_key_is_in_view_on_a_phone(self) -> None:
+        phone = {"width": 375, "height": 667, "deviceScaleFactor": 1, "mobile": True}
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
+        self.browser.execute_script("scrollTo(0, 0)")
+        self.picture("phone")
+        self.click("#key-list li:nth-child(2) button")
+        self.wait_for("#key", "app/many/46", "1 write")
+        script = "const box = arguments[0].getBoundingClientRect(); return [box.top, box.right, box.bottom]"
+        top, right, bottom = self.browser.execute_script(script, self.find("#key"))
+        self.assertTrue(top >= 0 and right <= phone["width"] and bottom <= phone["height"], (top, right, bottom))
+        self.picture("phone-key")
+
+    def expired_session_leads_to_the_login_form(self) -> None:
+        self.node.users.signed_sessions._wall_s = lambda: time.time() + 2 * SESSION_S
+        self.wait_for("#login", "Your session has ended.")
+        self.assertNotIn("app/many", self.browser.page_source)
+        self.log_in()
+        self.wait_for("#headline", "n1 is master")

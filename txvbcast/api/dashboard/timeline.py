@@ -25,6 +25,9 @@ ABSENCES_MAX: Final = 20
 #: The latency reported for a flight that exceeds the last histogram bucket.
 _LONGEST_MS: Final = 2 * BOUNDS_S[-1] * 1000
 
+#: The states of a node that may have missed entries, so that its log does not tell which members are normal now.
+_BEHIND: Final = ("returning", "catching_up")
+
 #: One sample of the timeline: its time; the number of transactions applied since the previous sample; the number of
 #: flights committed for this node's clients; their mean latency in microseconds; and an upper bound on their latency in
 #: milliseconds.
@@ -113,7 +116,7 @@ def state_of(member: MemberStatus, stopped: Container[int] = ()) -> str:
     if not member["has_named_disk"]:
         return "other_disk"
     if member["standing"] == "normal" and not member["linked"]:
-        return "unlinked"
+        return "stopped" if member["node_id"] in stopped else "unlinked"
     if member["standing"] == "failed" and member["node_id"] in stopped:
         return "stopped"
     if member["unplanned"] and not member["fault"]:
@@ -128,24 +131,48 @@ def master_of(status: NodeStatus) -> int | None:
 
 
 class StandingTimeline:
-    """The recent history of each member's standing, and the durations of completed absences."""
+    """The recent history of each member's standing, and the durations of completed absences.
+
+    A member has no period for a time about which this node knows nothing.
+    """
 
     def __init__(self) -> None:
         self._periods: deque[StandingPeriod] = deque(maxlen=PERIODS_MAX)
         self._now: dict[int, StandingPeriod] = {}
         self._changed: dict[int, StandingPeriod] = {}  # by identity: a period may change often between updates
+        self._interrupted: dict[int, StandingPeriod] = {}
         self._away: dict[int, dict[str, Any]] = {}
         self.absences: deque[dict[str, Any]] = deque(maxlen=ABSENCES_MAX)
 
     def observe(self, status: NodeStatus, now_ms: int, unix_s: float) -> None:
         """Compare the node's ``status`` with the previous one, and record each change of a member's standing."""
-        master = master_of(status)
+        master, is_behind = master_of(status), status["state"] in _BEHIND
         for member in status["members"]:
-            self._note(member, state_of(member, status["stopped"]), member["node_id"] == master, now_ms)
+            state = state_of(member, status["stopped"])
+            if is_behind and state == "normal":
+                self._end(member["node_id"], now_ms)
+            else:
+                self._note(member, state, member["node_id"] == master, now_ms)
             self._note_absence(member, now_ms, unix_s)
         for gone in self._now.keys() - {member["node_id"] for member in status["members"]}:
             self._end(gone, now_ms)
             self._away.pop(gone, None)
+        self._interrupted = {}
+
+    def interrupt(self, at_ms: int) -> None:
+        """End all periods, because this node stopped running at ``at_ms``."""
+        self._interrupted |= self._now
+        for node_id in tuple(self._now):
+            self._end(node_id, at_ms)
+
+    def add_pause(self, node_id: int, since_ms: int, until_ms: int) -> None:
+        """Record this node's own pause after :meth:`interrupt`. An announced one is part of the absence."""
+        period = StandingPeriod(node_id, since_ms, "paused", False, "", None, None, until_ms)
+        before = self._interrupted.get(node_id)
+        if before is not None and before.state == "inactive":
+            period = msgspec.structs.replace(before, since_ms=since_ms, until_ms=until_ms)
+        self._periods.append(period)
+        self._changed[id(period)] = period
 
     def _note(self, member: MemberStatus, state: str, is_master: bool, now_ms: int) -> None:
         node_id, fault = member["node_id"], member["fault"]
@@ -155,6 +182,9 @@ class StandingTimeline:
         period = self._now.get(node_id)
         is_late = due_ms == now_ms  # the status reports 0 ms remaining however overdue the absence is
         if period is None or (period.state, period.is_master, period.kind, period.fault) != shown:
+            if is_late:
+                before = period or self._interrupted.get(node_id)
+                due_ms = min(before.due_ms, now_ms) if before and before.due_ms else None
             self._end(node_id, now_ms)
             period = self._now[node_id] = StandingPeriod(node_id, now_ms, *shown, due_ms)
             self._periods.append(period)

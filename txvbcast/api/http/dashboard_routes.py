@@ -107,7 +107,8 @@ class DashboardRequests:
         if len(self._viewers) >= self._limits.viewers_max:
             raise Problem("overloaded", f"too many dashboard viewers ({len(self._viewers)}); use another node")
         visibility = Visibility(self._access, auth)
-        viewer = Viewer(request, self.live, self._tokens, visibility, self._limits.keep_alive_s, self._clock)
+        keep_alive_s, is_home = self._limits.keep_alive_s, token is None
+        viewer = Viewer(request, self.live, self._tokens, visibility, keep_alive_s, self._clock, is_home)
         release = self._access.hold(auth, None, EVERYTHING, lambda error: viewer.close())
         if request.method == b"HEAD":
             release()

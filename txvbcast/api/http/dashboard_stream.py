@@ -28,6 +28,7 @@ class Viewer(ServerSentEvents):
     If the browser reads too slowly, updates are skipped, and the full state is sent once it resumes reading.
 
     :param visibility: the viewer's identity and permissions.
+    :param is_home: whether the viewer has logged in to this node. A viewer token must not yield one that can do more.
     """
 
     def __init__(
@@ -38,12 +39,14 @@ class Viewer(ServerSentEvents):
         visibility: Visibility,
         keep_alive_s: float,
         clock: IReactorTime,
+        is_home: bool,
     ) -> None:
         super().__init__(request, keep_alive_s, clock)
         self._live = live
         self._tokens = tokens
         self._visibility = visibility
         self._clock = clock
+        self._is_home = is_home
         self._is_behind = True
         self._greeting: tuple[Any, ...] = ()
         self._greeted_s = float("-inf")
@@ -56,17 +59,20 @@ class Viewer(ServerSentEvents):
 
         Nothing is sent unless the addresses or permissions have changed, or the tokens are due for renewal.
         """
-        auth = self._visibility.auth
-        greeting = (dict(self._tokens.others()), self._visibility.access.may(auth, Action.OPERATE))
+        access, auth = self._visibility.access, self._visibility.auth
+        may_operate = access.may(auth, Action.OPERATE)
+        may_end = [member for member in self._live.member_ids if may_operate or access.may_announce(auth, member)]
+        greeting = (dict(self._tokens.others()), may_operate, may_end)
         now_s = self._clock.seconds()
         if greeting == self._greeting and now_s < self._greeted_s + TOKEN_RENEWAL_S:
             return
         self._greeting, self._greeted_s = greeting, now_s
         message = {
             "version": VERSION,
-            "may_operate": greeting[1],
+            "may_operate": may_operate,
+            "may_end": may_end,
             "kinds": CHANGE_KINDS,
-            "others": self._tokens.issue(auth),
+            "others": self._tokens.issue(auth, may_end=self._is_home and bool(may_end)),
         }
         self._request.write(frame("here", message))
 

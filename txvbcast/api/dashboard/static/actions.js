@@ -1,22 +1,28 @@
 // Operator actions: announce an absence, end an absence, move the master.
 
 import { request } from './api.js';
-import { find, make, setText } from './elements.js';
-import { kind, duration } from './format.js';
+import { find, setText } from './elements.js';
+import { clock, kind, duration } from './format.js';
+import { checkSession, loggedOut } from './session.js';
+
+const WAIT_MS = 5000; // for the cluster to confirm an absence
+const CHANGE_MS = 10_000; // for the node's response to a change
 
 export class Actions {
-  mayOperate = false;
+  #mayEnd = [];
+  #kinds = [];
+  #latestDryRun = null;
+  #waiting = new Map(); // by dialog, the submission whose response it waits for
 
   constructor(model, feed) {
     this.model = model;
     this.feed = feed;
-    this.kinds = [];
     find('announce').addEventListener('click', () => this.#announce());
     find('move').addEventListener('click', () => this.#move());
     const announcing = find('announcing');
     announcing.addEventListener('input', () => this.#dryRun());
-    this.#onSubmit(announcing, (form) => this.#submitAbsence(form));
-    this.#onSubmit(find('moving'), (form) => this.#submitMove(form));
+    this.#setUp(announcing, 'Cancelling the announcement…', (form, submission) => this.#submitAbsence(form, submission));
+    this.#setUp(find('moving'), 'It is too late to cancel the move.', (form, submission) => this.#submitMove(form, submission));
   }
 
   now() {
@@ -24,45 +30,89 @@ export class Actions {
   }
 
   allow(here) {
-    this.mayOperate = here.may_operate;
-    this.kinds = here.kinds;
+    this.#mayEnd = here.may_end ?? this.#mayEnd;
+    this.#kinds = here.kinds;
     find('actions').hidden = !here.may_operate;
   }
 
-  async end(change, button) {
-    button.disabled = true;
+  mayEnd(id) {
+    return this.#mayEnd.includes(id);
+  }
+
+  /** End a member's absences through the connected node or, failing that, through the one that served this dashboard. */
+  async end(id) {
+    const path = `/page/end-absence?member=${id}`;
+    const name = this.model.name(id);
+    const other = this.feed.otherRoute();
+    const throughHome = () => request('POST', path);
+    notify(`Ending the absence of ${name}…`);
     try {
-      await request('DELETE', `/v1/inactive/${change}`);
+      const { ended } = await (other ? request('POST', path, other).catch(throughHome) : throughHome());
+      const asked = `${name} is asked to end its absence${find('actions').hidden ? ', if you have announced it' : ''}.`;
+      notify(ended === false ? `${name} has no absence that you may end.` : `${asked} It returns only if it is running.`, id);
     } catch (error) {
-      setText(find('announcements'), error.message);
-      button.replaceWith(make('span', 'bad', error.message));
+      checkSession(error);
+      notify(error.status ? `Cannot end the absence of ${name}: ${error.message}` : unknown(error));
     }
   }
 
-  #onSubmit(dialog, act) {
-    dialog.querySelector('form').addEventListener('submit', async (event) => {
-      if (event.submitter?.value !== 'go') return;
+  /** Remove a notice about a member's absence once the member is back. */
+  onUpdate() {
+    const { member } = find('notice').dataset;
+    if (member && this.model.member(Number(member))?.state === 'normal') notify('');
+  }
+
+  /** Let Enter or the main button call `act`. If the dialog is closed while it waits, the notice gets the outcome. */
+  #setUp(dialog, cancelled, act) {
+    const form = dialog.querySelector('form');
+    const answer = dialog.querySelector('.answer');
+    const cancel = () => {
+      const submission = this.#waiting.get(dialog);
+      if (submission) {
+        submission.isCancelled = true;
+        notify(cancelled);
+      }
+      this.#setWaiting(dialog, null);
+      dialog.close();
+    };
+    dialog.querySelector('.cancel').addEventListener('click', cancel);
+    dialog.addEventListener('cancel', cancel);
+    form.addEventListener('keydown', (event) => {
+      if (event.key !== 'Enter' || event.target.tagName !== 'SELECT') return;
       event.preventDefault();
-      const answer = dialog.querySelector('.answer');
-      event.submitter.disabled = true;
+      form.requestSubmit();
+    });
+    form.addEventListener('submit', async (event) => {
+      event.preventDefault();
+      if (this.#waiting.get(dialog)) return;
+      const submission = { isCancelled: false };
+      this.#latestDryRun = null;
+      this.#setWaiting(dialog, submission);
       setText(answer, 'Waiting for the cluster…');
       try {
-        await act(event.target);
-        dialog.close();
-        if (!this.feed.isHome) this.feed.goHome();
+        await act(form, submission);
+        if (!submission.isCancelled) dialog.close();
       } catch (error) {
-        setText(answer, error.message);
+        checkSession(error);
+        const message = error.status ? error.message : unknown(error);
+        if (submission.isCancelled) notify(message);
+        else setText(answer, message);
       } finally {
-        event.submitter.disabled = false;
+        if (!submission.isCancelled) this.#setWaiting(dialog, null);
       }
     });
+  }
+
+  #setWaiting(dialog, submission) {
+    this.#waiting.set(dialog, submission);
+    dialog.querySelector('.main').ariaDisabled = Boolean(submission); // a disabled button would lose the focus
   }
 
   #open(id, name, members) {
     const dialog = find(id);
     const options = members.map((member) => new Option(member.name, member.node_id));
     dialog.querySelector(`[name=${name}]`).replaceChildren(...options);
-    setText(dialog.querySelector('.answer'), '');
+    setText(dialog.querySelector('.answer'), options.length ? '' : 'No member is available.');
     dialog.showModal();
     return dialog;
   }
@@ -70,10 +120,10 @@ export class Actions {
   // --- announcing an absence ---
 
   #announce() {
-    const { members } = this.model.view;
+    const members = this.model.view?.members ?? [];
     const dialog = this.#open('announcing', 'member', members.filter((member) => member.state === 'normal'));
     const kinds = dialog.querySelector('[name=kind]');
-    if (!kinds.options.length) kinds.append(...this.kinds.map((each) => new Option(kind(each) === each ? each : `${kind(each)} (${each})`, each)));
+    if (!kinds.options.length) kinds.append(...this.#kinds.map((each) => new Option(kind(each) === each ? each : `${kind(each)} (${each})`, each)));
     kinds.value = 'reboot';
     this.#dryRun();
   }
@@ -89,36 +139,61 @@ export class Actions {
 
   /** Show whether the absence would be safe now, using a dry run. */
   async #dryRun() {
-    const form = find('announcing').querySelector('form');
+    const dialog = find('announcing');
+    const form = dialog.querySelector('form');
+    if (this.#waiting.get(dialog) || !form.elements.member.value) return;
     const absence = this.#absence(form);
-    const answer = form.querySelector('.answer');
-    this.latestDryRun = absence;
-    try {
-      const result = await request('POST', '/v1/inactive', { ...absence, dry_run: true });
-      if (this.latestDryRun !== absence) return;
-      setText(answer, result.safe ? 'This absence is safe now.' : `This absence is unsafe now: ${result.unsafe}.`);
-    } catch (error) {
-      setText(answer, error.message);
+    this.#latestDryRun = absence;
+    let text = 'Enter a duration between 0.1 seconds and a year, or leave the field empty.';
+    if (form.elements.seconds.validity.valid) {
+      text = await request('POST', '/v1/inactive', { json: { ...absence, dry_run: true } }).then(
+        (result) => (result.safe ? 'This absence is safe now.' : `This absence is unsafe now: ${result.unsafe}.`),
+        (error) => checkSession(error) ?? error.message,
+      );
     }
+    if (this.#latestDryRun === absence) setText(form.querySelector('.answer'), text);
   }
 
-  async #submitAbsence(form) {
-    const result = await request('POST', '/v1/inactive', { ...this.#absence(form), on_timeout: 'refuse' });
-    if (result.confirmed) {
-      setText(find('announcements'), `Absence of ${this.model.name(result.member)} confirmed for ${duration(result.expected_ms)}.`);
-      return;
+  /** A cancelled request is not aborted, because only its response tells which absence must be ended. */
+  async #submitAbsence(form, submission) {
+    const json = { ...this.#absence(form), on_timeout: 'refuse', wait_ms: WAIT_MS };
+    const result = await request('POST', '/v1/inactive', { json, timeoutMs: CHANGE_MS });
+    const name = this.model.name(result.member);
+    if (submission.isCancelled) {
+      try {
+        if (result.confirmed) await request('DELETE', `/v1/inactive/${result.change_id}?outcome=cancelled`);
+        notify(`The absence of ${name} was cancelled.`);
+      } catch (error) {
+        notify(`It was too late to cancel the absence of ${name}: ${error.message}`);
+      }
+    } else if (result.confirmed) {
+      notify('');
+      setText(find('announcements'), `Absence of ${name} confirmed for ${duration(result.expected_ms)}.`);
+    } else {
+      const why = result.unsafe ? `It is unsafe: ${result.unsafe}.` : 'The cluster did not confirm it.';
+      throw Object.assign(new Error(`The absence was refused. ${why}`), { status: 200 });
     }
-    throw new Error(`The absence was refused. ${result.unsafe ? `It is unsafe: ${result.unsafe}.` : 'The cluster did not confirm it.'}`);
   }
 
   // --- moving the master ---
 
   #move() {
-    const { members, master } = this.model.view;
+    const { members = [], master } = this.model.view ?? {};
     this.#open('moving', 'to', members.filter((member) => member.node_id !== master && member.state === 'normal'));
   }
 
-  async #submitMove(form) {
-    await request('POST', '/v1/master', { to: Number(form.elements.to.value) });
+  async #submitMove(form, submission) {
+    const to = Number(form.elements.to.value);
+    await request('POST', '/v1/master', { json: { to }, timeoutMs: CHANGE_MS });
+    notify(submission.isCancelled ? `It was too late to cancel: the master has moved to ${this.model.name(to)}.` : '');
   }
+}
+
+const unknown = (error) => `It is unknown whether the request has taken effect. ${error.message}`;
+
+/** Show the outcome of an action, with its time. One about a `member` lasts until that member is normal. */
+function notify(text, member = '') {
+  if (loggedOut.aborted) return;
+  setText(find('notice'), text && `${clock(new Date())}: ${text}`);
+  find('notice').dataset.member = member;
 }

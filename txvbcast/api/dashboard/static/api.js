@@ -1,6 +1,7 @@
-// Requests to the node that served this dashboard, and the session token that authenticates them.
+// Requests to the nodes, and the session token that authenticates them.
 
 const TOKEN = 'session';
+const TIMEOUT_MS = 5000;
 
 export const hasToken = () => localStorage.getItem(TOKEN) !== null;
 
@@ -9,11 +10,8 @@ export function setToken(token) {
   else localStorage.setItem(TOKEN, token);
 }
 
-/** Discard the session and everything that it has loaded. */
-export function logOut() {
-  setToken(null);
-  location.reload();
-}
+/** Call `listener` whenever another tab has logged in or out. */
+export const onTokenChanged = (listener) => addEventListener('storage', ({ key }) => [TOKEN, null].includes(key) && listener());
 
 /**
  * Return the options for `fetch` that authenticate a request. Without `credentials: 'omit'`, a rejected password or
@@ -23,11 +21,14 @@ export function credentials(authorization = hasToken() && `Bearer ${localStorage
   return authorization ? { headers: { authorization }, credentials: 'omit' } : {};
 }
 
-/** Send a request and return its JSON response. An error has the HTTP `status`, if there was a response. */
-export async function request(method, path, body, options = credentials()) {
+/**
+ * Send a request and return its JSON response. An error has the HTTP `status`, if there was a response.
+ * `options` are those of `fetch`, and `origin` is by default the node that served this dashboard.
+ */
+export async function request(method, path, { json, timeoutMs = TIMEOUT_MS, origin = location.origin, options = credentials() } = {}) {
   let response, result;
   try {
-    response = await fetch(location.origin + path, { method, body: body && JSON.stringify(body), ...options });
+    response = await fetch(origin + path, { method, body: json && JSON.stringify(json), signal: AbortSignal.timeout(timeoutMs), ...options });
     result = await response.json();
   } catch {
     throw new Error('The node that served this dashboard is not responding. Open the dashboard on another node.');

@@ -4,10 +4,12 @@ export const find = (id) => document.getElementById(id);
 
 /** Make control characters visible, except for those that match `keep`. Bidi controls would reorder nearby text. */
 export const visible = (text, keep = /^$/) =>
-  String(text).replace(/[\p{Cc}\p{Bidi_Control}]/gu, (each) => {
-    const code = each.charCodeAt(0).toString(16).padStart(2, '0');
-    return keep.test(each) ? each : code.length > 2 ? `\\u{${code}}` : `\\x${code}`;
-  });
+  String(text).replace(/[\p{Cc}\p{Bidi_Control}]/gu, (each) => (keep.test(each) ? each : escaped(each)));
+
+export function escaped(character) {
+  const code = character.codePointAt(0);
+  return code < 0x80 ? `\\x${code.toString(16).padStart(2, '0')}` : `\\u{${code.toString(16)}}`;
+}
 
 const LAYOUT = /[\n\t]/;
 
@@ -21,12 +23,19 @@ export function make(tag, classes = '', ...children) {
 
 const shown = new WeakMap();
 
-/** Replace the children of `parent` with `build()`, but only if `inputs` changed, to preserve focus and selection. */
+/**
+ * Replace the children of `parent` with `build()`, but only if `inputs` changed, to preserve the selection. The focus
+ * passes to the new element with the same `data-focus`, or otherwise to `parent`.
+ */
 export function show(parent, inputs, build) {
   const key = JSON.stringify(inputs);
   if (shown.get(parent) === key) return;
   shown.set(parent, key);
+  const focused = parent.contains(document.activeElement) && document.activeElement;
   parent.replaceChildren(...build());
+  if (!focused) return;
+  const successor = [...parent.querySelectorAll('[data-focus]')].find((each) => each.dataset.focus === focused.dataset.focus);
+  (successor ?? parent).focus({ preventScroll: true });
 }
 
 export function setText(element, text) {

@@ -1,7 +1,7 @@
 // Receives a node's update stream, and fails over to another node when it goes silent.
 
 import { credentials, readEvents } from './api.js';
-import { isRejection } from './session.js';
+import { isRejection, loggedOut, repeat } from './session.js';
 
 const VERSION = 1; // of the stream format
 const SILENT_MS = 2200; // a node sends an update every second
@@ -9,6 +9,8 @@ const POLL_MS = 200;
 const MASTERLESS_MS = 1500; // a node without a master may be partitioned from the others
 const RETRY_ALL_MS = 15_000; // before trying all nodes again
 const HOME = { node_id: 0, address: '', pass: '' }; // the node that served this dashboard
+
+const originOf = (node) => (node.address ? `${location.protocol}//${node.address}` : location.origin);
 
 export class Feed {
   /**
@@ -19,8 +21,10 @@ export class Feed {
     this.on = on;
     this.rank = rank;
     this.others = [];
+    this.endPasses = new Map(); // by node ID; only the node that served this dashboard issues them
     this.node = HOME;
     this.receivedAt = performance.now();
+    this.shownAt = this.receivedAt;
     this.offset = null;
     this.tried = new Set(); // addresses tried since the last update from a node with a master
     this.masterlessAt = null;
@@ -29,9 +33,10 @@ export class Feed {
 
   start() {
     this.#connect(HOME);
-    setInterval(() => this.#checkTimeout(), POLL_MS);
+    repeat(() => this.#checkTimeout(), POLL_MS);
+    loggedOut.addEventListener('abort', () => this.#disconnect());
     document.addEventListener('visibilitychange', () => {
-      this.receivedAt = performance.now();
+      this.shownAt = performance.now();
       if (document.hidden) this.#disconnect();
       else this.#connect(this.node);
     });
@@ -55,6 +60,17 @@ export class Feed {
     return this.silence > SILENT_MS;
   }
 
+  /** Whether the data is old although this tab has been visible for long enough to get new data. */
+  get isSilent() {
+    return this.isOld && !document.hidden && performance.now() - this.shownAt > SILENT_MS;
+  }
+
+  /** After a failover, return the settings with which `request` ends an absence through the connected node. */
+  otherRoute() {
+    const body = !this.isHome && this.endPasses.get(this.node.node_id);
+    return body ? { origin: originOf(this.node), options: { body, credentials: 'omit' } } : null;
+  }
+
   /** The connected node's clock in milliseconds, extrapolated between updates. */
   now() {
     return performance.now() - (this.offset ?? 0);
@@ -72,15 +88,15 @@ export class Feed {
 
   #connect(node) {
     this.#disconnect();
+    if (loggedOut.aborted) return;
     this.node = node;
     this.connectedAt = performance.now();
-    const host = node.address ? `${location.protocol}//${node.address}` : location.origin;
     const query = node.pass && `?pass=${encodeURIComponent(node.pass)}`;
     const source = new AbortController();
     this.source = source;
     const options = { ...(node === HOME ? credentials() : { credentials: 'omit' }), signal: source.signal };
     const onEvent = (kind, data) => (kind === 'here' ? this.#onGreeting(data) : this.#onUpdate(kind, data));
-    readEvents(`${host}/page/live${query}`, options, onEvent)
+    readEvents(`${originOf(node)}/page/live${query}`, options, onEvent)
       .catch((error) => {
         if (node === HOME && isRejection(error)) location.reload(); // shows the login form
       })
@@ -137,6 +153,7 @@ export class Feed {
     this.others = here.others;
     const addresses = here.others.map((other) => other.address);
     if (this.isHome) {
+      this.endPasses = new Map(here.others.map((other) => [other.node_id, other.end_pass]));
       // The Content-Security-Policy only allows the nodes that were known when the dashboard was loaded.
       this.allowed ??= new Set(addresses);
       const isNew = addresses.some((address) => !this.allowed.has(address));

@@ -9,7 +9,7 @@ const KINDS = {
 
 const STATES = {
   normal: 'normal', inactive: 'inactive', catching_up: 'catching up', failed: 'failed', unlinked: 'unreachable',
-  stopped: 'stopped', joining: 'not joined yet', other_disk: 'unregistered disk',
+  stopped: 'stopped', paused: 'paused', unknown: 'no data', joining: 'not joined yet', other_disk: 'unregistered disk',
 };
 
 export const kind = (name) => (Object.hasOwn(KINDS, name) ? KINDS[name] : String(name));

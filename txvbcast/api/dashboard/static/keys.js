@@ -1,31 +1,49 @@
 // The read-only key browser. The node lists only the keys that the user may read.
 
 import { request } from './api.js';
-import { find, make, setText, visible } from './elements.js';
-import { count, size } from './format.js';
+import { escaped, find, make, setText, show, visible } from './elements.js';
+import { clock, count, duration, size } from './format.js';
+import { checkSession, loggedOut, repeat } from './session.js';
 
 const TYPING_MS = 250;
+const POLL_MS = 1000;
+const OLD_MS = 2500;
 
 export class KeyBrowser {
-  #starts = ['']; // where each page up to the current one starts
+  #page = { prefix: '', starts: [''] }; // `starts` has the start of each page up to the current one
   #next = null;
-  #latest = new Map(); // the latest request for each route; responses to earlier ones are ignored
+  #retry = null; // the page for which the node has not responded
+  #open = null; // the open key, and when it was last read
+  #latest = new Map(); // the pending request for each route; responses to earlier ones are ignored
 
   constructor() {
     const form = find('key-search');
     let timer;
-    const search = (wait) => {
+    const search = () => {
       clearTimeout(timer);
-      timer = setTimeout(() => this.#list(['']), wait);
+      const prefix = form.elements.prefix.value;
+      this.#list(prefix === this.#page.prefix ? this.#page : { prefix, starts: [''] });
     };
-    form.addEventListener('input', () => search(TYPING_MS));
+    const turn = (starts) => this.#list({ ...this.#page, starts });
+    form.addEventListener('input', () => {
+      clearTimeout(timer);
+      timer = setTimeout(search, TYPING_MS);
+    });
     form.addEventListener('submit', (event) => {
       event.preventDefault();
-      search(0);
+      search();
     });
-    find('keys-next').addEventListener('click', () => this.#list([...this.#starts, this.#next]));
-    find('keys-previous').addEventListener('click', () => this.#list(this.#starts.slice(0, -1)));
-    search(0);
+    find('keys-next').addEventListener('click', () => turn([...this.#page.starts, this.#next]));
+    find('keys-previous').addEventListener('click', () => turn(this.#page.starts.slice(0, -1)));
+    repeat(() => this.#poll(), POLL_MS);
+    search();
+  }
+
+  #poll() {
+    if (document.hidden) return;
+    if (this.#retry && !this.#latest.has('keys')) this.#list(this.#retry);
+    if (this.#open && !this.#latest.has('key')) this.#read(this.#open);
+    this.#showAge();
   }
 
   /** Return the response or the error, or null if a later request has replaced this one. */
@@ -33,46 +51,93 @@ export class KeyBrowser {
     const pending = request('GET', `/page/${route}?${new URLSearchParams(query).toString().replaceAll('+', '%20')}`).catch((error) => ({ error }));
     this.#latest.set(route, pending);
     const result = await pending;
-    return this.#latest.get(route) === pending ? result : null;
+    if (result.error) checkSession(result.error);
+    return this.#latest.get(route) === pending && this.#latest.delete(route) && !loggedOut.aborted ? result : null;
   }
 
-  async #list(starts) {
-    const prefix = find('key-search').elements.prefix.value;
-    const result = await this.#get('keys', { prefix, from: starts.at(-1) });
+  async #list(page) {
+    const result = await this.#get('keys', { prefix: page.prefix, from: page.starts.at(-1) });
     if (!result) return;
     const { items = [], next = null, error } = result;
-    [this.#starts, this.#next] = [starts, next];
     const note = find('keys').querySelector('.empty');
-    const none = prefix ? 'No key that you may read has this prefix.' : 'There are no keys that you may read.';
-    setText(note, error?.status === 403 ? 'You may not read any keys.' : (error?.message ?? none));
-    note.hidden = items.length > 0;
-    find('key-list').replaceChildren(...items.map((item) => this.#item(item)));
-    find('key-list').scrollTop = 0;
+    const isSame = page === this.#page;
+    this.#retry = error && isUnavailable(error) ? page : null;
+    if (this.#retry) {
+      setText(note, `Cannot update the list: ${error.message}`);
+      return;
+    }
+    [this.#page, this.#next] = [page, next];
+    const none = page.prefix ? 'No key that you may read has this prefix.' : 'There are no keys that you may read.';
+    const found = items.length ? `Listed at ${clock(new Date())}.` : page.starts.length > 1 ? 'There are no more keys.' : none;
+    setText(note, error?.status === 403 ? 'You may not read any keys.' : (error?.message ?? found));
+    if (!isSame) this.#select(null);
+    show(find('key-list'), items, () => items.map((item) => this.#item(item)));
+    this.#mark();
+    if (!isSame) find('key-list').scrollTop = 0;
+    const focused = document.activeElement;
     find('keys-next').hidden = !next;
-    find('keys-previous').hidden = starts.length === 1;
-    this.#latest.delete('key');
-    find('key').hidden = true;
+    find('keys-previous').hidden = page.starts.length === 1;
+    if (focused.hidden) (find('key-list').querySelector('button') ?? find('key-search').elements.prefix).focus();
   }
 
   #item({ key, id, size_bytes }) {
-    const name = id === null ? make('span', '', `${visible(key)}…`) : make('button', 'quiet', visible(key));
-    if (id !== null) name.addEventListener('click', () => this.#show(name, id));
+    const name = id === null ? make('span', 'key', ...spelt(key), '…') : make('button', 'quiet key', ...spelt(key));
+    if (id !== null) {
+      name.dataset.focus = id;
+      name.addEventListener('click', () => this.#select({ key, id }));
+    }
     return make('li', '', name, make('span', 'number', size(size_bytes)));
   }
 
-  async #show(button, id) {
-    const found = await this.#get('key', { id });
-    if (!found) return;
-    find('key-list').querySelector('[aria-current]')?.removeAttribute('aria-current');
-    button.setAttribute('aria-current', 'true');
-    const panel = find('key');
-    const [title, facts, value] = panel.children;
-    setText(title, button.textContent);
-    setText(facts, found.error?.message ?? describe(found));
-    setText(value, found.value);
-    value.hidden = !found.value;
-    panel.hidden = false;
+  #mark() {
+    for (const button of find('key-list').querySelectorAll('button')) button.ariaCurrent = button.dataset.focus === this.#open?.id || null;
   }
+
+  async #select(open) {
+    this.#open = open;
+    this.#latest.delete('key');
+    this.#mark();
+    const panel = find('key');
+    panel.hidden = !open;
+    if (!open) return;
+    panel.querySelector('h3').replaceChildren(...spelt(open.key));
+    showValue('Reading…', '');
+    this.#showAge();
+    panel.scrollIntoView({ block: 'nearest' });
+    if (await this.#read(open)) panel.scrollIntoView({ block: 'nearest' });
+  }
+
+  /** Read the open key. Its value stays while the node is unavailable, with its age. */
+  async #read(open) {
+    const found = await this.#get('key', { id: open.id });
+    if (!found) return false;
+    const { error } = found;
+    open.problem = error && isUnavailable(error) ? error.message : '';
+    if (!open.problem) open.readAt = performance.now();
+    if (!open.problem || !open.readAt) showValue(error?.message ?? describe(found), found.value);
+    this.#showAge();
+    return true;
+  }
+
+  #showAge() {
+    const age = performance.now() - this.#open?.readAt;
+    setText(find('key-age'), age > OLD_MS ? `This value is ${duration(age)} old. ${this.#open.problem}` : '');
+  }
+}
+
+const isUnavailable = ({ status }) => !status || status === 429 || status >= 500;
+
+function showValue(facts, text) {
+  const value = find('key').querySelector('pre');
+  setText(find('key-facts'), facts);
+  setText(value, text);
+  value.hidden = !text;
+}
+
+/** Return a key's name with a mark for each space, and with other blank or invisible characters escaped. */
+function spelt(key) {
+  const text = visible(key).replace(/(?! )[\p{Z}\p{Default_Ignorable_Code_Point}]/gu, escaped);
+  return text.split(/( )/).map((part) => (part === ' ' ? make('span', 'space', part) : part));
 }
 
 function describe({ size_bytes, is_cut_off, version, revision, writes, lease }) {

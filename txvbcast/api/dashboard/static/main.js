@@ -4,14 +4,15 @@ import { Actions } from './actions.js';
 import { find, make, setText, show } from './elements.js';
 import { Feed } from './feed.js';
 import { KeyBrowser } from './keys.js';
-import { logIn } from './session.js';
-import { count as countDown, announcements, renderSummary } from './summary.js';
+import { loggedOut, logIn, repeat } from './session.js';
+import { count as countDown, announcements, renderSummary, title } from './summary.js';
 import { Model } from './model.js';
 import { renderTables } from './tables.js';
 import { Timeline } from './timeline.js';
 import { count, duration, state } from './format.js';
 
 const MANY = 12; // with more members than this, the lanes are compact
+const REDRAW_MS = 500; // at least this often, for the countdowns
 const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)');
 
 await logIn();
@@ -26,13 +27,17 @@ const feed = new Feed(
   (id) => (id === model.view?.master ? 0 : model.member(id)?.state === 'normal' ? 1 : 2),
 );
 const actions = new Actions(model, feed);
-const timeline = new Timeline(find('time'), find('scene'), model);
+const timeline = new Timeline(find('time'), find('scene'), find('span'), model);
+let shown = null;
 
 function onUpdate(update, apply) {
-  const before = model.view;
+  const before = shown;
   apply();
   members();
-  renderSummary(model, feed, actions);
+  shown = { ...model.view, isElecting: model.isElecting };
+  renderSummary(model, actions);
+  actions.onUpdate();
+  source();
   countDown(feed.now());
   renderTables(model);
   measures();
@@ -54,6 +59,7 @@ function members() {
 function member(line) {
   const name = make(line.address ? 'a' : 'span', 'name', line.name);
   if (line.address) name.href = `${location.protocol}//${line.address}/`;
+  name.dataset.focus = line.node_id;
   name.title = line.vms.length ? `${line.name}: ${line.vms.join(', ')}` : line.name;
   const role = line.role === 'member' ? '' : `, ${line.role}`;
   const item = make('li', '', name, make('span', 'state', line.isMaster ? 'master' : state(line.state) + role));
@@ -77,30 +83,35 @@ function source() {
   const { view } = model;
   document.body.classList.toggle('is-old', feed.isOld);
   const old = find('old');
-  old.hidden = !feed.isOld || document.hidden;
+  old.hidden = !feed.isSilent;
   if (!old.hidden) {
     const problem = view ? `${view.name} is not responding. This data is ${duration(feed.silence)} old.` : 'No node is responding.';
     setText(old, `${problem} Trying another node…`);
   }
   if (!view) return;
-  setText(find('seen-by'), `live from ${view.name}`);
+  setText(find('seen-by'), feed.isOld ? `data from ${view.name} is ${duration(feed.silence)} old` : `live from ${view.name}`);
+  document.title = `${feed.isSilent ? 'No current data' : title(model)} · ${view.cluster}`;
   const back = find('back');
-  back.hidden = feed.isHome;
-  if (!feed.isHome) setText(back, `back to ${model.name(feed.home)}`);
+  back.hidden = view.node_id === feed.home;
+  setText(back, `back to ${model.name(feed.home)}`);
 }
 
 /** Draw the timeline, and redraw it whenever the time axis has advanced by a pixel. */
 function run() {
+  if (loggedOut.aborted) return;
   if (model.view) {
     const now = feed.now();
-    timeline.draw(now);
+    timeline.draw(now, !feed.isOld);
     countDown(now);
   }
-  setTimeout(() => requestAnimationFrame(run), reducedMotion.matches ? 1000 : timeline.pixelMs);
+  setTimeout(() => requestAnimationFrame(run), reducedMotion.matches ? 1000 : Math.min(timeline.pixelMs, REDRAW_MS));
 }
 
-find('back').addEventListener('click', () => feed.goHome());
-setInterval(source, 200);
+find('back').addEventListener('click', () => {
+  feed.goHome();
+  find('headline').focus();
+});
+repeat(source, 200);
 feed.start();
 new KeyBrowser();
 run();

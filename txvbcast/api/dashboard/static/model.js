@@ -3,11 +3,13 @@
 const PAST_MS = 600_000;
 const GAP_MS = 1000; // a longer gap between samples means that the node was paused or down
 const NEAR_MS = 100; // samples closer than this are duplicates
+const ELECTION_MS = 5000; // a change of master that takes longer is an outage
 
 export class Model {
   samples = []; // time, transactions, flights, mean latency in µs, maximum latency in ms
   periods = new Map();
   view = null;
+  #masterlessAt = -Infinity; // by the browser's clock, when the latest master went
 
   /**
    * Load the full state after connecting to a node. Earlier data is kept only for the times that the new data does not
@@ -15,12 +17,12 @@ export class Model {
    */
   replace(update, ahead) {
     const samples = this.samples.map(([at, ...work]) => [at + ahead, ...work]);
-    const periods = [...this.periods.values()].map((period) => moved(period, ahead));
-    const first = Math.min(update.now_ms, ...update.periods.map((period) => period.since_ms));
+    const periods = [...this.periods.values()].map((period) => moved({ ...period, until_ms: period.until_ms ?? this.view.now_ms }, ahead));
     this.samples = missing(samples, update.samples);
     this.periods.clear();
-    for (const period of periods.filter((each) => each.since_ms < first)) {
-      this.#keep({ ...period, until_ms: Math.min(period.until_ms ?? first, first) });
+    for (const period of periods) {
+      const known = update.periods.filter((each) => each.member === period.member);
+      for (const [since_ms, until_ms] of gaps(known, period.since_ms, period.until_ms)) this.#keep({ ...period, since_ms, until_ms });
     }
     this.add({ ...update, samples: [] });
     this.samples = [...this.samples, ...update.samples].sort(([one], [other]) => one - other);
@@ -34,6 +36,7 @@ export class Model {
     const latest = this.samples.at(-1)?.[0] ?? -Infinity;
     this.samples.push(...update.samples.filter(([at]) => at > latest));
     update.periods.forEach((period) => this.#keep(period));
+    if (update.master === null && this.view?.master) this.#masterlessAt = performance.now();
     this.view = update;
     const oldest = update.now_ms - PAST_MS;
     const first = this.samples.findIndex(([at]) => at >= oldest);
@@ -41,6 +44,23 @@ export class Model {
     for (const [key, period] of this.periods) {
       if (period.until_ms !== null && period.until_ms < oldest) this.periods.delete(key);
     }
+  }
+
+  /** Whether there is no master only because a quorum is electing one, as in a handover. */
+  get isElecting() {
+    const { master, reachable_voters, needed } = this.view;
+    return master === null && reachable_voters >= needed && performance.now() - this.#masterlessAt < ELECTION_MS;
+  }
+
+  /**
+   * Return a member's periods from `from` to `now`, including those with the state `unknown`. The current one lasts
+   * until `now` only if `isLive`, and otherwise until the last update.
+   */
+  lane(id, from, now, isLive) {
+    const end = isLive ? null : this.view.now_ms;
+    const known = [...this.periods.values()].filter((each) => each.member === id).map((each) => ({ ...each, until_ms: each.until_ms ?? end }));
+    const unknown = gaps(known, from, now).map(([since_ms, until_ms]) => ({ state: 'unknown', since_ms, until_ms }));
+    return [...unknown, ...known];
   }
 
   member(id) {
@@ -76,6 +96,16 @@ const moved = (period, ahead) => ({
   until_ms: period.until_ms && period.until_ms + ahead,
   due_ms: period.due_ms && period.due_ms + ahead,
 });
+
+/** Return the start and end of each stretch between `from` and `to` that none of the `periods` covers. */
+function gaps(periods, from, to) {
+  const found = [];
+  for (const { since_ms, until_ms } of [...periods].sort((one, other) => one.since_ms - other.since_ms)) {
+    found.push([from, Math.min(since_ms, to)]);
+    from = Math.max(from, until_ms ?? Infinity);
+  }
+  return [...found, [from, to]].filter(([since, until]) => since < until);
+}
 
 /** Return the `samples` that fall into gaps of `others`. Both must be sorted by time. */
 function missing(samples, others) {

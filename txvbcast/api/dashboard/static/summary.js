@@ -10,25 +10,26 @@ const FAULTS = new Map([
   ['database', 'its database is unavailable or has not caught up. Start the database if it is down; the node then returns by itself.'],
 ]);
 
-export function renderSummary(model, feed, actions) {
+export function renderSummary(model, actions) {
   const { view } = model;
   const others = view.members.filter((member) => member.state !== 'normal');
-  const inputs = [view.master, view.hindrance, view.members.map((each) => [each.node_id, each.name, each.state])];
+  const inputs = [view.master, model.isElecting, view.unreachable, view.reachable_voters, view.members.map((each) => [each.node_id, each.name, each.state])];
   show(find('headline'), inputs, () => headline(model, others));
   const lines = others.map((member) => ({
     ...member,
     ...dueTimes(model, member.node_id),
     // A node would announce its fault again at once, so only planned changes can be ended.
-    change: feed.isHome ? view.changes.find((change) => change.member === member.node_id && !change.stalled_disk)?.change_id : undefined,
+    mayEnd: member.state === 'inactive' && !member.fault && actions.mayEnd(member.node_id),
   }));
-  const problems = problemsOf(view);
-  show(find('lines'), [lines.map(renderKey), problems, actions.mayOperate], () => {
+  const problems = [...(view.master === null && !model.isElecting ? [`Cannot commit: ${hindranceOf(view)}.`] : []), ...problemsOf(view)];
+  show(find('lines'), [lines.map(renderKey), problems], () => {
     TIMED.clear();
     return [...lines.map((line) => sentence(line, actions)), ...problems.map((text) => make('li', 'lost', text))];
   });
   setText(find('cluster'), view.cluster);
-  document.title = `${title(model)} · ${view.cluster}`;
 }
+
+const hindranceOf = ({ hindrance, needed, voters }) => hindrance || `a quorum needs ${needed} of ${voters} voters`;
 
 /** Describe the connected node's disk, database and adapter problems, and the actions that hosts have failed to apply. */
 function problemsOf({ name, level_wait, disk, adapters, actions, databases }) {
@@ -50,10 +51,13 @@ function actionProblems(action, { name, failed_run, problem, dropped }) {
   ];
 }
 
-/** Update the countdowns. */
+const timeOf = (moment, now) => clock(new Date(Date.now() + moment - now));
+
+/** Update the countdowns, and their deadlines, which were too late if the first update was delayed. */
 export function count(now) {
   for (const [element, moment] of TIMED) {
     const left = moment - now;
+    setText(element.previousElementSibling, timeOf(moment, now));
     setText(element, left > 0 ? `${seconds(left)} left` : `${seconds(-left)} overdue`);
     element.parentElement.classList.toggle('late', left < -500);
   }
@@ -61,7 +65,7 @@ export function count(now) {
 
 const seconds = (ms) => (ms < 120_000 ? `${Math.ceil(ms / 1000)} s` : duration(ms));
 
-const renderKey = ({ node_id, name, state, kind, fault, due, missed, change }) => [node_id, name, state, kind, fault, near(due), near(missed), change];
+const renderKey = ({ node_id, name, state, kind, fault, due, missed, mayEnd }) => [node_id, name, state, kind, fault, near(due), near(missed), mayEnd];
 const near = (moment) => moment && Math.round(moment / 500);
 
 /** Return when a member's absence is due to end and, if it failed by being overdue, the deadline that it missed. */
@@ -72,21 +76,27 @@ function dueTimes(model, id) {
   return { due: open?.due_ms ?? null, missed: (open?.state === 'failed' && before?.due_ms) || null };
 }
 
-function title(model) {
-  const { master, members } = model.view;
+export function title(model) {
+  const { members } = model.view;
   const missing = members.filter((member) => member.state !== 'normal').length;
-  const led = master === null ? 'No master' : `${model.name(master)} is master`;
-  return missing ? `${led}, ${missing} unavailable` : led;
+  return missing ? `${leadership(model)}, ${missing} unavailable` : leadership(model);
+}
+
+function leadership(model) {
+  const { master } = model.view;
+  if (master !== null) return `${model.name(master)} is master`;
+  return model.isElecting ? 'The master is changing' : 'No master';
 }
 
 function headline(model, others) {
-  const { master, hindrance, members, needed, voters } = model.view;
-  if (master === null) {
-    const why = hindrance || `a quorum needs ${needed} of ${voters} voters`;
-    return ['No master. ', make('span', 'calm', `Cannot commit: ${why}.`)];
+  const { master, members, unreachable = [] } = model.view;
+  const normal = members.length - others.length;
+  let rest = others.length ? `${normal} of ${members.length} members ${normal === 1 ? 'is' : 'are'} normal.` : allNormal(members.length);
+  if (master === null && !model.isElecting) {
+    const names = new Intl.ListFormat('en').format(unreachable.map((id) => model.name(id)));
+    rest = names ? `${names} ${unreachable.length > 1 ? 'are' : 'is'} unreachable.` : 'Cannot commit.';
   }
-  const rest = others.length ? `${members.length - others.length} of ${members.length} members are normal.` : allNormal(members.length);
-  return [`${model.name(master)} is master. `, make('span', 'calm', rest)];
+  return [`${leadership(model)}. `, make('span', 'calm', rest)];
 }
 
 const allNormal = (nodes) => (nodes === 1 ? 'It is the only member.' : `All ${nodes} members are normal.`);
@@ -94,17 +104,18 @@ const allNormal = (nodes) => (nodes === 1 ? 'It is the only member.' : `All ${no
 function sentence(member, actions) {
   const item = make('li', member.fault ? 'lost' : { inactive: '', catching_up: '', stopped: 'stopped' }[member.state] ?? 'lost');
   item.append(make('b', '', member.name), ` ${describe(member)}`);
-  const time = (moment) => make('span', 'time', clock(new Date(Date.now() + moment - actions.now())));
+  const time = (moment) => make('span', 'time', timeOf(moment, actions.now()));
   if (member.missed !== null) item.append(' since ', time(member.missed));
   if (member.due !== null) {
     const left = make('span', 'left');
     item.append(' until ', time(member.due), ' — ', left);
     TIMED.set(left, member.due);
   }
-  if (member.change !== undefined && actions.mayOperate) {
+  if (member.mayEnd) {
     const button = make('button', 'quiet', 'End absence');
     button.setAttribute('aria-label', `End the absence of ${member.name}`);
-    button.addEventListener('click', () => actions.end(member.change, button));
+    button.addEventListener('click', () => actions.end(member.node_id));
+    button.dataset.focus = member.node_id;
     item.append(' ', button);
   }
   return item;
@@ -129,8 +140,6 @@ export function announcements(before, model) {
   const messages = view.members
     .filter((member) => was.get(member.node_id) !== member.state)
     .map((member) => `${member.name} ${member.state === 'normal' ? 'is normal' : describe({ ...member, ...dueTimes(model, member.node_id) })}`.replace(/\.?$/, '.'));
-  if (before.master !== view.master) {
-    messages.push(view.master === null ? 'No master.' : `${model.name(view.master)} is master.`);
-  }
+  if (before.master !== view.master || before.isElecting !== model.isElecting) messages.push(`${leadership(model)}.`);
   return messages.join(' ');
 }

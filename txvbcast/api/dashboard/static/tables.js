@@ -94,19 +94,24 @@ function bar(absence, longest) {
   return whole;
 }
 
+function askMaster(model, what) {
+  const { master } = model.view;
+  return `Only the master tracks ${what}${master === null ? '' : `; see the dashboard on ${model.name(master)}`}.`;
+}
+
 function backlog(model) {
   const { view } = model;
   const found = view.members.filter((member) => member.owed_entries && member.state !== 'normal');
   const entries = found.map(({ name, owed_entries, owed_bytes }) => ({ name, owed_entries, owed_bytes }));
-  const isKnown = view.master === view.node_id;
-  const empty = isKnown || view.master === null ? 'None.' : `Only the master tracks this; see the dashboard on ${model.name(view.master)}.`;
+  const empty = view.master === view.node_id ? 'None.' : askMaster(model, 'this');
   rows('backlog', entries, (each) => row(each.name, number(count(each.owed_entries)), number(size(each.owed_bytes))), empty);
 }
 
 function leases(model) {
-  const { leases: known } = model.view;
+  const { leases: known, master, node_id } = model.view;
   const held = (known?.held ?? []).map((each) => ({ ...each, name: model.name(each.member) }));
-  const empty = known?.count ? `${count(known.count)} active, none suspended by an absence.` : 'None.';
+  const suspended = master === node_id ? 'None is suspended by an absence.' : askMaster(model, 'which are suspended');
+  const empty = known?.count ? `${count(known.count)} active. ${suspended}` : 'None.';
   rows('leases', held, (each) => row(each.name, kind(each.kind), each.keys.join(', ') || `leases: ${each.leases}`), empty);
 }
 

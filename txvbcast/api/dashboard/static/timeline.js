@@ -6,10 +6,13 @@ const FUTURE = 0.2; // the fraction of the width that shows the future
 const LEAST_MS = 0.25; // the bottom of the logarithmic latency scale
 const STEPS_S = [10, 30, 60, 120, 300, 600];
 const COLOURS = ['paper', 'raised', 'ink', 'soft', 'faint', 'normal', 'inactive', 'late', 'lost'];
-const BRIEF_MS = 500; // a link that is down for less than this is not drawn
+const BRIEF_MS = 500; // a link that is down, or a gap in the data, is not drawn if it is shorter
 
 export class Timeline {
-  constructor(canvas, scene, model) {
+  /** `span` is the menu that selects how much of the past is shown. */
+  constructor(canvas, scene, span, model) {
+    this.span = span;
+    span.addEventListener('change', () => this.measure());
     this.canvas = canvas;
     this.scene = scene;
     this.model = model;
@@ -33,13 +36,13 @@ export class Timeline {
     this.canvas.height = Math.round(this.height * density);
     this.context.setTransform(density, 0, 0, density, 0, 0);
     this.density = density;
-    this.pxPerMs = (this.em / 16) * (this.width < 500 ? 0.004 : 0.008);
+    this.pxPerMs = (Math.max(1, this.width) * (1 - FUTURE)) / Number(this.span.value);
     this.rows = [...this.scene.querySelectorAll('[data-row]')].map((element) => ({
       name: element.dataset.row,
       top: element.offsetTop,
       height: element.offsetHeight,
     }));
-    if (this.now !== undefined) this.draw(this.now); // resizing clears the canvas
+    if (this.now !== undefined) this.draw(this.now, this.isLive); // resizing clears the canvas
   }
 
   /** The milliseconds that one device pixel represents. */
@@ -47,9 +50,10 @@ export class Timeline {
     return 1 / (this.pxPerMs * this.density);
   }
 
-  draw(now) {
+  draw(now, isLive) {
     const { context, width, height } = this;
     this.now = now;
+    this.isLive = isLive;
     this.nowX = Math.round(width * (1 - FUTURE));
     context.clearRect(0, 0, width, height);
     this.#grid();
@@ -112,8 +116,10 @@ export class Timeline {
 
   #lane(row, member) {
     const y = row.top + row.height / 2;
-    for (const period of this.model.periods.values()) {
-      if (period.member !== member) continue;
+    const periods = this.model.lane(member, this.now - Number(this.span.value), this.now, this.isLive);
+    const isNormal = (period) => Number(period.state === 'normal');
+    // Normal periods are drawn first, so that they cannot hide a short outage.
+    for (const period of periods.sort((one, other) => isNormal(other) - isNormal(one))) {
       const from = Math.max(this.#x(period.since_ms), -20);
       const to = period.until_ms === null ? this.nowX : Math.min(this.#x(period.until_ms), this.nowX);
       if (to >= 0) this.#period(period, from, Math.max(to, from + 1), y, row.height);
@@ -125,7 +131,12 @@ export class Timeline {
       this.#bar(from, to, y, (period.is_master ? 0.7 : 0.18) * this.em, 'normal');
       return;
     }
-    if (period.state === 'unlinked' && (period.until_ms ?? this.now) - period.since_ms < BRIEF_MS) return;
+    if (['unlinked', 'unknown'].includes(period.state) && (period.until_ms ?? this.now) - period.since_ms < BRIEF_MS) return;
+    if (period.state === 'unknown') {
+      this.#line(from, y, to, y, 'soft', 1, [1, 4]);
+      this.#label(state(period.state), from, to, y, 'soft');
+      return;
+    }
     if (period.state === 'catching_up' && to - from < 0.5 * this.em) {
       this.#bar(from, to, y, 0.18 * this.em, 'inactive'); // such a narrow block would look like the end of an absence
       return;
