@@ -242,6 +242,8 @@ class ChangeTracker:
         before, self._revert_event = self._revert_event, None
         if (what, detail) not in REVERT_EVENTS:
             return
+        if before is None and what == libvirt.VIR_DOMAIN_EVENT_RESUMED:
+            return  # libvirt gives the same detail when it resumes a saved state
         if before is None or what == libvirt.VIR_DOMAIN_EVENT_STOPPED:
             self._end("suspend", uuid, "done")
             self._sink.begin(REVERT, {}, f"suspend {uuid}", holdable=False)
