@@ -530,6 +530,14 @@ class RevertTests(WatcherCase):
         self.begin()
         self.assertIn(("POST", "2", SUSPENSION), self.requests)
 
+    def test_suspension_from_another_host_ends_once_reverted_guest_runs_here(self):
+        self.start()
+        self.poll(is_here=False)
+        self.begin("revert")
+        self.end("revert")
+        self.poll()
+        self.assertIn(SUSPENSION, self.ended_sources())
+
 
 class CopyingTests(WatcherCase):
     def flags(self, kind):

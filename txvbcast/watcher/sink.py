@@ -184,8 +184,10 @@ class GuestSink:
         if report is None or outcome not in CHANGE_OUTCOMES:
             return
         report.is_over = True
-        if report.kind in _SUSPENSIONS and outcome == "done" and self._presence is not None:
+        if report.kind == SUSPEND and outcome == "done" and self._presence is not None:
             self._presence = "running"  # the next poll need not end the suspension again
+        elif report.kind == REVERT and self._presence == "gone":
+            self._presence = "paused"  # the guest is back, and may stay paused
         if all(each.is_over for each in self._reports.values() if each.kind == report.kind):
             self.absences[report.kind].end(outcome)
             self._group.step_soon()
