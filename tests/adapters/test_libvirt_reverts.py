@@ -49,6 +49,8 @@ class RevertEventTests(AdapterCase):
 
     def test_restore_of_a_saved_state_is_no_revert(self):
         self.assertEqual(self.begun((3, 0), (5, 4), (2, 2), (4, 0)), ["suspend"])
+        self.assertEqual(self.begun((3, 0), (5, 4), RESUMED, (2, 2)), ["suspend"])
+        self.assertEqual(self.begun((2, 2), RESUMED), [])
 
 
 @extended

@@ -186,4 +186,11 @@ class ReleasedNodeTests(WatcherCase):
         self.do(host, "coreDump", str(self.hosts / "core"), libvirt.VIR_DUMP_MEMORY_ONLY)
         self.wait_logged(watcher, "announced suspend", 2)
         self.wait_home()
-        self.assertNotIn("cannot", watcher.log)
+
+        # These nodes reject the field ``copying``.
+        other = self.host("b")
+        destination = self.watch(other)
+        migrate(host, other, 1)
+        self.wait_logged(destination, "announced migrate_in")
+        self.wait_home()
+        self.assertNotIn("cannot", watcher.log + destination.log)

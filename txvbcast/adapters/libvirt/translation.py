@@ -19,7 +19,7 @@ JOB_KINDS = ("migrate_out", "snapshot")
 HOTPLUG_KINDS = ("memory", "vcpu", "device", "network", "storage")
 
 #: The life cycle events of a revert, in their order. It causes only those that apply: a guest that is off and stays
-#: off gets only the last. The restore of a saved state has other details, and is no revert, because it may be current.
+#: off gets only the last. The restore of a saved state shares only RESUMED. It may be current, so it is no revert.
 REVERT_EVENTS = (
     (libvirt.VIR_DOMAIN_EVENT_STOPPED, libvirt.VIR_DOMAIN_EVENT_STOPPED_FROM_SNAPSHOT),
     (libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_STARTED_FROM_SNAPSHOT),
