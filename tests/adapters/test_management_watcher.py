@@ -13,14 +13,14 @@ from tests import ROOT
 from tests.adapters.fake_proxmox import TOKEN, FakeProxmox
 from tests.adapters.management import HttpsServer
 from tests.adapters.test_kubevirt import Kubernetes
-from tests.adapters.test_libvirt_watcher import Watcher
 from tests.adapters.test_vcenter import PASSWORD, USER, FakeVCenter
+from tests.adapters.watcher_case import Watcher
 from tests.cli.invocation import vbcast
 from tests.cluster.running import ClusterCase
 from tests.patience import WAIT_S
 from tests.security.certified import directory
 from tests.tiers import extended
-from txvbcast.watcher.sources import given_source
+from txvbcast.wire.absence_sources import is_from
 
 VBCAST = Path(sys.executable).with_name("vbcast")
 
@@ -67,11 +67,13 @@ class ManagementWatcherTests(ClusterCase):
         self.assertIn(text, watcher.log)
 
     def wait_absent(self, node_id, source):
+        owned = f"{source} [hypervisor]"
+
         def absences():
             rows = self.cluster[3].status()["members"]
-            return {each["node_id"]: given_source(each["source"] or "") for each in rows if each["kind"]}
+            return {each["node_id"]: is_from(each["source"] or "", owned) for each in rows if each["kind"]}
 
-        self.wait_until(f"only node {node_id} is absent", lambda: absences() == {node_id: source})
+        self.wait_until(f"only node {node_id} is absent", lambda: absences() == {node_id: True})
         self.wait_until("it knows that", lambda: self.cluster[node_id].status()["state"] == "inactive")
 
     def wait_ended(self, watcher, outcome):
