@@ -30,6 +30,7 @@ from txvbcast.sim.bookings.options import BookingOptions
 from txvbcast.sim.copies.options import CopyOptions
 from txvbcast.sim.faults.chosen_masters import REINSTATEMENT
 from txvbcast.sim.faults.injection import FAULTS, UPGRADE_FAULTS
+from txvbcast.sim.faults.revert_signs import REVERT_SIGNS
 from txvbcast.sim.faults.starved_masters import MOVING, STAYING
 from txvbcast.sim.faults.unhealthy_members import OCCASIONS
 from txvbcast.sim.machines import capacities
@@ -94,8 +95,7 @@ ROTATION = (
     *("passing", "bookings", "confirmed", "member reverts", "lasting", "starved", "passing", "bookings", "passing"),
     *("reverts", "lossy", "lasting", "bookings", "evacuations"),
 )
-#: The signs of a revert in :mod:`.revert_signs`, and the fraction of such runs among the reverts with default quorums.
-REVERT_SIGNS = ("absence", "power", "generation", "report")
+#: The fraction of runs with :mod:`.revert_signs`, among those with reverts and the default quorum rules.
 SIGNED_REVERTS_SHARE = 0.35
 #: The situations of the ``starved`` runs. Each group has its turn, and within it each situation.
 SITUATIONS = (MOVING, STAYING, (*OCCASIONS, REINSTATEMENT))

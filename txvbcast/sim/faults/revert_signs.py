@@ -26,10 +26,9 @@ from txvbcast.sim.checks.verdict import Exemption
 from txvbcast.sim.faults.injection import FaultInjector
 from txvbcast.sim.faults.lasting_faults import ABSENCE_S
 from txvbcast.sim.faults.reverts import Generations, Reverts, VmSnapshot
-from txvbcast.sim.options import REVERT_SIGNS
 from txvbcast.wire.messages import Entry
 
-ABSENCE, POWER, GENERATION, REPORT = REVERT_SIGNS
+REVERT_SIGNS = ABSENCE, POWER, GENERATION, REPORT = ("absence", "power", "generation", "report")
 #: The time within which working machines must complete a step, such as storing an announcement.
 STEP_S = 30.0
 #: The interval of the polls after which an image may be taken at once. It is below the time of a sync.
