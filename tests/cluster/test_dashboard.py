@@ -272,7 +272,6 @@ class TlsClusterTests(DashboardCase):
         self.absence_is_ended_after_a_failover()
         self.logout_does_not_wait_for_the_frozen_node()
         self.cluster[1].thaw()
-        self.wait_home()
 
     def old_data_is_marked_and_not_drawn_as_normal(self) -> float:
         """Freeze all nodes, and return a Unix time at which they were frozen."""

@@ -68,7 +68,7 @@ export class KeyBrowser {
     }
     [this.#page, this.#next] = [page, next];
     const none = page.prefix ? 'No key that you may read has this prefix.' : 'There are no keys that you may read.';
-    const found = items.length ? `Listed at ${clock(new Date())}.` : page.starts.length > 1 ? 'There are no more keys.' : none;
+    const found = `Listed at ${clock(new Date())}. ${items.length ? '' : page.starts.length > 1 ? 'There are no more keys.' : none}`;
     setText(note, error?.status === 403 ? 'You may not read any keys.' : (error?.message ?? found));
     if (!isSame) this.#select(null);
     show(find('key-list'), items, () => items.map((item) => this.#item(item)));
