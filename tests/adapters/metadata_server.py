@@ -6,7 +6,6 @@ records every request, so that tests can wait for requests and inspect them.
 
 from __future__ import annotations
 
-import gzip
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -183,22 +182,6 @@ def garbage(request: Request) -> None:
     """Send bytes that are not HTTP."""
     request.transport.write(b"\x00\xff\xfe SSH-2.0-garbage\r\n\r\n" * 3)
     request.transport.loseConnection()
-
-
-def bad_encoding(request: Request) -> None:
-    """Send an uncompressed body that is labelled as gzip."""
-    reply(request, "this is not gzip", Content_Encoding="gzip")
-
-
-def compressed(body: bytes) -> Fault:
-    """Return a fault that sends ``body`` with gzip."""
-
-    def fault(request: Request) -> None:
-        request.setHeader("Content-Encoding", "gzip")
-        request.write(gzip.compress(body))
-        request.finish()
-
-    return fault
 
 
 def binary(request: Request) -> None:

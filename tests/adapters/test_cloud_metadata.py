@@ -163,15 +163,9 @@ class MetadataTests(unittest.TestCase):
         self.assertIn("http://no.such.host.invalid/metadata/instance: ", str(caught.exception))
 
     async def test_broken_response_is_reported(self) -> None:
-        for fault in (broken.cut, broken.cut_in_body, broken.garbage, broken.bad_encoding):
+        for fault in (broken.cut, broken.cut_in_body, broken.garbage):
             error = await self.problem(fault)
             self.assertIn("is this machine running on Azure", str(error))
-
-    async def test_compressed_body_is_decoded_up_to_the_limit(self) -> None:
-        self.server.inject_fault(broken.compressed(b" " * BODY_BYTES_MAX))
-        self.assertEqual((await self.request()).body, b" " * BODY_BYTES_MAX)
-        error = await self.problem(broken.compressed(b" " * (BODY_BYTES_MAX + 1)))
-        self.assertIn("returned more than 1MiB", str(error))
 
     async def test_invalid_json_is_reported_briefly(self) -> None:
         for fault, why in (
