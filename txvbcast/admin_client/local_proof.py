@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import stat
-import threading
+from concurrent import futures
 from contextlib import suppress
 from typing import Final
 
@@ -22,6 +22,7 @@ from txvbcast.api.listeners.local_socket import (
     secret_label,
     uid_of,
 )
+from txvbcast.runtime.threads import call_in_thread
 
 #: The target of the link in ``/proc`` to a node's secret.
 _IN_MEMORY: Final = f"/memfd:{SECRET_NAME} (deleted)"
@@ -90,18 +91,12 @@ def _from_directory(directory: str, name: str, timeout_s: float) -> bytes:
     """
     if not directory:
         return b""
-    found = [b""]
-
-    def read() -> None:
-        with suppress(OSError, ValueError):
-            found[0] = _read(os.path.join(directory, SECRET_NAME), name)
-
-    reader = threading.Thread(target=read, daemon=True)
-    reader.start()
-    reader.join(timeout_s)
-    if reader.is_alive():
+    reading = call_in_thread(lambda: _read(os.path.join(directory, SECRET_NAME), name))
+    if not futures.wait([reading], timeout_s).done:
         raise TimeoutError(f"reading {SECRET_NAME} in {directory!r} timed out")
-    return found[0]
+    with suppress(OSError, ValueError):
+        return reading.result()
+    return b""
 
 
 def _read(path: str, name: str) -> bytes:

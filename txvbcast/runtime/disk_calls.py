@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
 from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredLock, execute
 from twisted.internet.interfaces import IReactorFromThreads
-from twisted.python.failure import Failure
 
-from txvbcast.runtime.threads import start_thread
+from txvbcast.runtime.threads import call_in_thread
 
 Result = TypeVar("Result")
 
@@ -42,22 +42,14 @@ class DiskCalls:
     def _start(self, call: Callable[[], Result]) -> Deferred[Result]:
         done: Deferred[Result] = Deferred()
 
-        def finish(result: Result | Failure) -> None:
+        def finish(outcome: Future[Result]) -> None:
             try:
-                done.callback(result)  # ignored if it was cancelled
+                execute(outcome.result).chainDeferred(done)  # ignored if it was cancelled
             finally:
                 self._lock.release()
 
-        def work() -> None:
-            result: Result | Failure
-            try:
-                result = call()
-            except Exception:  # noqa: BLE001 - passed on to the caller
-                result = Failure()
-            self._reactor.callFromThread(finish, result)
-
         try:
-            start_thread(threading.Thread(target=work, name="txvbcast-disk-call", daemon=True))
+            call_in_thread(call, "txvbcast-disk-call").add_done_callback(partial(self._reactor.callFromThread, finish))
         except RuntimeError:  # the process has reached its limit on threads
             self._lock.release()
             raise

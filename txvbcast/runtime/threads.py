@@ -1,9 +1,14 @@
-"""Thread helpers that keep the main thread responsive to signals."""
+"""Start threads that delay neither signals nor the exit of the process."""
 
 from __future__ import annotations
 
 import signal
 import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+Result = TypeVar("Result")
 
 
 def start_thread(thread: threading.Thread) -> None:
@@ -18,3 +23,23 @@ def start_thread(thread: threading.Thread) -> None:
         thread.start()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+
+def call_in_thread(call: Callable[[], Result], name: str | None = None) -> Future[Result]:
+    """Run ``call`` in a daemon thread of its own, and return the future of its result, which cannot be cancelled.
+
+    A call that hangs in a pool would delay the other calls, and the exit of the process.
+
+    :raises RuntimeError: if the process has reached its limit on threads.
+    """
+    outcome: Future[Result] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(call())
+        except BaseException as error:  # noqa: BLE001 - the future passes it on
+            outcome.set_exception(error)
+
+    start_thread(threading.Thread(target=run, name=name, daemon=True))
+    return outcome

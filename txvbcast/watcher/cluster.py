@@ -6,7 +6,6 @@ node, so the watcher polls all of them in advance.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -22,7 +21,7 @@ from txvbcast.admin_client.http_client import Api
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.node.absence.deferrable_changes import cancel
 from txvbcast.runtime.clock import Clock, Timer
-from txvbcast.runtime.threads import start_thread
+from txvbcast.runtime.threads import call_in_thread
 from txvbcast.wire.status import MemberStatus, NodeStatus
 
 log = Logger("txvbcast.watcher")
@@ -41,11 +40,9 @@ Runner = Callable[[Callable[[], Any]], Deferred[Any]]
 def in_thread(reactor: Any, call: Callable[[], Result]) -> Deferred[Result]:
     """Run ``call`` in a daemon thread of its own. In a pool, requests to hung nodes would delay the others."""
     result: Deferred[Result] = Deferred()
-
-    def run() -> None:
-        reactor.callFromThread(execute(call).chainDeferred, result)
-
-    start_thread(threading.Thread(target=run, name="watcher-request", daemon=True))
+    call_in_thread(call, "watcher-request").add_done_callback(
+        lambda outcome: reactor.callFromThread(execute(outcome.result).chainDeferred, result)
+    )
     return result
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import syslog
-import threading
+from concurrent import futures
 from typing import Final
+
+from txvbcast.runtime.threads import call_in_thread
 
 WAIT_S: Final = 0.5
 
 
 def log_warning(line: str) -> None:
     """Write a warning to syslog. Give up after :data:`WAIT_S`, because the call blocks while the log daemon stalls."""
-    thread = threading.Thread(target=syslog.syslog, args=(syslog.LOG_WARNING, line), daemon=True)
-    thread.start()
-    thread.join(WAIT_S)
+    futures.wait([call_in_thread(lambda: syslog.syslog(syslog.LOG_WARNING, line))], WAIT_S)

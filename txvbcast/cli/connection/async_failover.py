@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
@@ -19,6 +17,7 @@ from txvbcast.cli.connection.failover import HEALTH_TIMEOUT_S, Failover
 from txvbcast.client.failures import BadRequest
 from txvbcast.client.replacement import ReplacementEvidence
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, SubmissionError
+from txvbcast.runtime.threads import call_in_thread
 
 T = TypeVar("T")
 
@@ -122,18 +121,7 @@ class AsyncFailover:
             outcome.cancel()
 
     def _in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Call ``function`` in a daemon thread. An executor's thread would delay the exit of the process."""
-        outcome: Future[T] = Future()
-        outcome.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                outcome.set_result(function())
-            except Exception as error:  # noqa: BLE001 - the future passes it on
-                outcome.set_exception(error)
-
-        threading.Thread(target=run, daemon=True).start()
-        return asyncio.wrap_future(outcome, loop=self._loop)
+        return asyncio.wrap_future(call_in_thread(function), loop=self._loop)
 
 
 def _attempt(request: Callable[[Api], T], rejections: list[CommandError], api: Api) -> T:
