@@ -261,6 +261,17 @@ class SetupTests(PlatformCase):
         self.assertIn("and restart qemu-guest-agent", self.vbcast("platform", "setup"))
         self.assertEqual(self.pauses()["backups"].announced, "yes")
 
+    def test_configuration_keeps_any_encoding_that_the_node_accepts(self) -> None:
+        put(self.machine, "/sys/class/dmi/id/sys_vendor", "VMware, Inc.\n")
+        put(self.machine, "/usr/bin/vmtoolsd")
+        text = self.config.read_text()
+        for encoding in ("utf-8-sig", "utf-16"):
+            self.config.write_text(text, encoding)
+            self.set_up()
+            self.assertIn("plugin: vmware", self.config.read_text(encoding))
+            self.set_up("--undo")
+            self.assertEqual(self.config.read_bytes(), text.encode(encoding))
+
     def test_vmware_gets_the_script_and_its_adapter(self) -> None:
         put(self.machine, "/sys/class/dmi/id/sys_vendor", "VMware, Inc.\n")
         self.assert_backups_need("install open-vm-tools")

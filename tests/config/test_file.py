@@ -431,17 +431,17 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "no-break space after a key": (
         LEAST.replace("insecure: ", "insecure:\u00a0") + "queue: {max_age: 5s}\n",
         12,
-        "this line has the character NO-BREAK SPACE (U+00A0): type a plain space instead",
+        "a key ends with a colon and a space",
     ),
-    "no-break space after the last key": (LEAST.replace("insecure: ", "insecure:\u00a0"), 12, "(U+00A0): type a plain"),
-    "no-break space before a key": (LEAST + "queue:\n \u00a0max_age: 5s\n", 14, "(U+00A0): type a plain space"),
-    "invisible character": (LEAST + "log: {level: info\u200b}\n", 13, "ZERO WIDTH SPACE (U+200B): remove it"),
+    "no-break space after the last key": (LEAST.replace("insecure: ", "insecure:\u00a0"), 12, "a colon and a space"),
+    "no-break space before a key": (LEAST + "queue:\n \u00a0max_age: 5s\n", 14, r"'\xa0max_age': unknown key"),
+    "invisible character": (LEAST + "log: {level: info\u200b}\n", 13, r"got 'info\u200b'"),
     "curly quotes": (
         LEAST.replace("true", "\u201ctrue\u201d"),
         12,
-        "LEFT DOUBLE QUOTATION MARK (U+201C): type a straight quote, or none",
+        "\u201ctrue\u201d",
     ),
-    "dash": (LEAST.replace("- {id: 2", "\u2013 {id: 2"), 9, "EN DASH (U+2013): type a plain - instead"),
+    "dash": (LEAST.replace("- {id: 2", "\u2013 {id: 2"), 9, "is not valid YAML"),
     "Twisted's address": (
         LEAST.replace("client: 1", "client: tcp:1"),
         5,
@@ -455,7 +455,7 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     ),
     "command in a path": (changed("data_dir: node1", "data_dir: $(pwd)/x"), 11, "$(pwd) is not expanded in this file"),
     "URL for a path": (changed("data_dir: node1", "data_dir: file:///x"), 11, "expected the path of a directory"),
-    "invisible end of a path": (changed("data_dir: node1", "data_dir: node1\u200b"), 11, "ZERO WIDTH SPACE (U+200B)"),
+    "invisible end of a path": (changed("data_dir: node1", "data_dir: node1\u200b"), 11, r"got 'node1\u200b'"),
     "curly quotes in a name": (changed("rack", "\u201crack\u201d"), 1, "the curly quotes would become part of"),
     "key without a space": (changed("data_dir: node1", "data_dir:node1"), 11, "a key ends with a colon and a space"),
     "uneven indent": (changed("  http:", "    http:"), 6, "indent each key like the others of its section"),
@@ -614,6 +614,11 @@ class UnreadableTests(unittest.TestCase):
         path = Path(self.mktemp())
         path.write_bytes(LEAST.encode("utf-16")[:-1])
         self.check(path, "is not UTF-8")
+
+    def test_control_character_is_reported_with_its_line(self) -> None:
+        path = Path(self.mktemp())
+        path.write_text(f"# {'ö' * 50}\n{LEAST}# \x1b\n")
+        self.check(path, f"{path}:14: the character 0x1b is not allowed in YAML: remove it")
 
     def test_oversized_file_is_rejected(self) -> None:
         path = Path(self.mktemp())

@@ -28,10 +28,6 @@ class TokenTests(unittest.SynchronousTestCase):
             for token in (text, f"{text[:4]}\n{text[4:50]}\n{text[50:]}"):
                 self.assertEqual(parse_token(form.format(token)), TOKEN)
 
-    def test_file_is_read_in_any_unicode_encoding(self) -> None:
-        for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"):
-            self.assertEqual(parse_token(f"{TOKEN.encode()}\r\n".encode(encoding).decode(errors="replace")), TOKEN)
-
     def test_two_different_tokens_are_rejected(self) -> None:
         text = f"{TOKEN.encode()}\n{msgspec.structs.replace(TOKEN, node_id=3).encode()}"
         self.assertIn("several join tokens", str(self.assertRaises(ValueError, parse_token, text)))

@@ -29,7 +29,7 @@ class UrlFileTests(unittest.SynchronousTestCase):
 
     def test_surrounding_space_and_byte_order_marks_are_ignored(self):
         for text in (URL, f"{URL}\n", f"\r\n  {URL}\t\r\n\r\n"):
-            for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+            for encoding in ("utf-8", "utf-8-sig"):
                 self.file.write_bytes(text.encode(encoding))
                 self.assertEqual(read_url(str(self.file)), URL)
 
@@ -39,6 +39,7 @@ class UrlFileTests(unittest.SynchronousTestCase):
             (f"{URL}\n{URL}".encode(), "one line"),
             (f"{URL}\0".encode(), "one line"),
             (URL.encode("latin-1"), "UTF-8"),
+            (URL.encode("utf-16"), "save it as UTF-8"),
             (URL.encode().ljust(URL_FILE_BYTES_MAX + 1), "larger than"),
             (b"secret", "must begin with"),
             (b"mariadb://app:secret@127.0.0.1", "url is invalid"),

@@ -210,6 +210,14 @@ def read_input(argument: str | None, file: str | None, what: str) -> bytes:
         raise click.UsageError(f"cannot read {file!r}: {error.strerror}") from error
 
 
+def read_text_input(argument: str | None, file: str | None, what: str) -> str:
+    """Return a command's input as text. Arguments and errors are as for :func:`read_input`."""
+    try:
+        return read_input(argument, file, what).decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise click.UsageError(f"the {what} is not UTF-8; save it as UTF-8") from None
+
+
 def _read_limited(file: IO[bytes], what: str) -> bytes:
     content = file.read(INPUT_BYTES_MAX + 1)
     if len(content) > INPUT_BYTES_MAX:

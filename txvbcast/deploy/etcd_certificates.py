@@ -13,7 +13,7 @@ import attrs
 import msgspec
 from cryptography import x509
 
-from txvbcast.config.file import read_text
+from txvbcast.config.file import read_bytes
 from txvbcast.deploy.etcd_flag_effects import CERTIFICATE_FILTERS
 from txvbcast.deploy.etcd_flags import EtcdFlags
 from txvbcast.deploy.init_files import CERTS
@@ -119,7 +119,7 @@ def renewed_sources(cert: Path) -> dict[str, Path]:
     with suppress(ConfigError, OSError, msgspec.DecodeError):
         if cert.name != COPIES["cert"].name or not (record := cert.with_name(_SOURCES_NAME)).is_file():
             return {}
-        for name, source in msgspec.json.decode(read_text(record), type=dict[str, _Source]).items():
+        for name, source in msgspec.json.decode(read_bytes(record), type=dict[str, _Source]).items():
             with suppress(ConfigError, OSError, KeyError):
                 path, copy = Path(source.path), read_certificates(cert.with_name(COPIES[name].name))
                 if path.is_file() and _digest(read_certificates(path)) not in (source.digest, _digest(copy)):

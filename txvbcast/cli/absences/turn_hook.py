@@ -121,12 +121,12 @@ def _load_settings(path: Path) -> Mapping[str, str]:
     """
     # Imported late, so that the other hooks start without them.
     from txvbcast.cli.watch import parse_pairs
-    from txvbcast.config.file import read_text
+    from txvbcast.config.file import read_bytes
     from txvbcast.deploy.etcd_flags import assignments
     from txvbcast.errors import ConfigError
 
     try:
-        variables = dict(assignments(path, read_text(path)))
+        variables = dict(assignments(path, read_bytes(path).decode("utf-8-sig", "surrogateescape")))
     except ConfigError as error:
         problem = str(error).partition(", got ")[0]  # the rest may quote the token
         raise CommandError("bad-request", f"cannot use the watcher's settings: {problem}") from error

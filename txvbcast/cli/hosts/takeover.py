@@ -16,7 +16,7 @@ import click
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.hosts.host import Host, home_option, refusing
 from txvbcast.cli.session import json_command
-from txvbcast.config.file import read_text
+from txvbcast.config.file import read_bytes
 from txvbcast.deploy.etcd_certificates import COPIES, ETCD_CERTS, EtcdCertificates
 from txvbcast.deploy.etcd_flags import EtcdFlags, read_flags
 from txvbcast.deploy.etcd_process import SAVED, is_process, read_source, saved_text
@@ -105,7 +105,7 @@ def _source(file: Path | None, save_to: Path | None, given: dict[str, bool]) -> 
         raise click.UsageError("--keep-access cannot be combined with --admit-certificates or --admit-plaintext")
     flags = read_source(file)
     if save_to is not None:
-        if save_to.is_file() and save_to.stat().st_size and not read_text(save_to).startswith(SAVED):
+        if save_to.is_file() and save_to.stat().st_size and not read_bytes(save_to).startswith(SAVED.encode()):
             raise ConfigError(f"{save_to}: already exists; give --save-settings another name")
         with atomic_write(str(save_to)) as saved:
             saved.write(os.fsencode(saved_text(flags)))
