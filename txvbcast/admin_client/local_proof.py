@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import socket
 import stat
-from concurrent import futures
 from contextlib import suppress
 from typing import Final
 
@@ -91,12 +90,12 @@ def _from_directory(directory: str, name: str, timeout_s: float) -> bytes:
     """
     if not directory:
         return b""
-    reading = call_in_thread(lambda: _read(os.path.join(directory, SECRET_NAME), name))
-    if not futures.wait([reading], timeout_s).done:
-        raise TimeoutError(f"reading {SECRET_NAME} in {directory!r} timed out")
-    with suppress(OSError, ValueError):
-        return reading.result()
-    return b""
+    try:
+        return call_in_thread(lambda: _read(os.path.join(directory, SECRET_NAME), name)).result(timeout_s)
+    except TimeoutError:
+        raise TimeoutError(f"reading {SECRET_NAME} in {directory!r} timed out") from None
+    except (OSError, ValueError):
+        return b""
 
 
 def _read(path: str, name: str) -> bytes:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 Result = TypeVar("Result")
 
@@ -32,6 +34,8 @@ def call_in_thread(call: Callable[[], Result], name: str | None = None) -> Futur
 
     :raises RuntimeError: if the process has reached its limit on threads.
     """
+    from concurrent.futures import Future  # imported late: it loads logging, which most commands do not need
+
     outcome: Future[Result] = Future()
     outcome.set_running_or_notify_cancel()
 
