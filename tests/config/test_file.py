@@ -431,9 +431,10 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "no-break space after a key": (
         LEAST.replace("insecure: ", "insecure:\u00a0") + "queue: {max_age: 5s}\n",
         12,
-        "a key ends with a colon and a space",
+        "a key ends with a colon and a plain space",
     ),
-    "no-break space after the last key": (LEAST.replace("insecure: ", "insecure:\u00a0"), 12, "a colon and a space"),
+    "no-break space after the last key": (LEAST.replace("insecure: ", "insecure:\u00a0"), 12, "a colon and a plain space"),
+    "no-break space after an inner key": (changed("peer: ", "peer:\u00a0"), 5, "a plain space follows the previous"),
     "no-break space before a key": (LEAST + "queue:\n \u00a0max_age: 5s\n", 14, r"'\xa0max_age': unknown key"),
     "invisible character": (LEAST + "log: {level: info\u200b}\n", 13, r"got 'info\u200b'"),
     "curly quotes": (
@@ -457,7 +458,7 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "URL for a path": (changed("data_dir: node1", "data_dir: file:///x"), 11, "expected the path of a directory"),
     "invisible end of a path": (changed("data_dir: node1", "data_dir: node1\u200b"), 11, r"got 'node1\u200b'"),
     "curly quotes in a name": (changed("rack", "\u201crack\u201d"), 1, "the curly quotes would become part of"),
-    "key without a space": (changed("data_dir: node1", "data_dir:node1"), 11, "a key ends with a colon and a space"),
+    "key without a space": (changed("data_dir: node1", "data_dir:node1"), 11, "a key ends with a colon and a plain space"),
     "uneven indent": (changed("  http:", "    http:"), 6, "indent each key like the others of its section"),
     "text with a colon": (added("log:\n  file: a: b"), 14, "quote a value that contains a colon"),
     "bare star": (changed(HTTP, "http: *:8412"), 6, "quote a value that begins with *"),
