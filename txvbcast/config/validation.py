@@ -34,6 +34,9 @@ from txvbcast.errors import ConfigError
 #: The maximum number of member IDs listed in one problem.
 IDS_LISTED_MAX: Final = 100
 
+#: The maximum number of addresses in ``listen.etcd``, each of which is compared with all the others.
+ETCD_ADDRESSES_MAX: Final = 256
+
 #: The minimum number of missed heartbeats before a member is considered failed.
 HEARTBEATS_MISSED_MIN: Final = 3
 
@@ -214,6 +217,9 @@ def _listening(config: Config) -> Iterator[ConfigProblem]:
         check_peer_listener(config.listen.peer.host)
     except ValueError as error:
         yield ConfigProblem("listen.peer", str(error))
+    if (count := len(config.listen.etcd_addresses)) > ETCD_ADDRESSES_MAX:
+        yield ConfigProblem("listen.etcd", f"expected at most {ETCD_ADDRESSES_MAX} addresses, got {count}")
+        return
     seen: dict[str, Address] = {}
     for key, address in config.listen.by_key().items():
         for other, taken in seen.items():
@@ -306,12 +312,13 @@ def _etcd_security(config: Config) -> Iterator[ConfigProblem]:
     for key in ("plaintext_addresses", "tls_addresses", "client_certificates"):
         if not etcd.has_policy and getattr(etcd, key) != getattr(EtcdConfig(), key):
             yield ConfigProblem(f"etcd.{key}", "needs etcd.authentication: set it, or remove this key")
+    listening, classified = set(config.listen.etcd_addresses), {*etcd.plaintext_addresses, *etcd.tls_addresses}
     for key in ("plaintext_addresses", "tls_addresses"):
         for index, address in enumerate(getattr(etcd, key)):
-            if address not in config.listen.etcd_addresses:
+            if address not in listening:
                 yield ConfigProblem(f"etcd.{key}[{index}]", f"{address} is not in listen.etcd; write it as it is there")
     for address in config.listen.etcd_addresses if etcd.has_policy else ():
-        if address not in etcd.plaintext_addresses + etcd.tls_addresses:
+        if address not in classified:
             yield ConfigProblem("listen.etcd", f"add {address} to etcd.tls_addresses or etcd.plaintext_addresses")
 
 

@@ -7,6 +7,17 @@ from typing import Final
 #: Precedes the output of a user's program in a message. Diagnostic bundles and limited users get nothing after it.
 OUTPUT_MARK: Final = "; output: "
 
+#: The longest error message that a client receives whole, and how much it receives of each end of a longer one.
+MESSAGE_CHARS_MAX: Final = 1500
+_END_CHARS: Final = 250
+
+
+def abridged(message: str) -> str:
+    """Omit the middle of an overlong error message, which is where it quotes the input."""
+    if len(message) <= MESSAGE_CHARS_MAX:
+        return message
+    return f"{message[:_END_CHARS]}[{len(message) - 2 * _END_CHARS} characters omitted]{message[-_END_CHARS:]}"
+
 
 def printable(text: str) -> str:
     """Escape newlines and other control characters in ``text``, so that it is safe to print on a terminal."""

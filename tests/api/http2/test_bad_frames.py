@@ -310,6 +310,16 @@ class ProtocolErrorTests(TestCase):
         data = frame(HEADERS, 0, 1, block[:16_000]) + frame(CONTINUATION, END_HEADERS, 1, block[16_000:])
         self.assertEqual(self.reset_by(data), ErrorCode.ENHANCE_YOUR_CALM)
 
+    def test_oversized_headers_of_a_web_request_get_status_431(self) -> None:
+        fields = [(":method", "GET"), (":scheme", "http"), (":path", "/version"), ("cookie", "x" * 20_000)]
+        block = block_of(fields)
+        for flags, resets in ((END_STREAM, []), (0, [ErrorCode.NO_ERROR])):
+            data = frame(HEADERS, flags, 1, block[:16_000]) + frame(CONTINUATION, END_HEADERS, 1, block[16_000:])
+            response, *rest = (each for each in parse_frames(Side().feed(CLIENT_PREFACE + data)) if each.stream_id)
+            self.assertEqual(response.data, block_of([(":status", "431")]))
+            self.assertIn("END_STREAM", response.flags)
+            self.assertEqual([each.error_code for each in rest], resets)
+
     def test_response_to_head_has_no_content(self) -> None:
         block = block_of([(":method", "HEAD"), (":scheme", "http"), (":path", "/version")])
         responses = parse_frames(Side().feed(CLIENT_PREFACE + frame(HEADERS, END_HEADERS | END_STREAM, 1, block)))

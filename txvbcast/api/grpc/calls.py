@@ -12,6 +12,7 @@ import attrs
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.runtime.histogram import Histogram
+from txvbcast.runtime.text import abridged
 from txvbcast.security.requirements import Requirement
 from txvbcast.wire.kv_operations import OPERATIONS_MAX
 
@@ -47,7 +48,7 @@ class CallStatus:
 
     def __init__(self, code: Code, message: str) -> None:
         self.code = code
-        self.message = message
+        self.message = abridged(message)
 
     def error(self) -> CallError:
         """Return a new exception with this status."""

@@ -12,6 +12,7 @@ from wsproto.frame_protocol import CloseReason
 from wsproto.utilities import RemoteProtocolError
 
 from txvbcast.api.grpc.gateway import TEXT, Gateway, OpenCall, WebRequest, WebResponse
+from txvbcast.runtime.text import abridged
 
 #: The maximum size of a client's message. It is small because a WebSocket has no share of the receive budget.
 MESSAGE_BYTES_MAX: Final = 1 << 16
@@ -63,7 +64,7 @@ class WebSocket:
         try:  # initiate_upgrade_connection would raise h11's own exception for an invalid header
             self._socket.receive_data(f"GET {request.path} HTTP/1.1\r\n{headers}\r\n".encode("latin-1"))
         except (RemoteProtocolError, UnicodeError) as error:
-            self._http.respond(400, TEXT, f"invalid WebSocket handshake: {error}\n".encode())
+            self._http.respond(400, TEXT, abridged(f"invalid WebSocket handshake: {error}\n").encode())
             return False
         offered = next(each.subprotocols for each in self._socket.events() if isinstance(each, events.Request))
         has_token = len(offered) == 2 and offered[0] == _BEARER

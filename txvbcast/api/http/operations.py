@@ -48,5 +48,5 @@ class OperationRequests:
         try:
             found = await self._reload(drop_ca == "true")
         except ConfigError as error:
-            raise Problem("aborted", str(error)) from error
+            raise Problem("aborted", str(error), is_whole=True) from error
         return respond(request, {"changed": list(found.changed), "waiting": list(found.waiting)})

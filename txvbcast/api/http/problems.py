@@ -8,6 +8,7 @@ from typing import Any
 from txvbcast import errors
 from txvbcast.api.failures import report_of
 from txvbcast.kv.reader import CommandFailed
+from txvbcast.runtime.text import abridged
 from txvbcast.wire.problems import TYPE_PREFIX, ProblemKind
 
 #: The HTTP status and title of each error kind.  An unknown outcome is 504, as from a gateway that forwarded a request
@@ -37,13 +38,18 @@ class Problem(Exception):
     :ivar kind: a key of :data:`KINDS`.
     :ivar detail: a human-readable explanation of what was wrong with this request.
     :ivar extensions: additional fields of the document, such as ``who`` and ``seq``.
+    :param is_whole: keep a long ``detail``, because it quotes nothing from the request.
     """
 
-    def __init__(self, kind: ProblemKind, detail: str, extensions: Mapping[str, Any] | None = None) -> None:
-        super().__init__(detail)
+    def __init__(
+        self, kind: ProblemKind, detail: str, extensions: Mapping[str, Any] | None = None, is_whole: bool = False
+    ) -> None:
         self.kind = kind
-        self.detail = detail
-        self.extensions = dict(extensions or {})
+        self.detail = detail if is_whole else abridged(detail)
+        self.extensions = {
+            name: abridged(value) if isinstance(value, str) else value for name, value in (extensions or {}).items()
+        }
+        super().__init__(self.detail)
 
     @property
     def status(self) -> int:

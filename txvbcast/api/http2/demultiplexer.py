@@ -15,7 +15,9 @@ from txvbcast.api.http2.headers import (
     HEADER_LIST_BYTES_MAX,
     Fields,
     HeaderDecoder,
+    HeadersTooLarge,
     RequestHeaders,
+    block_of,
     check_field,
 )
 from txvbcast.api.http2.streams import CREDIT_BYTES, Http2Stream, RequestHandler
@@ -23,6 +25,7 @@ from txvbcast.api.http2.writer import FrameWriter
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import Clock
 
+_TOO_LARGE: Final = block_of([(":status", "431")])
 _SETTING: Final = struct.Struct(">HI")
 
 #: The payload length of the frame types that have a fixed size.
@@ -266,7 +269,14 @@ class Demultiplexer:
         if stream_id > self.last_id + 2:
             self._closed.skipped = range(self.last_id + 1, stream_id)
         self.last_id = stream_id
-        headers = self._decoder.read(block)
+        try:
+            headers = self._decoder.read(block)
+        except HeadersTooLarge:
+            self._control_frames.add()
+            self.writer.write(frame(frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, stream_id, _TOO_LARGE))
+            if not has_ended:
+                self._send_reset(stream_id, ErrorCode.NO_ERROR)
+            return
         if has_ended and headers.content_bytes:
             raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
         if len(self._streams) >= self._streams_max:

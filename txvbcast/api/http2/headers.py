@@ -53,6 +53,10 @@ Fields = tuple[tuple[bytes, bytes], ...]
 _Key = TypeVar("_Key", bytes, Fields)
 
 
+class HeadersTooLarge(Exception):
+    """A request other than a gRPC call exceeds :data:`HEADER_LIST_BYTES_MAX`."""
+
+
 @attrs.frozen
 class RequestHeaders:
     """The decoded headers of a request.
@@ -92,6 +96,7 @@ class HeaderDecoder:
 
         :raises H2ConnectionError: if HPACK decoding fails, which makes all later blocks undecodable too.
         :raises H2StreamError: if the request is malformed.
+        :raises HeadersTooLarge: if the request should get status 431.
         """
         headers = self._by_block.get(block)
         if headers is None:
@@ -163,7 +168,10 @@ def _remember(cache: dict[_Key, RequestHeaders], key: _Key, headers: RequestHead
 
 def _parse_fields(fields: Fields, peer: str, auth: AuthContext) -> RequestHeaders:
     if sum(len(name) + len(value) + _FIELD_BYTES for name, value in fields) > HEADER_LIST_BYTES_MAX:
-        raise H2StreamError(ErrorCode.ENHANCE_YOUR_CALM)
+        is_grpc = any(name == b"content-type" and value.startswith(b"application/grpc") for name, value in fields)
+        if is_grpc or fields[0][0] not in _PSEUDO_FIELDS:
+            raise H2StreamError(ErrorCode.ENHANCE_YOUR_CALM)  # gRPC clients report it as RESOURCE_EXHAUSTED
+        raise HeadersTooLarge
     pseudo: dict[bytes, str] = {}
     regular: dict[str, str] = {}
     for name, value in fields:

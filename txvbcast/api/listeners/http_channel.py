@@ -23,6 +23,10 @@ REQUEST_S: Final = 60.0
 #: Extra connections allowed beyond the limit on outstanding client requests, so that operators can always connect.
 BESIDE_MAX: Final = 64
 
+#: How long input is discarded after oversized headers. Closing with unread input would reset the connection, and the
+#: client would lose the response.
+LINGER_S: Final = 2.0
+
 
 class ApiChannel(HTTPChannel):
     """An HTTP channel whose timeout covers a whole request, instead of restarting with each chunk.
@@ -36,11 +40,47 @@ class ApiChannel(HTTPChannel):
     auth: AuthContext = OPEN
     transport: Any
     _begun = False
+    _is_refused = False
+    _header_bytes = _header_lines = 0  # of the current request, including its request line
     _log = Logger(observer=LogPublisher())  # discard Twisted's messages: idle timeouts are routine
 
     def connectionMade(self) -> None:
         super().connectionMade()  # type: ignore[no-untyped-call]
         self.site.limiter.opened(self)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Parse incoming data, unless the request has been refused."""
+        if not self._is_refused:
+            super().dataReceived(data)  # type: ignore[no-untyped-call]
+
+    def lineReceived(self, line: bytes) -> None:
+        """Parse a request line or a header. Twisted would report its limits as a plain 400."""
+        self._header_bytes += len(line)
+        self._header_lines += bool(line)
+        if self._header_bytes > self.totalHeadersSize or self._header_lines > self.maxHeaders + 1:
+            self.lineLengthExceeded(line)
+        else:
+            super().lineReceived(line)  # type: ignore[no-untyped-call]
+
+    def lineLengthExceeded(self, line: bytes) -> None:
+        """Refuse a request whose request line or headers are too long, and close the connection soon."""
+        status = b"431 Request Header Fields Too Large" if self.requests else b"414 URI Too Long"
+        body = b"the request line and headers exceed %d bytes or %d fields\n" % (self.totalHeadersSize, self.maxHeaders)
+        self.transport.write(
+            b"HTTP/1.1 %b\r\nConnection: close\r\nContent-Type: text/plain\r\n"
+            b"Content-Length: %d\r\n\r\n%b" % (status, len(body), body)
+        )
+        self._is_refused, self._begun = True, False
+        self.clearLineBuffer()  # type: ignore[no-untyped-call]
+        self.setTimeout(LINGER_S)  # type: ignore[no-untyped-call]
+
+    def headerReceived(self, line: bytes) -> bool:
+        """Store a header, and return whether it is valid."""
+        try:
+            return bool(super().headerReceived(line))  # type: ignore[no-untyped-call]
+        except ValueError:  # int() rejects a Content-Length with thousands of digits
+            self._respondToBadRequestAndDisconnect()  # type: ignore[no-untyped-call]
+            return False
 
     def set_auth(self, auth: AuthContext) -> None:
         """Record the caller's identity, which the listener has determined before the first request."""
@@ -73,6 +113,7 @@ class ApiChannel(HTTPChannel):
         """Release the memory reserved for the request body, and mark the connection as waiting for a response."""
         self.site.budget.leave(self)
         self.site.limiter.mark_busy(self)
+        self._header_bytes = self._header_lines = 0
         super().allContentReceived()  # type: ignore[no-untyped-call]
 
     def requestDone(self, request: Any) -> None:

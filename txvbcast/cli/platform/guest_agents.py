@@ -240,7 +240,7 @@ class QemuAgent:
         """Return the hook on the agent's command line, which overrides its configuration file."""
         words = self.machine.command_line("qemu-ga")
         if words is None:
-            values = re.findall(r"(?m)^\s*FSFREEZE_HOOK_PATHNAME=(.*)", self.machine.read(_QEMU_SYSCONFIG))
+            values = re.findall(r"(?m)^[ \t]*FSFREEZE_HOOK_PATHNAME=(.*)", self.machine.read(_QEMU_SYSCONFIG))
             words = ["-F" + value.strip("\"' ") for value in values]
         found = [match[1] for word in words if (match := re.fullmatch("(?:-[dvr]*F|--fsfreeze-hook=?)(.*)", word))]
         if not found:
@@ -253,7 +253,7 @@ class QemuAgent:
             return _QEMU_SCRIPT
         text = self.machine.read(hook)
         values = re.findall(r"(?m)^[^#\n]*\bFSFREEZE_D=(.*?)\s*$", text)
-        if not self.machine.can_run(hook) or not re.search(r'(?m)^\s*for \w+ in "\$FSFREEZE_D"/\*', text):
+        if not self.machine.can_run(hook) or not re.search(r'(?m)^[ \t]*for \w+ in "\$FSFREEZE_D"/\*', text):
             return None
         if values == [_BESIDE_TARGET]:
             hook = "/" + os.path.relpath(self.machine.path(hook).resolve(), self.machine.root)
