@@ -16,7 +16,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.connection.failover import Failover, apis, first_ready, first_responsive
 from txvbcast.cli.connection.options import NODE_VARIABLE as NODE_VARIABLE
-from txvbcast.cli.connection.options import json_option, shared_options
+from txvbcast.cli.connection.options import given_nodes, json_option, shared_options
 from txvbcast.config.units import format_duration, parse_duration
 
 #: More than the largest request body that a node accepts with the highest possible ``limits.payload``.
@@ -112,14 +112,12 @@ def _with_session(command: Command, select: Callable[[Sequence[Api]], Api]) -> C
     @functools.wraps(command)
     @click.pass_context
     def with_session(context: click.Context, /, *args: Any, node: str | None, as_json: bool, **kwargs: Any) -> Any:
-        root_node, _ = context.find_object(tuple) or (None, False)
-        given = node or root_node or os.environ.get(NODE_VARIABLE) or None
+        given, source = given_nodes(node)
         as_json = wants_json(context, as_json)
         with failing_in_json(as_json):
             try:
                 known = apis(given)
             except ValueError as error:
-                source = "--node" if node or root_node else f"${NODE_VARIABLE}"
                 raise click.BadParameter(str(error), param_hint=source) from error
             try:
                 selected = select(known)

@@ -68,7 +68,9 @@ def given_credentials() -> ClientCredentials | None:
     from txvbcast.security.client_credentials import ClientCredentials
 
     try:
-        return ClientCredentials(ca, cert, key, token or "")
+        credentials = ClientCredentials(ca, cert, key, token or "")
+        credentials.context  # noqa: B018 - report unreadable files now, and not as an unreachable node
+        return credentials
     except ConfigError as error:
         raise CommandError(
             "bad-request", f"{error} (--ca, --cert, --key, ${_CA}, ${_CERT}, ${_KEY}, ${_TOKEN})"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 from typing import Any
 
 import click
@@ -14,6 +15,19 @@ NODE_VARIABLE = "VBCAST_NODE"
 DEFAULT_NODE = f"127.0.0.1:{HTTP_PORT}"
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print only JSON on stdout.")
+
+
+def given_nodes(node: str | None) -> tuple[str | None, str]:
+    """Return the addresses that the user has given, or None, and the name of their source.
+
+    An empty option counts as given, so that an unset shell variable is an invalid address and not the default node.
+    An empty environment variable counts as unset.
+
+    :param node: the command's own ``--node``, which overrides the one before the command's name.
+    """
+    root_node, _ = click.get_current_context().find_object(tuple) or (None, False)
+    given = root_node if node is None else node
+    return (os.environ.get(NODE_VARIABLE) or None, f"${NODE_VARIABLE}") if given is None else (given, "--node")
 
 
 def shared_options(command: Command, is_root: bool) -> Command:
