@@ -89,6 +89,18 @@ class PurgeTests(unittest.SynchronousTestCase):
         output = self.shell(f"{fill}; {PURGE} LC_ALL=C ls -A $data")
         self.assertEqual(output.splitlines()[-3:], [".hidden.old-T", "log.sqlite.old-T", "states.old-T"])
 
+    def test_data_behind_inner_links_is_reported(self) -> None:
+        links = "mv $data '/var/lib/else where'; ln -s '../else where' $data; ln -s node1.yaml /etc/txvbcast/alias"
+        lines = self.shell(f"node; {links}; purge; [ -e '/var/lib/else where/log.sqlite' ]").splitlines()
+        self.assertIn("Symbolic links lead to these paths", lines[-2])
+        self.assertEqual(lines[-1], "  /var/lib/else where")
+
+    def test_tokens_of_watchers_are_kept_and_reported(self) -> None:
+        settings = "/etc/txvbcast-watch/libvirt.env"
+        self.assertEqual(self.shell("mkdir /etc/txvbcast-watch; purge"), "")
+        output = self.shell(f"mkdir /etc/txvbcast-watch; touch {settings}; purge; [ -e {settings} ]")
+        self.assertIn("tokens and passwords remain in /etc/txvbcast-watch", output)
+
     def test_destination_of_a_link_is_unchanged(self) -> None:
         link = "node; mv /var/lib/txvbcast /var/lib/elsewhere; ln -s elsewhere /var/lib/txvbcast"
         output = self.shell(f"{link}; purge; [ ! -e /var/lib/txvbcast ]; stat -c '%u %a' /var/lib/elsewhere")
