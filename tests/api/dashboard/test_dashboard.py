@@ -8,6 +8,7 @@ from collections import Counter
 from operator import itemgetter
 from typing import Any
 
+import attrs
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
 from twisted.internet import reactor
@@ -28,7 +29,7 @@ from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.http_channel import ApiChannel
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
-from txvbcast.security.access import NOBODY, AuthContext, Credential, CredentialKind, Trust, Unauthenticated
+from txvbcast.security.access import LOCAL, NOBODY, AuthContext, Credential, CredentialKind, Trust, Unauthenticated
 from txvbcast.security.signed_sessions import SESSION_S
 from txvbcast.security.users import Users
 from txvbcast.wire.messages import Mode
@@ -346,6 +347,17 @@ class ViewerTokenTests(UsersCase):
         self.assertRaises(Unauthenticated, self.node.users.by_token, tokens["end_pass"])
         allow(self.node, "read")
         self.assertEqual(await self.end_with(tokens["end_pass"]), 403)
+
+    async def test_token_does_not_borrow_the_permissions_of_the_browser_that_sends_it(self) -> None:
+        eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
+        issuer = ViewerTokens("", lambda: {1: ("h:1", "own key")}, self.clock.seconds, self.node.users)
+        (of_eve,), (anonymous,) = issuer.issue(eve, may_end=True), issuer.issue(NOBODY, may_end=True)
+        allow(self.node, "read")
+        self.patch(ApiChannel, "auth", property(lambda channel: LOCAL, lambda channel, auth: None))
+        tokens = of_eve["end_pass"], anonymous["pass"], anonymous["end_pass"]
+        self.assertEqual([await self.end_with(token) for token in tokens], [403, 403, 200])
+        (expired,) = attrs.evolve(issuer, wall_s=lambda: self.clock.seconds() - SESSION_S).issue(NOBODY, may_end=True)
+        self.assertEqual(await self.end_with(expired["end_pass"]), 403)
 
     async def test_viewer_token_yields_no_token_for_ending_absences(self) -> None:
         eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
