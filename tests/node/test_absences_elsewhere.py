@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from itertools import product
 
+import msgspec
+
 from tests.node.test_absences import AbsencesCase
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.machines.impairments import Machines
 from txvbcast.wire.absence_sources import ANY_SOURCE
+from txvbcast.wire.messages import INT64_MAX, AbsenceEnd
 
 
 class ElsewhereCase(AbsencesCase):
@@ -54,6 +57,15 @@ class ReportedEndTests(ElsewhereCase):
         self.absences(3).update(absence.change_id, 400.0)
         self.world.run(1.0)
         self.assert_remaining(400, 399)
+
+    def test_peers_impossible_report_does_not_make_the_next_hello_invalid(self) -> None:
+        self.confirmed(3)
+        ends = self.world.nodes[1].driver.absence_ends
+        (end,) = ends.report()
+        huge = msgspec.structs.replace(end, revision=INT64_MAX, expected_ms=INT64_MAX, remaining_ms=INT64_MAX)
+        ends.learn([huge, msgspec.structs.replace(huge, member=99)])
+        (reported,) = msgspec.msgpack.decode(msgspec.msgpack.encode(ends.report()), type=list[AbsenceEnd])
+        self.assertEqual(reported.member, 3)
 
     def test_report_does_not_apply_to_the_next_absence(self) -> None:
         absence = self.confirmed(3)

@@ -62,6 +62,6 @@ class AbsenceEnds:
         best = _Estimate(core.absence, core.revision, -core.announced_s - core.expected_ms / 1000, core.expected_ms)
         if (reported := self._reported.get(node_id)) and reported.key == best.key:
             best = max(best, reported)
-        remaining_ms = max(0, round((-best.minus_end_s - self._replica.context.now_s) * 1000))
+        remaining_ms = min(max(0, round((-best.minus_end_s - self._replica.context.now_s) * 1000)), best.expected_ms)
         revision = None if best.revision < 0 else best.revision
         return AbsenceEnd(node_id, *best.key, revision, best.expected_ms, remaining_ms)
