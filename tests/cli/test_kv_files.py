@@ -187,6 +187,13 @@ class ImportTests(StoreCase):
                 for key in "abc":
                     await self.text("kv", "delete", key)
 
+    async def test_invalid_utf16_is_not_read_as_other_text(self) -> None:
+        # The two bytes of this unpaired surrogate are valid UTF-8.
+        content = '\ufeff{"key": "a", "value": "\udca9"}'.encode("utf-16-be", "surrogatepass")
+        code, _, err = await self.run_here("kv", "import", "-", stdin=content)
+        self.assertEqual((code, self.held()), (2, {}))
+        self.assertIn("the file is not valid utf-16", err)
+
     async def test_empty_file_is_imported_with_a_warning(self) -> None:
         code, out, err = await self.run_here("kv", "import", "-")
         self.assertEqual((code, out), (0, b"keys set: 0\n"))
