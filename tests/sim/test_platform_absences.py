@@ -261,7 +261,7 @@ class TurnTests(PlatformCase):
         return self.await_turns(self.begin(notice, 1, 2, 3, gap_s=gap_s))
 
     def await_turns(self, absences):
-        """Pause each node once it is released. Return the masters at those times."""
+        """Pause each node soon after its release, when it must not be master. Return the masters at the releases."""
         world, masters = self.world, {}
         waiting = {node_id: absence.go for node_id, absence in absences.items()}
         while waiting:
@@ -270,6 +270,7 @@ class TurnTests(PlatformCase):
             self.assertEqual(self.successResultOf(waiting.pop(node_id)).unsafe, "")
             masters[node_id] = world.master()
             world.run(0.5)
+            self.assertNotIn(world.master(), (0, node_id))
             world.freeze(node_id)
             outcome = world.submit(node_id % 3 + 1, b"%d" % node_id)
             world.run(2.0)
