@@ -1,1 +1,1 @@
-"""A master in a real Debian guest, which two libvirt daemons pause with and without ``vbcast watch libvirt``."""
+"""Members in real guests, which libvirt pauses, migrates and rolls back, with and without ``vbcast watch libvirt``."""
