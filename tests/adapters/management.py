@@ -20,6 +20,7 @@ from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.security.certified import directory
 from txvbcast.adapters import BUILT_IN, smbios
 from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.watcher.platforms import management_adapters
 
 UUID = "00112233-4455-6677-8899-aabbccddeeff"
 SWAPPED_UUID = "33221100-5544-7766-8899-aabbccddeeff"
@@ -113,7 +114,14 @@ class ManagementCase(unittest.TestCase):
 
     def start(self, **options: object) -> RecordingSink:
         """Start an adapter, which becomes the subject of the other methods."""
-        self.adapter, self.sink = self.make(**options), RecordingSink()
+        return self._start(self.make(**options))
+
+    def watch(self, vm: str) -> RecordingSink:
+        """Like :meth:`start`, but with the adapter that a watcher runs."""
+        return self._start(management_adapters(self.plugin, self.options, [vm], reactor).by_guest[vm])
+
+    def _start(self, adapter: Any) -> RecordingSink:
+        self.adapter, self.sink = adapter, RecordingSink()
         self.addCleanup(self.adapter.stop)
         self.adapter.start(self.sink)
         return self.sink

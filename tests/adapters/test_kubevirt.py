@@ -96,6 +96,10 @@ class KubeVirtTests(ManagementCase):
             self.assertEqual((await self.absences(), sink.of("end")[-1]), ([], (f"uid-{outcome}", outcome)))
 
         paused = {"type": "Paused", "status": "True", "reason": "PausedIOError"}
+        self.set_migration({"conditions": [paused]}, migrationUid="uid")
+        self.assertEqual(await self.absences(), ["migrate_out"])  # the guest runs, so the condition is out of date
+
+        sink = self.watch("web")
         for fault in ({"phase": "Failed"}, {"conditions": [paused]}):
             self.set_migration({"conditions": [{**paused, "reason": "PausedByMigrationMonitor"}]}, migrationUid="uid")
             self.assertEqual(await self.absences(), ["migrate_out"])

@@ -53,9 +53,9 @@ class LockTests(ProxmoxCase):
             self.proxmox.vm["lock"] = lock
             self.assertEqual(await self.absences(), [])
 
-    async def test_fault_of_the_guest_or_its_host_ends_the_absence(self) -> None:
+    async def test_fault_of_the_guest_or_its_host_ends_a_watchers_absence(self) -> None:
         self.proxmox.vm["lock"] = "migrate"
-        sink = self.start()
+        sink = self.watch("103")
         for status in ("stopped", "io-error", "internal-error", "guest-panicked", "watchdog"):
             self.proxmox.vm["status"] = "running"
             self.assertEqual(await self.absences(), ["migrate_out"])
@@ -66,6 +66,11 @@ class LockTests(ProxmoxCase):
         self.assertEqual(await self.absences(), ["migrate_out"])
         self.proxmox.offline = {"pve2"}
         self.assertEqual((await self.absences(), sink.of("end")), ([], [("migrate", "failed")] * 6))
+
+    async def test_guest_that_runs_ignores_its_outdated_status(self) -> None:
+        self.proxmox.vm.update(lock="migrate", status="io-error")
+        self.start(vm=103)
+        self.assertEqual(await self.absences(), ["migrate_out"])
 
     async def test_absence_ends_when_the_vm_is_gone(self) -> None:
         self.proxmox.vm["lock"] = "migrate"

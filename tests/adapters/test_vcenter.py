@@ -125,9 +125,9 @@ class MockTests(VCenterCase):
             self.assertEqual(sink.of("end")[-1], (f"task-{description}", outcome))
         self.assertEqual((self.vcenter.logins, sink.of("lost")), (1, []))
 
-    async def test_task_is_no_absence_while_the_vm_is_off_blocked_or_cut_off(self) -> None:
+    async def test_watcher_announces_no_task_while_the_vm_is_off_blocked_or_cut_off(self) -> None:
         self.vcenter.tasks["t1"] = ("vm.Snapshot.remove", "running")
-        sink, healthy = self.start(), self.vcenter.properties
+        sink, healthy = self.watch("vm-42"), self.vcenter.properties
         for key, value in (
             ("runtime.powerState", "poweredOff"),
             ("runtime.connectionState", "disconnected"),
@@ -138,6 +138,12 @@ class MockTests(VCenterCase):
             self.vcenter.properties = {**healthy, key: value}
             self.assertEqual(await self.absences(), [], key)
         self.assertEqual(sink.of("end"), [("t1", "failed")] * 3)
+
+    async def test_guest_announces_its_task_while_its_host_is_disconnected(self) -> None:
+        self.vcenter.tasks["t1"] = ("vm.Snapshot.remove", "running")
+        self.vcenter.properties["runtime.connectionState"] = "disconnected"
+        self.start()
+        self.assertEqual(await self.absences(), ["snapshot"])
 
     async def test_expired_session_is_replaced_without_ending_the_absence(self) -> None:
         self.vcenter.tasks["t1"] = ("VirtualMachine.relocate", "running")

@@ -106,7 +106,8 @@ class KubeVirt:
 
     kinds = ("migrate_out",)
 
-    def __init__(self, namespace: str) -> None:
+    def __init__(self, namespace: str, is_watcher: bool = False) -> None:
+        self._is_watcher = is_watcher
         self._path = f"/apis/kubevirt.io/v1/namespaces/{_checked('namespace', namespace)}/virtualmachineinstances"
 
     def parse_vm(self, text: str) -> str:
@@ -130,9 +131,8 @@ class KubeVirt:
         state = status.migration_state
         if state is None or not state.migration_uid:
             return []
-        return [
-            Operation(state.migration_uid, "migrate_out", state.outcome or ("failed" if status.has_fault else None))
-        ]
+        unfinished: ChangeOutcome | None = "failed" if self._is_watcher and status.has_fault else None
+        return [Operation(state.migration_uid, "migrate_out", state.outcome or unfinished)]
 
 
 async def _get(api: ManagementApi, path: str, schema: type[Document], **query: str) -> Document:

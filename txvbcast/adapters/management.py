@@ -60,7 +60,8 @@ class Platform(Protocol):
     async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
         """Return the VM's operations. One that is no longer listed counts as done.
 
-        An operation counts as failed while its guest is off or stopped by a fault, which must not look planned.
+        For a watcher, an operation counts as failed while its guest is off or stopped by a fault, which must not look
+        planned. A node in that guest ignores such a state: it is running, so the platform's view is out of date.
 
         :raises NotFound: the platform has no such VM.
         """

@@ -78,7 +78,8 @@ class Proxmox:
 
     kinds = ("migrate_out", "snapshot")
 
-    def __init__(self) -> None:
+    def __init__(self, is_watcher: bool = False) -> None:
+        self._is_watcher = is_watcher
         self._uuids: dict[int, str] = {}  # of the running VMs, so that a repeated search does not query them all again
 
     def parse_vm(self, text: str) -> str:
@@ -119,7 +120,7 @@ class Proxmox:
         kind = _KINDS.get(guest.lock)
         if kind is None:
             return []
-        if guest.status in _FAULTS or await _is_offline(api, guest.host):
+        if self._is_watcher and (guest.status in _FAULTS or await _is_offline(api, guest.host)):
             return [Operation(guest.lock, kind, "failed")]
         if kind == "snapshot":
             # Without RAM, the guest agent's hook announces the VM snapshot, and can wait for an absence slot.

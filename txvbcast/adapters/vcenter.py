@@ -102,7 +102,10 @@ class VCenter:
 
     kinds = ("migrate_out", "snapshot", "storage")
 
-    def __init__(self, user: str, seconds: Callable[[], float], delays_s: tuple[float, float]) -> None:
+    def __init__(
+        self, user: str, seconds: Callable[[], float], delays_s: tuple[float, float], is_watcher: bool = False
+    ) -> None:
+        self._is_watcher = is_watcher
         self._user = user
         self._first_delay_s, self._later_delay_s = delays_s
         self._seconds = seconds
@@ -145,7 +148,7 @@ class VCenter:
         }
         if vm not in objects:
             raise UnknownVm(f"vCenter does not list VM {vm!r}{_REMEDIES['NoPermission']}")
-        unfinished: ChangeOutcome | None = "failed" if _has_fault(objects[vm]) else None
+        unfinished: ChangeOutcome | None = "failed" if self._is_watcher and _has_fault(objects[vm]) else None
         return [
             Operation(task, KINDS[info["info.descriptionId"]], _OUTCOMES[info["info.state"]] or unfinished)
             for task, info in objects.items()

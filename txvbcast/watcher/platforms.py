@@ -52,7 +52,7 @@ def libvirt_adapters(uri: str, guests: Collection[str], reactor: Any) -> GuestAd
     return GuestAdapters(LIBVIRT, host_label(socket.gethostname(), uri), adapters)
 
 
-def management_adapters(name: str, options: Mapping[str, str], guests: Collection[str], reactor: Any) -> GuestAdapters:
+def management_adapters(name: str, options: Mapping[str, object], guests: Collection[str], reactor: Any) -> GuestAdapters:
     """Return the adapters for a management API. They share one :class:`Platform`, and with it vCenter's session.
 
     :param options: the options of the node's adapter for that platform, except ``vm``.
@@ -61,8 +61,10 @@ def management_adapters(name: str, options: Mapping[str, str], guests: Collectio
     given = AdapterOptions(options)
     platform: Platform
     if name == "vcenter":
-        platform = VCenter(given.text("user"), lambda: float(reactor.seconds()), login_delays_s(0, ()))
+        platform = VCenter(given.text("user"), lambda: float(reactor.seconds()), login_delays_s(0, ()), is_watcher=True)
+    elif name == "proxmox":
+        platform = Proxmox(is_watcher=True)
     else:
-        platform = Proxmox() if name == "proxmox" else KubeVirt(given.text("namespace"))
+        platform = KubeVirt(given.text("namespace"), is_watcher=True)
     settings = ManagementSettings.parse(given, "password_file" if name == "vcenter" else "token_file")
     return GuestAdapters(name, "", {vm: ManagementAdapter(platform, vm, settings, reactor, reactor) for vm in guests})
