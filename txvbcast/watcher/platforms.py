@@ -52,7 +52,9 @@ def libvirt_adapters(uri: str, guests: Collection[str], reactor: Any) -> GuestAd
     return GuestAdapters(LIBVIRT, host_label(socket.gethostname(), uri), adapters)
 
 
-def management_adapters(name: str, options: Mapping[str, object], guests: Collection[str], reactor: Any) -> GuestAdapters:
+def management_adapters(
+    name: str, options: Mapping[str, object], guests: Collection[str], reactor: Any
+) -> GuestAdapters:
     """Return the adapters for a management API. They share one :class:`Platform`, and with it vCenter's session.
 
     :param options: the options of the node's adapter for that platform, except ``vm``.
