@@ -1,14 +1,21 @@
 """The watcher's start, with scripted nodes on virtual time. ``tests/test_debian.py`` runs it under systemd."""
 
 import json
+import subprocess
+import sys
 from contextlib import nullcontext
+from pathlib import Path
 
 import attrs
 from twisted.internet.defer import Deferred, execute, succeed
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
+from tests import ROOT
 from tests.cli.invocation import vbcast
+from tests.patience import WAIT_S
+from tests.security.certified import directory
+from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.watcher.cluster import TIMEOUT_S, WatchedCluster
@@ -16,6 +23,20 @@ from txvbcast.watcher.startup import check_setup
 
 REFUSED, BAD_TOKEN = CommandError("unreachable", "refused"), CommandError("unauthenticated", "unknown token")
 TIMED_OUT = CommandError("unreachable", "timed out")
+#: Runs ``vbcast``, which receives SIGTERM while its lookup of the platform's name hangs.
+STOPPED_DURING_LOOKUP = """
+import os, signal, socket, threading
+from txvbcast.cli.main import main
+
+def look_up(host, *args, real=socket.getaddrinfo, **kwargs):
+    if host != "platform.test":
+        return real(host, *args, **kwargs)
+    os.kill(os.getpid(), signal.SIGTERM)
+    threading.Event().wait()
+
+socket.getaddrinfo = look_up
+main()
+"""
 
 
 @attrs.define
@@ -106,6 +127,18 @@ class StartTests(unittest.SynchronousTestCase):
         self.errors.update(dict.fromkeys("123", BAD_TOKEN))
         self.advance(10)
         self.assertIn("unknown token", self.problem(result))
+
+
+class StopTests(unittest.SynchronousTestCase):
+    @extended
+    def test_hanging_name_lookup_does_not_delay_the_exit(self):
+        folder = Path(self.mktemp()).absolute()
+        ca_file, token_file = directory(folder, "f" * 32).ca, folder / "token"
+        token_file.write_text("a@pve!b=c")
+        words = ["--url", "https://platform.test", "--token-file", token_file, "--ca-file", ca_file, "103=node1"]
+        command = [sys.executable, "-c", STOPPED_DURING_LOOKUP, "watch", "proxmox", "--node", "127.0.0.1:1", *words]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_S)
+        self.assertEqual(done.returncode, ExitCode.DONE, done.stderr)
 
 
 class OptionTests(unittest.SynchronousTestCase):

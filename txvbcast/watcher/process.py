@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.admin_client.http_client import Api
 from txvbcast.daemon.log_lines import as_text
+from txvbcast.daemon.name_resolver import install_name_resolver
 from txvbcast.daemon.systemd import Supervisor
 from txvbcast.monotonic import use_monotonic_time
 from txvbcast.watcher.cluster import WatchedCluster, in_thread
@@ -40,6 +41,7 @@ def run(nodes: Sequence[Api], make_adapters: Callable[[Any], GuestAdapters], pai
 
     reactor: Any = installed
     use_monotonic_time(reactor)
+    install_name_resolver(reactor)
     adapters = make_adapters(reactor)
     _log_to_stderr()
     results: list[Failure | ExitCode] = []
