@@ -403,6 +403,19 @@ class EndingTests(WatcherCase):
         self.watch_absence("suspend", absent_s=10)
         self.assertEqual(self.requests, [("DELETE", "2", SUSPENSION)] * round(20 / END_AGAIN_S))
 
+    def test_late_announcement_of_an_earlier_process_is_ended_if_its_source_names_this_host(self):
+        own = "libvirt-watcher host1 snapshot"
+        for source, ends in ((own, [("DELETE", "2", own)]), ("libvirt-watcher host2 snapshot", []), (SUSPENSION, [])):
+            self.rows[1] = {"standing": "normal"}
+            self.start_running()
+            self.advance(60, step_s=10)
+            self.poll()
+            self.rows[1] = {"standing": "inactive", "source": f"node 3: {source} [hypervisor]", "absent_ms": 0}
+            for _ in range(3):
+                self.advance(1)
+                self.poll()
+            self.assertEqual(self.requests, ends)
+
     def test_end_is_not_repeated_for_another_kind(self):
         self.start_running()
         self.watch_absence("reboot", absent_s=10)

@@ -24,7 +24,7 @@ from txvbcast.node.absence.extension import JOB_STEP_S
 from txvbcast.runtime.clock import Timer
 from txvbcast.watcher.cluster import Endpoint, WatchedCluster, error_of, is_rejection
 from txvbcast.watcher.life_cycle import AbsenceLife, GuestOperation, WatcherMachine, WatcherState
-from txvbcast.watcher.sources import SUSPEND
+from txvbcast.watcher.sources import SUSPEND, given_source
 from txvbcast.wire.status import MemberStatus
 
 log = Logger("txvbcast.watcher")
@@ -119,12 +119,19 @@ class GuestAbsence:
             self._machine.end(outcome, self._clock.seconds())
         self._tried_s.clear()
 
-    def check_end(self) -> None:
-        """Repeat an end that seems to have had no effect. An absence that began after it is somebody else's."""
+    def check_end(self, is_shared: bool) -> None:
+        """Repeat an end that seems to have had no effect, or that an earlier process's announcement has followed.
+
+        :param is_shared: whether other watchers use the source too, so that a later absence may be theirs.
+        """
         member, passed_s = self._guest.member, self._clock.seconds() - self.life.since_s
-        if self.life.state is not WatcherState.ENDED or member is None or passed_s < END_AGAIN_S:
+        if self.life.state is WatcherState.ENDING or member is None or passed_s < END_AGAIN_S:
             return
-        if member["standing"] != "inactive":
+        if not is_shared and member["standing"] == "inactive" and given_source(member["source"] or "") == self.source:
+            self.end(self.life.outcome)
+        elif self.life.state is WatcherState.IDLE:
+            return
+        elif member["standing"] != "inactive":
             self._machine.forget()
         elif member["kind"] == self._announced_kind and (member["absent_ms"] or 0) / 1000 >= passed_s:
             self.end(self.life.outcome)

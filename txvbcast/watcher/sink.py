@@ -216,7 +216,7 @@ class GuestSink:
             if before is None or (kind in _SUSPENSIONS and before != "running"):
                 absence.end("done")
             else:
-                absence.check_end()
+                absence.check_end(is_shared=kind == SUSPEND or not self._group.host)
         self._group.step_soon()
 
     def connected(self, where: str) -> None:

@@ -44,7 +44,11 @@ def source_of(platform: str, kind: str, host: str) -> str:
     return f"{platform}-watcher {host} {kind}" if host and kind != SUSPEND else f"{platform}-watcher {kind}"
 
 
+def given_source(announced: str) -> str:
+    """Return the source that a caller gave, without the node and the user that the cluster has added to it."""
+    return (announced.partition(": ")[2] if absence_sources.names_proxy(announced) else announced).partition(" [")[0]
+
+
 def is_watcher(announced: str) -> bool:
     """Return whether a source in a node's status or absence history is that of a watcher."""
-    given = announced.partition(": ")[2] if absence_sources.names_proxy(announced) else announced
-    return given.startswith(tuple(f"{platform}-watcher " for platform in PLATFORM_KINDS))
+    return given_source(announced).startswith(tuple(f"{platform}-watcher " for platform in PLATFORM_KINDS))
