@@ -12,6 +12,7 @@ from typing import Final
 ANY_SOURCE: Final = ""
 
 _PROXY_PREFIX: Final = re.compile(r"\Anode \d+: ")
+_REVERT: Final = re.compile(r"\w+-watcher \S+ revert( \[.*\])?")
 
 
 def proxy_source(proxy: int, source: str) -> str:
@@ -22,6 +23,11 @@ def proxy_source(proxy: int, source: str) -> str:
 def names_proxy(source: str) -> bool:
     """Return whether ``source`` has the form that :func:`proxy_source` returns."""
     return _PROXY_PREFIX.match(source) is not None
+
+
+def names_revert(source: str) -> bool:
+    """Return whether ``source`` is the one under which a watcher announces the revert of a guest."""
+    return _REVERT.fullmatch(source) is not None
 
 
 def is_from(announced: str, source: str) -> bool:
