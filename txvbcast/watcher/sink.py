@@ -10,11 +10,12 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from txvbcast.adapters.guest_sink import GuestPresence, IGuestSink
 from txvbcast.adapters.platform_adapter import PROXY_KINDS, REVERT
 from txvbcast.adapters.sink import CHANGES_MAX
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.events import ChangeOutcome
-from txvbcast.interfaces import Clearance, GuestPresence, IChangeSink
+from txvbcast.interfaces import Clearance
 from txvbcast.watcher.absence import GuestAbsence
 from txvbcast.watcher.cluster import Endpoint, WatchedCluster
 from txvbcast.watcher.life_cycle import GuestOperation
@@ -54,7 +55,7 @@ class _Report:
     is_over: bool = False
 
 
-@implementer(IChangeSink)
+@implementer(IGuestSink)
 class GuestSink:
     """The :class:`IChangeSink` of a guest that runs a member. Every report is about that member.
 
@@ -201,7 +202,7 @@ class GuestSink:
         """See :meth:`txvbcast.interfaces.IChangeSink.in_progress`. An overdue change stays, and is not begun again."""
         return tuple(source_id for source_id, each in self._reports.items() if not each.is_over)
 
-    def reconciled(self, guest: GuestPresence = "running") -> None:
+    def reconciled(self, guest: GuestPresence) -> None:
         """End the absences whose operation is over, although this process has not seen it end.
 
         An earlier process may have announced them. A suspension may also come from another host, so it ends only when
