@@ -266,6 +266,18 @@ class ProxyAnnouncementTests(AbsencesCase):
         self.until(self.world.quiet, "everything is settled")
         self.assertEqual([self.absences(node_id).documents()[0]["outcome"] for node_id in (2, 3)], ["done", "done"])
 
+    def test_history_lists_an_unconfirmed_announcement_only_if_it_is_a_watchers_revert(self) -> None:
+        self.world.crash(1)
+        self.world.crash(3)
+        driver, revert = self.world.nodes[2].driver, "libvirt-watcher host1 revert [hypervisor]"
+        for source in ("libvirt-watcher suspend [hypervisor]", "nightly revert", revert):
+            held = driver.absences.hold(Notice("suspend", {}, source, False, None, 3, policy=OPERATOR))
+            self.world.run(1.0)
+            held.end("done")
+            self.world.run(0.1)
+        listed = [(each["source"], each["confirmed"]) for each in driver.history()["absences"]]
+        self.assertEqual(listed, [(revert, False)])
+
     def test_frozen_member_is_not_failed_during_the_announced_time(self) -> None:
         self.world.freeze(3)
         self.announce_for(2, 3, 5.0)
