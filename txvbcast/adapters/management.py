@@ -13,6 +13,7 @@ import attrs
 from zope.interface import implementer
 
 from txvbcast.adapters import smbios
+from txvbcast.adapters.guest_sink import report_reconciled
 from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi, NotFound, SetupError
 from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
@@ -190,4 +191,4 @@ class ManagementAdapter(PlatformAdapter):
         for source_id in self._sink.in_progress():
             if source_id not in running:
                 self._sink.end(source_id, outcomes.get(source_id) or "done")
-        self._sink.reconciled()
+        report_reconciled(self._sink)
