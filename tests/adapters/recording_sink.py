@@ -23,7 +23,6 @@ class RecordingSink:
     :ivar begun: the Deferred that ``begin`` returned, by source ID. Fire it with a Clearance to let the platform
         proceed.
     :ivar flags: the flags, such as ``keep_vote``, of each call of ``begin``.
-    :ivar reconciliations: the argument of each call of ``reconciled``. These calls are not in ``calls``.
     """
 
     def __init__(self) -> None:
@@ -31,7 +30,6 @@ class RecordingSink:
         self.calls: list[tuple[Any, ...]] = []
         self.begun: dict[str, Deferred[Clearance]] = {}
         self.flags: list[set[str]] = []
-        self.reconciliations: list[str] = []
         self._in_progress: list[str] = []
         self._waiting: list[tuple[Callable[[], bool], Deferred[None]]] = []
 
@@ -67,9 +65,6 @@ class RecordingSink:
         return tuple(self._in_progress)
 
     under_way = in_progress
-
-    def reconciled(self, guest: str = "running") -> None:
-        self.reconciliations.append(guest)
 
     def connected(self, where: str) -> None:
         self._add("connected", where)

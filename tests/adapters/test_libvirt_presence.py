@@ -1,7 +1,11 @@
 """What the libvirt adapter reports to a watcher's sink about its guest's presence."""
 
+from zope.interface import implementer
+
 from tests.adapters.libvirt_daemons import libvirt
+from tests.adapters.recording_sink import RecordingSink
 from tests.adapters.test_libvirt import LIFECYCLE, UUID, AdapterCase, FakeDomain
+from txvbcast.adapters.guest_sink import IGuestSink
 
 if libvirt:
     from txvbcast.adapters.libvirt.connection import GuestState, LibvirtConnection
@@ -12,9 +16,20 @@ if libvirt:
 DESTROYED, SAVED, RESUMED = (5, 1), (5, 4), (4, 0)
 
 
+@implementer(IGuestSink)
+class PresenceSink(RecordingSink):
+    def __init__(self):
+        super().__init__()
+        self.reconciliations = []
+
+    def reconciled(self, guest):
+        self.reconciliations.append(guest)
+
+
 class PresenceTests(AdapterCase):
     def setUp(self):
         super().setUp()
+        self.sink = PresenceSink()
         self.tracker = ChangeTracker(watcher_settings("test:///default", UUID), self.clock, self.sink)
 
     def test_each_poll_reports_presence_unless_guest_is_busy(self):
@@ -32,10 +47,6 @@ class PresenceTests(AdapterCase):
         for event in (RESUMED, SAVED, DESTROYED, RESUMED, RESUMED):
             self.send_event(self.tracker, LIFECYCLE, *event)
         self.assertEqual(self.sink.reconciliations, ["gone", "running"])
-
-    def test_sink_of_a_node_gets_no_report(self):
-        self.poll(self.make(members=["web1=node2"]), self.guest())
-        self.assertEqual(self.sink.reconciliations, [])
 
     def test_guest_in_shutdown_is_not_taken_for_paused(self):
         connection = LibvirtConnection("", 1.0, EventQueue(None, print))

@@ -19,6 +19,7 @@ from tests import ROOT
 from tests.cli.invocation import vbcast
 from tests.patience import WAIT_S
 from txvbcast.adapters import kubevirt, proxmox, vcenter
+from txvbcast.adapters.guest_sink import IGuestSink
 from txvbcast.adapters.platform_adapter import LIMIT_S, PROXY_KINDS
 from txvbcast.adapters.sink import CHANGES_MAX
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
@@ -26,7 +27,6 @@ from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.api.http.parsing import SOURCE_CHARS_MAX
 from txvbcast.cli.watch import parse_pairs
 from txvbcast.config import CHANGE_KINDS
-from txvbcast.interfaces import IChangeSink
 from txvbcast.node.absence.extension import JOB_STEP_S
 from txvbcast.watcher.absence import END_AGAIN_S, END_RETRY_S, HEDGE_S, LATE_S
 from txvbcast.watcher.cluster import WatchedCluster
@@ -588,7 +588,7 @@ class SinkTests(WatcherCase):
 
     def test_sink_provides_interface(self):
         self.start()
-        self.assertTrue(verifyObject(IChangeSink, self.sink))
+        self.assertTrue(verifyObject(IGuestSink, self.sink))
 
     def test_every_kind_is_announced_as_copy_and_unknown_kind_is_ignored(self):
         self.start_running()

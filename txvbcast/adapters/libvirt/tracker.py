@@ -16,6 +16,7 @@ import attrs
 import libvirt
 from twisted.internet.interfaces import IDelayedCall
 
+from txvbcast.adapters.guest_sink import GuestPresence, report_reconciled
 from txvbcast.adapters.libvirt.connection import DomainEvent, GuestState
 from txvbcast.adapters.libvirt.settings import LibvirtSettings, Subject
 from txvbcast.adapters.libvirt.translation import (
@@ -32,7 +33,7 @@ from txvbcast.adapters.libvirt.translation import (
 from txvbcast.adapters.platform_adapter import REVERT
 from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
 from txvbcast.events import ChangeOutcome
-from txvbcast.interfaces import GuestPresence, IChangeSink
+from txvbcast.interfaces import IChangeSink
 
 #: Maximum number of idle guests inspected per poll. The remaining guests are inspected in later polls.
 GUESTS_PER_POLL_MAX = 16
@@ -182,10 +183,8 @@ class ChangeTracker:
             self._report_presence("paused" if guest.paused else "running")
 
     def _report_presence(self, presence: GuestPresence) -> None:
-        """Report that all VM changes are known. A node's sink covers several guests, so that never holds for it."""
         self._presence = presence
-        if self._settings.is_watcher:
-            self._sink.reconciled(presence)
+        report_reconciled(self._sink, presence)
 
     def _end_gone(self, kind: str, uuid: str) -> None:
         if kind != "suspend":  # a suspended guest may have been saved to a file, and may resume later
