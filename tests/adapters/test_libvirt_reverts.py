@@ -69,7 +69,8 @@ class RevertTests(WatcherCase):
         return watcher
 
     def reverts_in_history(self):
-        histories = (self.cluster[k].api.get("/v1/inactive/history").objects("absences") for k in (2, 3))
+        """Ask node 1 too, because it keeps running here. With 0.12.0, only it records an unconfirmed absence."""
+        histories = (self.cluster[k].api.get("/v1/inactive/history").objects("absences") for k in (1, 2, 3))
         return [each for history in histories for each in history if " revert" in each["source"]]
 
     def test_members_distrust_the_disk_and_the_history_names_the_revert(self):
