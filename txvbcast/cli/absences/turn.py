@@ -1,7 +1,8 @@
 """The turn of a migration: wait until no other member is being migrated, and hold the turn until a watcher has it.
 
 libvirt runs no hook when a migration ends. The destination's watcher announces ``migrate_in`` with the turn, but only
-once QEMU has started. The hook's own absence bridges that time, and expires if its process is killed.
+once QEMU has started, which takes minutes for a large guest with preallocated memory. The hook's own absence bridges
+that time, or the whole migration if that watcher is down, and expires if its process is killed.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ import attrs
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api
 from txvbcast.admin_client.status_fields import complete
-from txvbcast.cli.connection.failover import Failover
 from txvbcast.cli.session import to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.node.absence.absence_key import AbsenceKey
@@ -26,8 +26,8 @@ from txvbcast.wire.levels import PROXY_TURNS_LEVEL
 from txvbcast.wire.status import MemberStatus, NodeStatus
 
 SOURCE: Final = "libvirt-hook"
-#: The time for which the turn waits for the watcher. It covers the start of QEMU on a busy host, and is the delay that
-#: a migration which fails before that causes for the next one.
+#: The time for which the turn is held unless the source's watcher reports the migration. It covers the start of QEMU on
+#: a busy host, and is the longest delay that a migration which fails before that causes for the next one.
 HOLD_S: Final = 20.0
 #: The longest wait in one node's queue. The node is then chosen again, because it may have been paused or cut off.
 ROUND_S: Final = 10.0
@@ -109,9 +109,9 @@ def _choose_node(nodes: list[Api], name: str) -> tuple[Api, NodeStatus, MemberSt
             failures.append(CommandError("not-found", f"the cluster at {api.url} has no member {name!r}"))
             continue
         found.append((api, status, member))
+        nodes[:] = _distinct([*nodes, *_advertised(api, status["members"])])
         if _has_quorum(status) and status["node_id"] != member["node_id"]:
             break
-        nodes[:] = _distinct([*nodes, *_advertised(api, status["members"])])
     if not found:
         raise min(failures, key=_is_transient)
     best = max(reversed(found), key=lambda each: _has_quorum(each[1]))
@@ -138,29 +138,37 @@ def _distinct(nodes: Sequence[Api]) -> list[Api]:
 
 
 def pass_to_watcher(turn: Turn) -> None:
-    """End the absence that holds a turn, once a watcher has announced the migration, or after :data:`HOLD_S`.
+    """End the absence that holds a turn, once the destination's watcher has it, or no watcher reports the migration.
 
-    :raises CommandError: if no node can end it.
+    :raises CommandError: if the node that has announced the absence cannot end it. The absence then expires.
     """
-    key, until_s = AbsenceKey.parse(turn.key), time.monotonic() + HOLD_S
-    outcome = "cancelled"
-    while time.monotonic() < until_s:
-        if any(_has_taken_over(api, key) for api in turn.nodes):
-            outcome = "done"
+    key, held_since_s, outcome = AbsenceKey.parse(turn.key), time.monotonic(), "done"
+    announcer, path = turn.nodes[0], f"/v1/inactive/{key.change_id}"  # an extension changes the key, but not the ID
+    while "migrate_in" not in (kinds := _watched_kinds(turn.nodes, key)):
+        held_s = time.monotonic() - held_since_s
+        if "migrate_out" in kinds and held_s > HOLD_S / 2:
+            held_since_s += held_s
+            with suppress(CommandError):  # the absence lasts until the next attempt
+                announcer.send("PATCH", path, body={"expected_ms": _ANNOUNCEMENT["expected_ms"]}, wait_s=RESPONSE_S)
+        elif held_s > HOLD_S:
+            outcome = "cancelled"
             break
         time.sleep(POLL_INTERVAL_S)
-    path, query = f"/v1/inactive/keys/{turn.key}", {"source": SOURCE, "outcome": outcome}
-    Failover(turn.nodes).call(lambda api: api.send("DELETE", path, query, wait_s=RESPONSE_S))
+    announcer.send("DELETE", path, {"outcome": outcome})
 
 
-def _has_taken_over(api: Api, key: AbsenceKey) -> bool:
-    with suppress(CommandError):
-        return any(_is_successor(each, key) for each in api.get("/v1/inactive", wait_s=RESPONSE_S).objects("changes"))
-    return False
+def _watched_kinds(nodes: Sequence[Api], key: AbsenceKey) -> set[str]:
+    """Return the kinds of the absences that watchers have announced for the migration that has this turn."""
+    kinds: set[str] = set()
+    for api in nodes:
+        with suppress(CommandError):
+            changes = api.get("/v1/inactive", wait_s=RESPONSE_S).objects("changes")
+            kinds.update(str(each.get("kind")) for each in changes if _belongs_to(each, key))
+    return kinds
 
 
-def _is_successor(change: Mapping[str, Any], key: AbsenceKey) -> bool:
-    """Return whether a listed absence is a watcher's for the same migration, which may already be over."""
-    is_migration = (change.get("member"), change.get("kind")) == (key.member, "migrate_in")
-    is_current = not change.get("outcome") or change.get("began", 0) * 1e6 >= key.began_us
-    return is_migration and is_current and is_watcher(str(change.get("source")))
+def _belongs_to(change: Mapping[str, Any], key: AbsenceKey) -> bool:
+    """Return whether a listed absence is a watcher's for this migration. The incoming one may already be over."""
+    has_followed = change.get("kind") == "migrate_in" and change.get("began", 0) * 1e6 >= key.began_us
+    is_current = has_followed or not change.get("outcome")
+    return change.get("member") == key.member and is_current and is_watcher(str(change.get("source")))

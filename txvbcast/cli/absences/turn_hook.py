@@ -115,12 +115,12 @@ def _hold_in_background(turn: Turn) -> None:
 
 
 def _load_settings(path: Path) -> Mapping[str, str]:
-    """Copy the watcher's ``VBCAST_`` variables into the environment, and return the member of each listed guest.
+    """Copy the watcher's nodes and credentials into the environment, and return the member of each listed guest.
 
     :raises CommandError: if the file is unreadable or malformed, or lists no guest.
     """
     # Imported late, so that the other hooks start without them.
-    from txvbcast.cli.watch import parse_pairs
+    from txvbcast.cli.watch import libvirt, parse_pairs
     from txvbcast.config.file import read_bytes
     from txvbcast.deploy.etcd_flags import assignments
     from txvbcast.errors import ConfigError
@@ -131,17 +131,16 @@ def _load_settings(path: Path) -> Mapping[str, str]:
         problem = str(error).partition(", got ")[0]  # the rest may quote the token
         raise CommandError("bad-request", f"cannot use the watcher's settings: {problem}") from error
     os.environ.update({name: value for name, value in variables.items() if name.startswith("VBCAST_")})
-    try:
-        words = shlex.split(variables.get("WATCH", ""))
-        # The watcher's options may be among its arguments, and a URI can contain an equals sign.
-        members = parse_pairs(
-            [each for each in words if "=" in each and not each.startswith("-") and "://" not in each]
-        )
-    except (ValueError, click.BadParameter) as error:
-        raise CommandError("bad-request", f"{path}: WATCH: {error}") from error
-    if not members:
+    if not variables.get("WATCH", "").strip():
         raise CommandError("bad-request", f"{path}: WATCH lists no guest; expected pairs such as web1=node1")
-    return members
+    try:
+        arguments = libvirt.make_context("watch libvirt", shlex.split(variables["WATCH"])).params
+        os.environ[NODE_VARIABLE] = arguments["node"] or os.environ.get(NODE_VARIABLE, "")
+        return parse_pairs(arguments["pairs"])
+    except ValueError as error:
+        raise CommandError("bad-request", f"{path}: WATCH: {error}") from error
+    except click.UsageError as error:
+        raise CommandError("bad-request", f"{path}: WATCH: {error.format_message()}") from error
 
 
 def _nodes() -> list[Api]:
