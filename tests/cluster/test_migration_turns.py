@@ -38,7 +38,7 @@ class TurnCase(ClusterCase):
         folder = self.cluster.directory
         self.settings, self.script = folder / "libvirt.env", folder / "hook"
         lines = ["# comment", f"VBCAST_NODE={nodes or address(self.cluster[3])}", f"WATCH={watch}"]
-        lines.append(f'VBCAST_CERT="{environment_of_clients(self.cluster)["VBCAST_CERT"]}"')
+        lines.append(f'VBCAST_CERT="{environment_of_clients(self.cluster).get("VBCAST_CERT", "")}"')
         self.settings.write_text("\n".join(lines))
 
     def install(self, *options: str, code: int = 0) -> str:
@@ -148,6 +148,8 @@ class HookTests(TurnCase):
 
 @extended
 class NoTurnTests(TurnCase):
+    closed = False
+
     def assert_passes_at_once(self, why: str) -> None:
         self.configure(address(self.cluster[1]))
         self.install()
