@@ -39,6 +39,7 @@ BASICS = {
     "txvbcast.runtime.randomness",
     "txvbcast.runtime.segments",
     "txvbcast.runtime.text",
+    "txvbcast.runtime.threads",
     "txvbcast.runtime.version",
     "txvbcast.wire",
     "txvbcast.wire.problems",
