@@ -64,7 +64,7 @@ class KeyWriter:
     _batch_bytes: int = BATCH_BYTES
     _failures: list[CommandError] = attrs.field(factory=list)
     _resender: Resender = attrs.field(factory=Resender)
-    _store: str = ""
+    _stores: dict[str, str] = attrs.field(factory=dict)  # by the URL of each node, since a witness has none
     _lock: Lock = attrs.field(factory=Lock)
 
     def write(self, lines: Iterator[KeyLine], count: int) -> None:
@@ -190,12 +190,12 @@ class KeyWriter:
 
     def _store_of(self, api: Api) -> str:
         """Return the name of the key-value store that the HTTP API serves."""
-        if not self._store:
+        if api.url not in self._stores:
             stores = read_status(api)["kv_stores"]
             if not stores:
                 raise CommandError("unreachable", f"{api.url} has no key-value store; use another node")
-            self._store = stores[0]["name"]
-        return self._store
+            self._stores[api.url] = stores[0]["name"]
+        return self._stores[api.url]
 
     def _failure(self, keys: int) -> CommandError:
         """Return the error to report for a failed import, with the number of keys set so far added to its message.
