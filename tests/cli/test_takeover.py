@@ -10,6 +10,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
+import click
 import yaml
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
@@ -364,6 +365,12 @@ class RestoreTests(SynchronousTestCase):
             self.assertIn("stop etcd first", self.assertRaises(CommandError, self.restore).message)
         self.assertEqual((report["keys"], report["from_etcd"]["not_carried_over"]), (1, ["name"]))
         self.assertFalse(self.host.home.exists())
+
+    def test_settings_are_not_saved_to_stdout_or_under_the_name_of_a_directory(self) -> None:
+        for name, says in (("/dev/stdout", "stdout gets the report"), (f"{self.snapshot}/", "not of a directory")):
+            with self.assertRaises(click.UsageError) as refusal:
+                self.restore("--dry-run", "--save-settings", name)
+            self.assertIn(says, refusal.exception.message)
 
     def test_dry_run_rejects_the_file_of_another_host(self) -> None:
         self.etcd.write(YAML_FILE.replace("127.0.0.1", "192.0.2.2"))

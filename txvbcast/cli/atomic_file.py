@@ -32,6 +32,13 @@ def output_name(name: str) -> str:
     return name
 
 
+def second_output(ctx: click.Context, parameter: click.Parameter, name: str | None) -> Path | None:
+    """Check the file of an option whose command also prints a report. This is a callback for click."""
+    if name is not None and output_name(name) == "-":
+        raise click.BadParameter(f"cannot write {name!r}, because stdout gets the report; specify a file")
+    return None if name is None else Path(name)
+
+
 @contextmanager
 def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
     """Open a temporary file that replaces the file ``name`` if the block exits without an exception.

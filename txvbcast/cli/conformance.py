@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.cli.atomic_file import second_output
 from txvbcast.cli.session import json_command
 from txvbcast.conformance.target import DEFAULT_COMMAND, PROFILES, Target, split_command
 from txvbcast.runtime.links import open_target
@@ -39,7 +40,11 @@ _SECONDS = click.FloatRange(0, 3600, min_open=True)
 @click.option("--profile", type=click.Choice(PROFILES), default="full", help="Profile to test. Default: full.")
 @click.option("--list", "list_only", is_flag=True, help="List the selected cases instead of running them.")
 @click.option(
-    "--junit", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Also write JUnit XML to FILE."
+    "--junit",
+    type=click.Path(dir_okay=False),
+    callback=second_output,
+    metavar="FILE",
+    help="Also write JUnit XML to FILE.",
 )
 @click.option(
     "--jobs", type=click.IntRange(1, 64), default=2, metavar="N", help="Number of cases to run at a time. Default: 2."

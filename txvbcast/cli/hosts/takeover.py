@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import attrs
 import click
 
-from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.cli.atomic_file import atomic_write, second_output
 from txvbcast.cli.hosts.host import Host, home_option, refusing
 from txvbcast.cli.session import json_command
 from txvbcast.config.file import read_bytes
@@ -79,7 +79,8 @@ def takeover_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--save-settings",
         metavar="FILE",
-        type=click.Path(path_type=Path, dir_okay=False),
+        type=click.Path(dir_okay=False),
+        callback=second_output,
         help="With --from-etcd PID: save etcd's settings to FILE, for use after etcd has stopped.",
     )
     @wraps(command)
