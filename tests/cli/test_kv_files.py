@@ -16,6 +16,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
+from tests.api.fake_node import FakeNode
 from tests.cli.cli_case import CliCase, StoreCase
 from tests.embedded_case import EmbeddedCase
 from tests.patience import WAIT_S
@@ -348,6 +349,16 @@ class ImportTests(StoreCase):
         self.patch(bulk_writer, "OPERATIONS_MAX", 10)
         out = await self.text("kv", "import", "-", "--if-absent", stdin=self.lines(201), node=self.leaving_at(31))
         self.assertEqual(out, "keys set: 201; existing keys skipped: 0\n")
+
+    async def test_failover_skips_a_node_without_a_store(self) -> None:
+        self.patch(bulk_writer, "OPERATIONS_MAX", 10)
+        witness = FakeNode()
+        witness.failure = ValueError("no resource manager 'kv'")
+        http = HttpApi(witness, 1, reactor, None)
+        self.addCleanup(http.close)
+        nodes = self.leaving_at(31).replace(",", f",127.0.0.1:{self.listen(http.site)},")
+        self.assertEqual(await self.text("kv", "import", "-", stdin=self.lines(201), node=nodes), "keys set: 201\n")
+        self.assertEqual((len(self.held()), witness.asked), (201, []))
 
     async def test_batch_in_doubt_stays_in_doubt_if_the_next_node_refuses_it(self) -> None:
         options = {"stdin": self.lines(129), "node": self.leaving_at(129), "code": 4}
