@@ -98,6 +98,7 @@ EXEMPT = {
     "Beyond it, a promise is weaker by design, and the checks would have to excuse their own subject.": """
         core.base.journal EPOCH_ENDS
         core.base.membership_table NAMES_KEPT
+        core.disks.disk_identity UNTRUSTED_MAX
         core.disks.known_disks DISKS_MAX
         core.node_states.vm_changes OVERTAKEN_MAX
         kv.lessor CARRIED_MESSAGES_MAX
