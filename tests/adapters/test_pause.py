@@ -92,9 +92,8 @@ class PauseCase(unittest.TestCase):
         self.machine_id, self.board = self.folder / "machine-id", self.folder / "board"
         signs, paths = machines.signs, (str(self.machine_id), str(self.board))
         self.patch(machines, "signs", lambda: signs(paths))
-        self.qemu_file, self.container_sign = self.folder / "raw", self.folder / "container"
+        self.qemu_file = self.folder / "raw"
         self.patch(machines, "QEMU_FILE", str(self.qemu_file))
-        self.patch(machines, "CONTAINER_SIGNS", (str(self.container_sign),))
         self.clock = Clock()
         self.slept_s = 0.0
         self.sink = RecordingSink()
@@ -495,11 +494,6 @@ class GenerationTests(PauseCase):
         self.assertEqual(self.sink.calls, [("connected", "the system clocks")])
         self.restart(generation_files=[str(self.qemu_file)])
         self.assertEqual(self.sink.names(), ["lost"])
-
-    def test_container_ignores_the_id_of_its_vm(self) -> None:
-        self.container_sign.touch()
-        self.qemu_file.write_text("a")
-        self.assertEqual(self.begin().generation_sources, [])
 
     def test_several_changed_sources_are_reported_in_one_call(self) -> None:
         machine, one, two = self.machine(), self.folder / "one", self.folder / "two"

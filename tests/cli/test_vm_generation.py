@@ -24,6 +24,10 @@ class VmGenerationTests(PlatformCase):
         self.assertFalse(self.machine.has(UNIT_LINK))
         self.assertIn("VM generation: unknown; start the node", self.vbcast("platform"))
 
+    def test_container_that_has_the_file_may_see_the_generation(self) -> None:
+        self.machine.write("/.dockerenv", "", 0o644)
+        self.assertIn("VM generation: unknown; start the node", self.vbcast("platform"))
+
     def test_remedy_depends_on_whether_the_vm_has_the_device(self) -> None:
         status = complete({"adapters": [{"adapter": "pause", "generation_sources": []}]})
         self.assertIn("setup --vm-generation", of_status(self.machine, status).remedy)

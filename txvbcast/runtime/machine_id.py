@@ -14,9 +14,6 @@ IDENTIFIER_PATHS: Final = ("/etc/machine-id", "/sys/class/dmi/id/product_uuid")
 #: may have recorded the original long ago, and a change that the node could not see since then is no sign of a clone.
 UUID_COPY: Final = "$RUNTIME_DIRECTORY/product_uuid"
 
-#: Files that exist only in a container.
-CONTAINER_SIGNS: Final = ("/run/systemd/container", "/.dockerenv", "/run/.containerenv", "/run/secrets/kubernetes.io")
-
 #: Contains QEMU's VM generation ID. After each boot only root can read it, until the node's systemd unit starts.
 QEMU_FILE: Final = "/sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw"
 
@@ -41,11 +38,6 @@ def difference(before: Mapping[str, str], now: Mapping[str, str]) -> str:
         if path in now and now[path] != text:
             return f"{path} was {text!r} and is {now[path]!r}"
     return ""
-
-
-def is_container() -> bool:
-    """Return whether this process runs in a container."""
-    return any(map(os.path.exists, CONTAINER_SIGNS))
 
 
 def _read_uuid_copy() -> str:

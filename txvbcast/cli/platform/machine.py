@@ -13,7 +13,6 @@ from typing import Final
 import attrs
 
 from txvbcast.cli.atomic_file import atomic_write
-from txvbcast.runtime.machine_id import CONTAINER_SIGNS
 
 #: Names a directory that stands for ``/``, such as a mounted image.
 ROOT_VARIABLE: Final = "VBCAST_ROOT"
@@ -131,7 +130,7 @@ class Machine:
 
     def platform(self) -> Platform:
         """Detect the platform. A container takes precedence, because it shows the SMBIOS fields of its host."""
-        if self.has(*CONTAINER_SIGNS):
+        if self.has("/run/systemd/container", "/.dockerenv", "/run/.containerenv", "/run/secrets/kubernetes.io"):
             return Platform.CONTAINER
         for field, pattern, platform in _SIGNS:
             if re.search(pattern, self.read(f"/sys/class/dmi/id/{field}").strip()):

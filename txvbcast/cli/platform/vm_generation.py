@@ -83,7 +83,7 @@ def of_status(machine: Machine, status: NodeStatus) -> Visibility:
 
 def of_config(machine: Machine, config: Config | None) -> Visibility:
     """Return the visibility for a node that is not running."""
-    may_have_source = machine.has("/dev/vmclock0") or _may_have_device(machine)
+    may_have_source = machine.has("/dev/vmclock0", QEMU_FILE) or _may_have_device(machine)
     if config is None or may_have_source or any(each.plugin == "pause" for each in config.adapters):
         return Visibility(None, remedy="start the node to check that it can read the ID")
     return Visibility(False, remedy=_remedy(machine))
