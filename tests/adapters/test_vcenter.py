@@ -116,7 +116,9 @@ class MockTests(VCenterCase):
         sink = self.start()
         for description, kind, end, outcome in (
             ("VirtualMachine.createSnapshot", "snapshot", "success", "done"),
-            ("vm.Snapshot.remove", "snapshot", "success", "done"),
+            ("vm.Snapshot.remove", "storage", "success", "done"),
+            ("VirtualMachine.removeAllSnapshots", "storage", "success", "done"),
+            ("VirtualMachine.consolidateDisks", "storage", "success", "done"),
             ("Drm.ExecuteVMotionLRO", "migrate_out", "error", "failed"),
         ):
             for state, expected in (("queued", []), ("running", [kind]), (end, [])):
@@ -126,7 +128,7 @@ class MockTests(VCenterCase):
         self.assertEqual((self.vcenter.logins, sink.of("lost")), (1, []))
 
     async def test_watcher_announces_no_task_while_the_vm_is_off_blocked_or_cut_off(self) -> None:
-        self.vcenter.tasks["t1"] = ("vm.Snapshot.remove", "running")
+        self.vcenter.tasks["t1"] = ("VirtualMachine.createSnapshot", "running")
         sink, healthy = self.watch("vm-42"), self.vcenter.properties
         for key, value in (
             ("runtime.powerState", "poweredOff"),
@@ -140,7 +142,7 @@ class MockTests(VCenterCase):
         self.assertEqual(sink.of("end"), [("t1", "failed")] * 3)
 
     async def test_guest_announces_its_task_while_its_host_is_disconnected(self) -> None:
-        self.vcenter.tasks["t1"] = ("vm.Snapshot.remove", "running")
+        self.vcenter.tasks["t1"] = ("VirtualMachine.createSnapshot", "running")
         self.vcenter.properties["runtime.connectionState"] = "disconnected"
         self.start()
         self.assertEqual(await self.absences(), ["snapshot"])

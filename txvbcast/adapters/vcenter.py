@@ -25,9 +25,10 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter
 KINDS: Final[Mapping[str, str]] = {
     "VirtualMachine.createSnapshot": "snapshot",
     "VirtualMachine.createSnapshotEx": "snapshot",
-    "VirtualMachine.removeAllSnapshots": "snapshot",
-    "VirtualMachine.consolidateDisks": "snapshot",
-    "vm.Snapshot.remove": "snapshot",
+    # These take no image, so a node that restarts meanwhile need not distrust its disk.
+    "VirtualMachine.removeAllSnapshots": "storage",
+    "VirtualMachine.consolidateDisks": "storage",
+    "vm.Snapshot.remove": "storage",
     "VirtualMachine.migrate": "migrate_out",
     "VirtualMachine.relocate": "migrate_out",
     "Drm.ExecuteVMotionLRO": "migrate_out",
