@@ -45,6 +45,10 @@ class CommandTests(CliCase):
         self.assertEqual(await child.done, 0)
         self.assertIn(b"expected HOST:PORT, got ''", child.err)
 
+    async def test_key_that_exceeds_the_request_line_is_reported_as_too_long(self) -> None:
+        _, _, err = await self.run_here("kv", "put", "k" * 20_000, "v")
+        self.assertEqual(err, f"vbcast: a key, name or credential is too long for {self.url}; shorten it\n")
+
     async def test_indented_certificate_is_reported_with_its_name(self) -> None:
         path = indent(directory(Path(self.mktemp()), CLUSTER).files("admin").certificate)
         with mock.patch.dict(os.environ, VBCAST_CERT=str(path)):

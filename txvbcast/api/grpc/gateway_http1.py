@@ -177,7 +177,7 @@ class JsonChannel(ApiChannel):
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the HTTP parser, or to the WebSocket that has taken over the connection."""
         if self.websocket is None:
-            super().dataReceived(data)  # type: ignore[no-untyped-call]
+            super().dataReceived(data)
         else:
             self.websocket.received(data)
 
