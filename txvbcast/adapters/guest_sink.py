@@ -5,7 +5,7 @@ It is not part of the public :class:`IChangeSink`, because a watcher runs only b
 
 from __future__ import annotations
 
-from typing import Literal, cast
+from typing import Literal
 
 from txvbcast.interfaces import IChangeSink
 
@@ -27,4 +27,4 @@ class IGuestSink(IChangeSink):
 def report_reconciled(sink: IChangeSink, guest: GuestPresence = "running") -> None:
     """Call :meth:`IGuestSink.reconciled` if ``sink`` is a watcher's. A node's changes end with its process."""
     if IGuestSink.providedBy(sink):
-        cast(IGuestSink, sink).reconciled(guest)
+        sink.reconciled(guest)
