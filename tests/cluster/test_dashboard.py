@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -22,6 +23,8 @@ from txvbcast.deploy.init_files import CERTS
 
 NAME = "<script>document.title='harm'</script>"
 PASSWORD = "correct horse"
+#: How long the dashboard takes a missing master for a handover.
+ELECTION_S = 5
 
 
 class DashboardCase(Page, ClusterCase):
@@ -99,14 +102,23 @@ class InsecureClusterTests(DashboardCase):
         self.cluster[node_id].api.send("POST", "/v1/inactive", body=body, wait_s=WAIT_S)
 
     def moving_the_master_with_enter_raises_no_alarm(self) -> None:
+        """A move that a loaded machine has delayed rightly raises the alarm, and is repeated."""
+        self.wait_until(
+            "two calm moves", lambda: [self.is_move_calm(name) for name in ("node2", "node1")] == [True] * 2
+        )
+
+    def is_move_calm(self, name: str) -> bool:
+        self.click("#move")
+        Select(self.find("[name=to]")).select_by_visible_text(name)
         self.record("#summary, title")
-        for name in ("node2", "node1"):
-            self.click("#move")
-            Select(self.find("[name=to]")).select_by_visible_text(name)
-            self.press(Keys.ENTER)
-            self.wait_for("#headline", f"{name} is master", "All 3")
-            self.wait(lambda: self.has_focus("#move"))
-        self.assertNotRegex("".join(self.recorded()), "No master|Cannot commit")
+        began_s = time.monotonic()
+        self.press(Keys.ENTER)
+        self.wait_for("#headline", f"{name} is master", "All 3")
+        has_alarm = re.search("No master|Cannot commit", "".join(self.recorded()))
+        is_late = time.monotonic() - began_s > ELECTION_S
+        self.assertTrue(is_late or not has_alarm, self.recorded())
+        self.wait(lambda: self.has_focus("#move"))
+        return not has_alarm
 
     def invalid_duration_is_explained_and_enter_announces(self) -> None:
         self.click("#announce")

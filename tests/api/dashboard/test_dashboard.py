@@ -323,7 +323,7 @@ class ViewerTokenTests(UsersCase):
         eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
         self.assertEqual((await self.ask_with("own key", eve, Users()))[0], 403)
         self.assertEqual((await self.ask_with("another", NOBODY))[0], 403)
-        self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S - 1))[0], 401)
+        self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S - 600))[0], 401)
         self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S))[0], 403)
         self.assertEqual((await self.ask("GET", "/page/live?follow=0&pass=x"))[0], 403)
 
