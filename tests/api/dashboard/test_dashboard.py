@@ -19,6 +19,7 @@ from tests.api.fake_node import FakeNode
 from tests.api.http.http_case import HttpCase, Raw
 from tests.api.http.test_users import UsersCase, allow
 from tests.cluster.browser import chromium
+from tests.patience import WAIT_S
 from tests.polling import until
 from tests.tiers import extended
 from txvbcast.api.dashboard import live, timeline
@@ -533,7 +534,7 @@ class FaultTests(DashboardCase):
 class BrowserTests(DashboardCase):
     """The dashboard in Chromium, with fake nodes in states that real ones rarely reach."""
 
-    timeout = 60
+    timeout = 2 * WAIT_S
     clock: Any = reactor
 
     def setUp(self) -> None:
@@ -567,6 +568,6 @@ class BrowserTests(DashboardCase):
         """Wait for the dashboard to fail over, and return its text and the two scripts' results.  This blocks."""
         with chromium() as browser:
             browser.get(url)
-            WebDriverWait(browser, 30).until(lambda _: "two" in browser.find_element(By.ID, "seen").text)
+            WebDriverWait(browser, WAIT_S).until(lambda _: "two" in browser.find_element(By.ID, "seen").text)
             data = [browser.find_element(By.ID, name).text for name in ("seen", "lines", "pauses")]
             return data, browser.execute_async_script(MERGE_SCRIPT), browser.execute_async_script(ANNOUNCEMENTS_SCRIPT)
