@@ -196,7 +196,7 @@ class _Channel(ApiChannel):
             self.transport.write(b"HTTP/1.1 400 Bad Request\r\nVbcast-Client-Address: %b\r\n\r\n" % address.encode())
             self.loseConnection()  # type: ignore[no-untyped-call]
         else:
-            super().lineReceived(line)  # type: ignore[no-untyped-call]
+            super().lineReceived(line)
 
 
 class ApiSite(Site):
