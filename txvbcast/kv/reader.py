@@ -14,7 +14,7 @@ from txvbcast.kv.history import CHANGE_BYTES
 from txvbcast.kv.listing import Listing
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
-from txvbcast.kv.versions import overwritten_version
+from txvbcast.kv.versions import VersionOf, overwritten_version
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import key_of, name_of, range_of_prefix
 from txvbcast.wire.kv_operations import CommandFailure, CommandResult, Step, TxnCommand, why
@@ -117,9 +117,10 @@ class KvReader:
         """Return the current value for each of the store's key names, or None if that key does not exist."""
         return map(self._kv.store.values.get, names)
 
-    def version_of(self, name: str, value: StoredValue) -> int:
-        """Return the version to report for a value from the key history. It matches only if that value is current."""
-        return self._kv.version_of(name, value)
+    @property
+    def version_of(self) -> VersionOf:
+        """The function that gives the version to report for a value. That matches only if the value is current."""
+        return self._kv.version_of
 
     def version_of_put(self, key: bytes, seq: int, revision: int) -> int:
         """Return the version to report for a transaction's last put of a key.

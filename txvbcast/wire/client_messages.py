@@ -310,7 +310,7 @@ class ListKeys(msgspec.Struct, frozen=True):
     timeout_ms: Positive
 
 
-class Item(msgspec.Struct, frozen=True):
+class Item(msgspec.Struct, frozen=True, gc=False):
     """One key in a listing.
 
     :ivar key: the key.
@@ -338,7 +338,7 @@ class Items(msgspec.Struct, frozen=True):
     more: bool
 
 
-class KeyState(msgspec.Struct, frozen=True):
+class KeyState(msgspec.Struct, frozen=True, gc=False):
     """A key with its value and metadata.
 
     :ivar key: the key.
