@@ -29,8 +29,8 @@ def key_json(name: str, value: StoredValue, version_of: VersionOf) -> dict[str, 
         **bytes_field("key", key_of(name)),
         **bytes_field("value", value.value),
         "version": version_of(name, value),
-        "revision": value.mod_revision,
-        "create_revision": value.create_revision,
+        "revision": value.modified or value.seq,  # a watch comes here for each event, so calls count
+        "create_revision": value.created or value.seq,
         "writes": value.writes,
     }
     return {**document, "lease": value.lease} if value.lease else document
