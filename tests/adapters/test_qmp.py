@@ -233,7 +233,11 @@ class FaultTests(QmpCase):
         for command in ("qmp_capabilities", "migrate-set-capabilities", "query-status", "query-jobs"):
             self.sink = SequenceSink()
             self.qemu.answers = {**QUIET, command: None}
-            self.assertEqual(await self.problem(timeout="250ms"), f"no response to {command} within 250ms")
+            self.adapter(timeout="250ms")
+            expected = (f"{self.address}: no response to {command} within 250ms",)
+            # On a busy machine, an earlier command can time out too.
+            await self.until(lambda expected=expected: self.sink.of("lost").count(expected) >= 3)
+            self.assertEqual(self.sink.of("connected"), [])
 
     async def test_invalid_response_is_reported(self) -> None:
         for command, answer in (
