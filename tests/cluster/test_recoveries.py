@@ -168,7 +168,7 @@ class RecoveryTests(AccountsCase):
         await self.start(self.three)
         self.assertTrue((self.three.config.data_dir / "damaged").exists())
 
-    @procedure("Nodes are down or unreachable, but their disks are intact.")
+    @procedure("Nodes are down, unreachable or saved, but their disks are intact.")
     async def test_restart(self) -> None:
         await self.three.stop()
         await self.credit("kept", 5)
