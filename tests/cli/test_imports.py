@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cli.cli_case import CliCase
+from tests.cli.test_backup import make
 from tests.patience import WAIT_S
 from txvbcast.cli.main import COMMANDS
 from txvbcast.wire.messages import LEVEL
@@ -83,6 +85,11 @@ class ImportTests(CliCase):
         self.node.kv.on_level(LEVEL, 1)
         for words in (("members", "list"), ("backup", "--help"), ("kv", "lock", "name", "--", "true")):
             self.assertEqual(await self.imported(*words) & {"twisted", "cryptography", "apsw", "yaml"}, set(), words)
+
+    async def test_verify_loads_neither_twisted_nor_certificates_for_a_backup(self) -> None:
+        path = Path(self.mktemp()).absolute()
+        path.write_bytes(make())
+        self.assertEqual(await self.imported("verify", str(path)) & {"twisted", "cryptography", "yaml"}, set())
 
 
 class CredentialsImportTests(unittest.TestCase):

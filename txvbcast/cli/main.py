@@ -55,7 +55,7 @@ COMMANDS: dict[str, LazyCommand] = {
     "events": LazyCommand("txvbcast.cli.diagnostics.events:events", "Show the cluster's events, as one node saw them."),
     "backup": LazyCommand("txvbcast.cli.backups.backup:backup", "Back up the cluster's data to a file."),
     "restore": LazyCommand("txvbcast.cli.backups.restore:restore", "Restore a backup into a new cluster."),
-    "verify": LazyCommand("txvbcast.cli.backups.restore:verify", "Check a backup or a data directory for corruption."),
+    "verify": LazyCommand("txvbcast.cli.backups.verify:verify", "Check a backup or a data directory for corruption."),
     "new-disk": LazyCommand("txvbcast.cli.hosts.new_disk:new_disk", "Mark a data directory as restored or copied."),
     "doctor": LazyCommand(
         "txvbcast.cli.diagnostics.doctor:doctor", "Diagnose a node and its environment, and suggest fixes."

@@ -1,23 +1,18 @@
-"""``vbcast restore`` and ``vbcast verify``."""
+"""``vbcast restore``."""
 
 from __future__ import annotations
 
 import json
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
 
 import attrs
 import click
 
-from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
-from txvbcast.cli.backups.backup_from_etcd import EtcdImport
-from txvbcast.cli.backups.backup_origin import BackupOrigin
-from txvbcast.cli.backups.backup_report import as_of, check_backup, header_details, quorum_warning, refused, warn
+from txvbcast.cli.backups.backup_file import describe, read_backup
+from txvbcast.cli.backups.backup_report import check_backup, refused, warn
 from txvbcast.cli.backups.restored_access import (
     KEEP_ACCESS,
     is_policy_in_doubt,
@@ -47,22 +42,16 @@ from txvbcast.cli.hosts.manager_databases import AFTER_RESTORE
 from txvbcast.cli.hosts.ownership import keeping_owner
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.hosts.takeover import ReadEtcd, print_dry_run, takeover_options
-from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, json_command
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import ClusterSpec, EtcdPortSpec, NodeSpec
 from txvbcast.errors import ConfigError, StoreError
-from txvbcast.node.formats.backup_format import BackupHeader
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restore import reject_used_directory
 from txvbcast.store.restore import restore as restore_to
-from txvbcast.store.verify import verify as verify_directory
-
-#: Number of bytes read from a file at a time.
-CHUNK_BYTES = 1 << 18
 
 _EXISTING_DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 
@@ -154,7 +143,7 @@ def restore(
         return host.plan(node, takeover.with_limits(cluster) if takeover else cluster)
 
     defaults, examines = partial(check_free, node, takeover.port if takeover else None), kept is not None or serves_etcd
-    with _restoring(file), _read_backup(file, defaults, not skip_hash_check, examines) as (chunks, from_etcd, origin):
+    with _restoring(file), read_backup(file, defaults, not skip_hash_check, examines) as (chunks, from_etcd, origin):
         if kept is not None and node.number in origin.removed:  # its certificate would otherwise be valid again
             node = attrs.evolve(node, number=origin.highest_id + 1)
         etcd = restored_port(origin, host, node, takeover, keep_access)
@@ -172,7 +161,7 @@ def restore(
     )
     warn(settings_warnings(header, origin, config, is_new=True))
     warn_if_loopback(node)
-    details, text = _describe(header, from_etcd, end=".")
+    details, text = describe(header, from_etcd, end=".")
     about_ca = "The CA was kept, so existing client certificates remain valid."
     if kept is None:
         use = " for its nodes and administrators" if serves_etcd else ", so its clients need new certificates"
@@ -207,14 +196,14 @@ def _restore_into(
     config = _config_in(directory, node_id)
     with (
         _restoring(file),
-        _read_backup(file, lambda: config, checks_hash) as (chunks, from_etcd, origin),
+        read_backup(file, lambda: config, checks_hash) as (chunks, from_etcd, origin),
         keeping_owner(config.data_dir),
     ):
         header = restore_to(chunks, config, small_jump, origin.unpack)
     warn(settings_warnings(header, origin, config, is_new=False))
     warn(restore_warnings(origin, config, False, f"{KEEP_ACCESS} and --host instead of DIR"))
     warn_about_quota(config)
-    details, text = _describe(header, from_etcd, end=".")
+    details, text = describe(header, from_etcd, end=".")
     if as_json:
         click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **details}))
         return
@@ -222,94 +211,6 @@ def _restore_into(
     if origin.is_from_node:
         click.echo(AFTER_RESTORE)
     click.echo(f"Start all nodes of the new cluster ({len(config.members)} in total). It resumes once all are up.")
-
-
-@click.command()
-@click.argument("path", metavar="PATH", type=click.Path(exists=True, path_type=Path))
-@json_command
-def verify(path: Path, as_json: bool) -> None:
-    """Check every byte of a backup, an etcd snapshot or a node's data directory. The node may be running.
-
-    If there is corruption, the command reports the first corrupt position and exits with 1. Nothing is modified.
-    """
-    try:
-        details, text = _verify_directory(path) if path.is_dir() else _verify_backup(path)
-    except StoreError as error:
-        detail = str(error) if str(error).startswith(str(path)) else f"{path}: {error}"
-        raise CommandError("damaged", detail, code=ExitCode.REFUSED) from error
-    click.echo(json.dumps({"path": str(path), **details}) if as_json else f"{printable(str(path))} is intact: {text}")
-
-
-def _verify_directory(path: Path) -> tuple[dict[str, Any], str]:
-    found = verify_directory(path)
-    details = {"cluster_id": found.cluster_id, "node_id": found.node_id, "state_seq": found.state_seq, "seq": found.seq}
-    snapshot = f"snapshot at seq {found.state_seq}, and " if found.state_seq else ""
-    return details, f"data of node {found.node_id}: {snapshot}log up to seq {found.seq}"
-
-
-def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
-    with _read_backup(str(path)) as (chunks, from_etcd, _):
-        return _describe(check_backup(chunks), from_etcd)
-
-
-# --- helpers ---------------------------------------------------------------------------------------
-
-
-@contextmanager
-def _read_backup(
-    name: str,
-    get_config: Callable[[], Config | None] = lambda: None,
-    checks_hash: bool = True,
-    examines: bool = False,
-) -> Iterator[tuple[Iterator[bytes], EtcdImport | None, BackupOrigin]]:
-    """Provide the chunks of the backup in a file. If the file is an etcd snapshot, also provide its conversion.
-
-    :param get_config: returns the configuration of the node that an etcd snapshot is for, if any.
-    :param examines: whether to read a backup beforehand, to find its origin. A pipe is then copied to a file.
-    """
-    with ExitStack() as stack:
-        from_etcd, origin = None, BackupOrigin()
-        try:
-            head, file = peek(stack.enter_context(_opened(name)), HEAD_BYTES)
-            if is_snapshot(head):
-                config = get_config()
-                snapshot = stack.enter_context(open_snapshot(stack.enter_context(seekable(file)), checks_hash))
-                from_etcd = EtcdImport(snapshot, config)
-                origin = BackupOrigin.of_etcd(snapshot)
-            elif examines:
-                file = stack.enter_context(seekable(file))
-                origin = BackupOrigin.of_backup(_from_start(file))
-                file.seek(0)
-        except OSError as error:
-            raise StoreError(f"cannot read the backup: {error.strerror}") from error
-        yield _chunks(file) if from_etcd is None else from_etcd.backup(), from_etcd, origin
-
-
-def _describe(header: BackupHeader, from_etcd: EtcdImport | None, end: str = "") -> tuple[dict[str, Any], str]:
-    """Describe what :func:`_read_backup` has read, as JSON and as text."""
-    if from_etcd is None:
-        return header_details(header), printable(as_of(header)) + end + quorum_warning(header)
-    return from_etcd.to_json(), "\n".join(map(printable, from_etcd.describe()))
-
-
-def _opened(file: str) -> Any:
-    if file == "-":
-        if sys.stdin is None:
-            raise click.UsageError("cannot read the backup: stdin is closed")
-        return nullcontext(sys.stdin.buffer)
-    return open(file, "rb")
-
-
-def _from_start(file: IO[bytes]) -> Iterator[bytes]:
-    file.seek(0)
-    return _chunks(file)
-
-
-def _chunks(file: IO[bytes]) -> Iterator[bytes]:
-    try:
-        yield from iter(partial(file.read, CHUNK_BYTES), b"")
-    except OSError as error:
-        raise StoreError(f"cannot read the backup: {error.strerror}") from error
 
 
 def _config_in(directory: Path, node_id: int | None) -> Config:
