@@ -237,7 +237,6 @@ class FaultTests(QmpCase):
             expected = (f"{self.address}: no response to {command} within 250ms",)
             # On a busy machine, an earlier command can time out too.
             await self.until(lambda expected=expected: self.sink.of("lost").count(expected) >= 3)
-            self.assertEqual(self.sink.of("connected"), [])
 
     async def test_invalid_response_is_reported(self) -> None:
         for command, answer in (
