@@ -213,7 +213,7 @@ def read_text_input(argument: str | None, file: str | None, what: str) -> str:
     try:
         return read_input(argument, file, what).decode("utf-8-sig")
     except UnicodeDecodeError:
-        raise click.UsageError(f"the {what} is not UTF-8; save it as UTF-8") from None
+        raise CommandError("bad-request", f"the {what} is not UTF-8; save it as UTF-8") from None
 
 
 def _read_limited(file: IO[bytes], what: str) -> bytes:
