@@ -30,7 +30,7 @@ from txvbcast.bench.large_reads import TENTH_PAGES, TIME_BOUNDS
 from txvbcast.bench.load import LoadFailed
 from txvbcast.bench.load_etcd import CALLS, keys_of
 from txvbcast.bench.runner import OURS, Measurement, Point
-from txvbcast.bench.watchers import WatchLatencies, measure_watchers, open_watches, watch
+from txvbcast.bench.watches import WatchLatencies, measure_watches, open_watches, watch
 from txvbcast.deploy.local_cluster import LocalCluster
 
 OK = b"\0\x0bgrpc-status\x010"
@@ -146,7 +146,7 @@ class NodesTests(unittest.TestCase):
         self.assertEqual({len(key) for key in values}, {30})
 
     def check_watchers(self, nodes: LocalNodes) -> None:
-        watched = asyncio.run(measure_watchers(OURS, nodes.etcd_servers(), 10, 3, keys_of(4), b"v"))
+        watched = asyncio.run(measure_watches(OURS, nodes.etcd_servers(), 10, 3, keys_of(4), b"v"))
         self.assertEqual((len(watched.times_ms), watched.watchers), (4, 10))
         self.assertGreaterEqual(watched.worst_ms, watched.median_ms)
 

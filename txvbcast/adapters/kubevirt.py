@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
+from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, PlatformOperation
 from txvbcast.adapters.management_api import ManagementApi
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.events import ChangeOutcome
@@ -125,14 +125,14 @@ class KubeVirt:
                 return found
             query["continue"] = page.metadata.next_page
 
-    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+    async def operations(self, api: ManagementApi, vm: str) -> list[PlatformOperation]:
         """Return the instance's latest migration."""
         status = (await _get(api, f"{self._path}/{quote(vm, safe='')}", _Instance)).status
         state = status.migration_state
         if state is None or not state.migration_uid:
             return []
         unfinished: ChangeOutcome | None = "failed" if self._is_watcher and status.has_fault else None
-        return [Operation(state.migration_uid, "migrate_out", state.outcome or unfinished)]
+        return [PlatformOperation(state.migration_uid, "migrate_out", state.outcome or unfinished)]
 
 
 async def _get(api: ManagementApi, path: str, schema: type[Document], **query: str) -> Document:

@@ -31,7 +31,7 @@ POLL_S_MAX: Final = 300.0
 
 
 @attrs.frozen
-class Operation:
+class PlatformOperation:
     """A platform operation that can pause the VM.
 
     :ivar outcome: ``done``, ``cancelled`` or ``failed``, or None while the operation is running.
@@ -58,7 +58,7 @@ class Platform(Protocol):
     async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
         """Return the identifiers of the VMs that have one of these SMBIOS UUIDs."""
 
-    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+    async def operations(self, api: ManagementApi, vm: str) -> list[PlatformOperation]:
         """Return the VM's operations. One that is no longer listed counts as done.
 
         For a watcher, an operation counts as failed while its guest is off or stopped by a fault, which must not look
@@ -157,7 +157,7 @@ class ManagementAdapter(PlatformAdapter):
         self._sink.connected(f"VM {self._vm} at {self._settings.api.url}")
         self._report(operations)
 
-    async def _operations(self, api: ManagementApi) -> list[Operation]:
+    async def _operations(self, api: ManagementApi) -> list[PlatformOperation]:
         if self._vm is not None:
             try:
                 return await self._platform.operations(api, self._vm)
@@ -180,7 +180,7 @@ class ManagementAdapter(PlatformAdapter):
             )
         return found[0]
 
-    def _report(self, operations: Sequence[Operation]) -> None:
+    def _report(self, operations: Sequence[PlatformOperation]) -> None:
         running = {each.source_id: each.kind for each in operations if each.outcome is None}
         outcomes = {each.source_id: each.outcome for each in operations}
         facts = {"expected_s": self._settings.length_s}

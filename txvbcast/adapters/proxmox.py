@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
+from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, PlatformOperation
 from txvbcast.adapters.management_api import ManagementApi, SetupError, UnknownVm
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
@@ -110,7 +110,7 @@ class Proxmox:
             raise next(iter(failures.values()))
         return found
 
-    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+    async def operations(self, api: ManagementApi, vm: str) -> list[PlatformOperation]:
         """Translate the VM's lock. The other locks, such as ``backup``, do not show whether the guest is paused."""
         guest = next((guest for guest in await _guests(api) if str(guest.vmid) == vm), None)
         if guest is None:
@@ -121,13 +121,13 @@ class Proxmox:
         if kind is None:
             return []
         if self._is_watcher and (guest.status in _FAULTS or await _is_offline(api, guest.host)):
-            return [Operation(guest.lock, kind, "failed")]
+            return [PlatformOperation(guest.lock, kind, "failed")]
         if kind == "snapshot":
             # Without RAM, the guest agent's hook announces the VM snapshot, and can wait for an absence slot.
             snapshots = await _get(api, f"{guest.path}/snapshot", _Reply[list[_VmSnapshot]])
             if not any(each.snapstate == "prepare" and each.vmstate for each in snapshots):
                 return []
-        return [Operation(guest.lock, kind)]
+        return [PlatformOperation(guest.lock, kind)]
 
 
 async def _is_offline(api: ManagementApi, host: str) -> bool:

@@ -14,7 +14,7 @@ from xml.sax.saxutils import escape
 
 from twisted.internet.defer import DeferredLock
 
-from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
+from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, PlatformOperation
 from txvbcast.adapters.management_api import ManagementApi, SetupError, UnknownVm
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
@@ -130,7 +130,7 @@ class VCenter:
                 return [vm]
         return []
 
-    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+    async def operations(self, api: ManagementApi, vm: str) -> list[PlatformOperation]:
         """Return the VM's recent tasks that can pause it, except queued ones, which may wait for a long time."""
         query = _TASKS_QUERY.format(vm=escape(vm))
         try:
@@ -151,7 +151,7 @@ class VCenter:
             raise UnknownVm(f"vCenter does not list VM {vm!r}{_REMEDIES['NoPermission']}")
         unfinished: ChangeOutcome | None = "failed" if self._is_watcher and _has_fault(objects[vm]) else None
         return [
-            Operation(task, KINDS[info["info.descriptionId"]], _OUTCOMES[info["info.state"]] or unfinished)
+            PlatformOperation(task, KINDS[info["info.descriptionId"]], _OUTCOMES[info["info.state"]] or unfinished)
             for task, info in objects.items()
             if info.get("info.descriptionId") in KINDS and info.get("info.state") in _OUTCOMES
         ]

@@ -1,7 +1,7 @@
 """``vbcast bench etcd-api``: compare txvbcast with etcd under the same etcd API load.
 
-The two clusters are measured in turn, and the targets apply to the median round. Each watcher has its own stream, and
-each put waits until all watchers have received the previous one.
+The two clusters are measured in turn, and the targets apply to the median round. Each subscriber has its own stream,
+and each put waits until all subscribers have received the previous one.
 
 The column ``node CPU us/call`` is the three nodes' total CPU time per call. On a busy machine, it is more reliable than
 throughput. ``client cores`` shows whether the load generator got the 0.1 to 0.3 cores that it needs.
@@ -30,7 +30,7 @@ from txvbcast.bench.options import count_option, payload_option, seconds_option,
 from txvbcast.bench.report import latencies, number, progress, show_conditions, show_remarks, write_report
 from txvbcast.bench.runner import OURS, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
-from txvbcast.bench.watchers import WatchLatencies, measure_watchers
+from txvbcast.bench.watches import WatchLatencies, measure_watches
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
 
@@ -45,8 +45,8 @@ LOADS = (
 )
 #: Minimum throughput relative to etcd for each kind of call, with 64 outstanding.
 BOUNDS = {PUT: 1.0, READ: 0.5, SERIALIZABLE_READ: 0.5}
-#: Maximum time to notify all watchers, relative to etcd.
-WATCHERS_BOUND = 2.0
+#: Maximum time to notify all subscribers, relative to etcd.
+NOTIFY_BOUND = 2.0
 DEFAULT_GROUPS = ("rates", "watchers", "held", "ranges")
 GROUPS = (*DEFAULT_GROUPS, "connections")
 #: The open files that a node needs besides its etcd connections.
@@ -57,7 +57,7 @@ RATE_HEADINGS = (
     *("call", ">outstanding", "system", ">calls/s", ">p50 ms", ">p99 ms", ">max ms", ">failed"),
     *(">node CPU us/call", ">client cores"),
 )
-WATCHER_HEADINGS = ("system", ">watchers", ">median ms", ">worst ms", ">node CPU ms/put", ">client cores")
+WATCH_HEADINGS = ("system", ">watches", ">median ms", ">worst ms", ">node CPU ms/put", ">client cores")
 HELD_HEADINGS = ("held by one node", "system", ">extra MB", ">KB each", ">% of a core", ">% when idle")
 READ_HEADINGS = ("read", "system", ">ms")
 
@@ -70,9 +70,9 @@ class Sizes:
     """The workload sizes given on the command line.
 
     :ivar key_bytes: the minimum length of a key.
-    :ivar puts: the number of puts that watchers are notified of.
+    :ivar puts: the number of puts that subscribers are notified of.
     :ivar held: the number of watches or leases that one node holds.
-    :ivar connections: the number of connections that watchers or lease holders share.
+    :ivar connections: the number of connections that subscribers or lease holders share.
     :ivar listed: the number of keys that are counted and listed.
     """
 
@@ -110,10 +110,10 @@ class EtcdApiResults:
 @count_option("--keys", 10_000, 1_000_000, "Number of keys to write and read.")
 @count_option("--key-bytes", 32, 120, "Size of each key, in bytes.")
 @payload_option(PAYLOAD_BYTES)
-@count_option("--watchers", 1000, 100_000, "Number of watchers on the keys' common prefix.")
-@count_option("--puts", 100, 100_000, "Number of sequential puts that the watchers are notified of.")
+@count_option("--watchers", 1000, 100_000, "Number of watches on the keys' common prefix.")
+@count_option("--puts", 100, 100_000, "Number of sequential puts that the subscribers are notified of.")
 @count_option("--held", 10_000, 1_000_000, "Number of watches, leases or connections that one node holds.")
-@count_option("--connections", 50, 1000, "Number of connections that watchers or lease holders share.")
+@count_option("--connections", 50, 1000, "Number of connections that subscribers or lease holders share.")
 @count_option("--listed", 150_000, 1_000_000, "Number of values of 1 KiB that are counted and listed.")
 @seconds_option(3.0)
 @json_command
@@ -121,10 +121,10 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
     """Run the same etcd gRPC load against three txvbcast nodes and three etcd members.
 
     The rates group measures puts, compare-and-put transactions, and linearizable and serializable reads. The watchers
-    group measures the time from a put until every watcher is notified. The held group measures the extra memory and CPU
-    time that a node needs for many watches, renewed leases or idle leases. The connections group measures the same for
-    many connections with one watch each, and needs a high open file limit. The ranges group measures counts, lists in
-    pages of 500, and 500 quiet watches that resume far behind.
+    group measures the time from a put until every subscriber is notified. The held group measures the extra memory and
+    CPU time that a node needs for many watches, renewed leases or idle leases. The connections group measures the same
+    for many connections with one watch each, and needs a high open file limit. The ranges group measures counts, lists
+    in pages of 500, and 500 quiet watches that resume far behind.
 
     The exit code is 1 if a target is missed. Ratios require etcd (see scripts/get-tools).
     """
@@ -201,9 +201,9 @@ def _measure(found: EtcdApiResults, system: System, groups: Sequence[str], sizes
         ]
         found.rates += measure_all(system, points, seconds, clients=1)
     if "watchers" in groups:
-        progress(f"measuring {system.name}, {sizes.watchers} watchers")
+        progress(f"measuring {system.name}, {sizes.watchers} watches")
         put_keys = [keys[number % len(keys)] for number in range(sizes.puts)]
-        work = measure_watchers(system.name, servers, sizes.watchers, sizes.connections, put_keys, value)
+        work = measure_watches(system.name, servers, sizes.watchers, sizes.connections, put_keys, value)
         found.watched.append(_run(work))
 
 
@@ -254,8 +254,8 @@ def targets_of(found: EtcdApiResults, groups: Sequence[str]) -> list[Performance
             for call, bound in BOUNDS.items()
         ]
     if "watchers" in groups:
-        figure = "time to notify all watchers of a put, times etcd"
-        targets.append(ratio_target(figure, notify_ms(OURS), notify_ms(ETCD), WATCHERS_BOUND, is_least=False))
+        figure = "time to notify all subscribers of a put, times etcd"
+        targets.append(ratio_target(figure, notify_ms(OURS), notify_ms(ETCD), NOTIFY_BOUND, is_least=False))
     if "ranges" in groups:
         targets += [
             ratio_target(f"{what}, times etcd", read_ms(OURS, what), read_ms(ETCD, what), bound, is_least=False)
@@ -273,7 +273,7 @@ def _show(conditions: Mapping[str, Any], found: EtcdApiResults, targets: Sequenc
     show_conditions(conditions)
     for headings, rows in (
         (RATE_HEADINGS, [_rate_row(measured) for measured in _by_case(found.rates)]),
-        (WATCHER_HEADINGS, [_watcher_row(watched) for watched in found.watched]),
+        (WATCH_HEADINGS, [_watch_row(watched) for watched in found.watched]),
         (HELD_HEADINGS, [_held_row(held) for held in found.held]),
         (READ_HEADINGS, [_read_row(read) for read in sorted(found.ranges, key=lambda read: read.what)]),
     ):
@@ -304,7 +304,7 @@ def _rate_row(measured: Measurement) -> list[object]:
     ]
 
 
-def _watcher_row(watched: WatchLatencies) -> list[object]:
+def _watch_row(watched: WatchLatencies) -> list[object]:
     times_ms = [number(time_ms, 1) for time_ms in (watched.median_ms, watched.worst_ms, watched.server_ms)]
     return [watched.system, watched.watchers, *times_ms, number(watched.cores, 2)]
 

@@ -16,7 +16,7 @@ from txvbcast.bench import host_info
 from txvbcast.bench.etcd_client import EtcdClient, connected
 from txvbcast.bench.load import LoadFailed
 from txvbcast.bench.load_etcd import keys_of
-from txvbcast.bench.watchers import open_watches, watch
+from txvbcast.bench.watches import open_watches, watch
 
 GRANT_PATH = "/etcdserverpb.Lease/LeaseGrant"
 KEEP_ALIVE_PATH = "/etcdserverpb.Lease/LeaseKeepAlive"

@@ -32,9 +32,9 @@ class Terminal:
         except OSError:
             return False
 
-    def hand_over(self, holder: int, successor: int) -> bool:
-        """Put the group ``successor`` in the foreground if the group ``holder`` is there. Return whether it was."""
-        if not self.is_foreground(holder):
+    def hand_over(self, owner: int, successor: int) -> bool:
+        """Put the group ``successor`` in the foreground if the group ``owner`` is there. Return whether it was."""
+        if not self.is_foreground(owner):
             return False
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])  # a background process would be stopped
         with suppress(OSError):  # the successor has exited, or the terminal has hung up

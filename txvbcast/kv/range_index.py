@@ -1,4 +1,4 @@
-"""Find the watchers of a key. The lookup time does not grow with the number of watched keys and prefixes."""
+"""Find the subscribers of a key. The lookup time does not grow with the number of watched keys and prefixes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STEP_LOOKUPS: Final = 256
 
 
 class RangeIndex(Generic[T]):
-    """Watchers indexed by key range. The watchers of one range form a group, in the order in which they were added."""
+    """Subscribers indexed by key range. Those of one range form a group, in the order in which they were added."""
 
     def __init__(self) -> None:
         self._single: dict[bytes, dict[T, None]] = {}
@@ -30,17 +30,17 @@ class RangeIndex(Generic[T]):
             return self._prefixes.setdefault(len(key_range.key), {}), key_range.key
         return self._others, key_range
 
-    def add(self, key_range: KeyRange, watcher: T) -> dict[T, None]:
-        """Add a watcher of a key range, and return its group, which stays the same object until it is empty."""
+    def add(self, key_range: KeyRange, subscriber: T) -> dict[T, None]:
+        """Add a subscriber of a key range, and return its group, which stays the same object until it is empty."""
         groups, group_key = self._bucket(key_range)
         group = groups.setdefault(group_key, {})
-        group[watcher] = None
+        group[subscriber] = None
         return group
 
-    def remove(self, key_range: KeyRange, watcher: T) -> None:
-        """Remove a watcher of a key range."""
+    def remove(self, key_range: KeyRange, subscriber: T) -> None:
+        """Remove a subscriber of a key range."""
         groups, group_key = self._bucket(key_range)
-        groups[group_key].pop(watcher, None)
+        groups[group_key].pop(subscriber, None)
         if not groups[group_key]:
             del groups[group_key]
         if not groups and groups is self._prefixes.get(len(key_range.key)):
@@ -49,8 +49,8 @@ class RangeIndex(Generic[T]):
     def search(self, keys: Sequence[bytes]) -> Iterator[tuple[dict[T, None], list[int]] | None]:
         """Yield the group of each key range that contains some of ``keys``, with their offsets in ascending order.
 
-        None is yielded after each step of a long search. The index may change meanwhile, but the results for watchers
-        that are added then are incomplete.
+        None is yielded after each step of a long search. The index may change meanwhile, but the results for
+        subscribers that are added then are incomplete.
         """
         found: dict[int, tuple[dict[T, None], list[int]]] = {}
         lookups = 0

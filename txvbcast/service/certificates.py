@@ -83,7 +83,7 @@ class _Task:
             self.problem, self._remind_s = problem, now_s + REMINDER_S
 
 
-class FileWatcher(_Task):
+class CertificateReloader(_Task):
     """Switches to new credential files once they are valid and have been unchanged for one poll interval."""
 
     _seen: _Stamps | None = None
@@ -116,8 +116,8 @@ class FileWatcher(_Task):
             self._used, self.problem = (self._seen, wanted), ""
 
 
-class EtcdFileWatcher(_Task):
-    """Does the same as :class:`FileWatcher` for the etcd port's files, so that neither set can block the other."""
+class EtcdCertificateReloader(_Task):
+    """A :class:`CertificateReloader` for the etcd port's files, so that neither set can block the other."""
 
     _seen: _Stamps | None = None
     _used: _Stamps | None = None
@@ -146,7 +146,7 @@ class EtcdFileWatcher(_Task):
 
 
 class Renewer(_Task):
-    """Renews the certificate file in the last third of the certificate's life. :class:`FileWatcher` then loads it."""
+    """Renews the certificate file in the last third of its life. :class:`CertificateReloader` then loads it."""
 
     _pause_s = 0.0
     _retry_s = 0.0

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from txvbcast.sql.tokens import Tokens, at, find, levels_of, name_of, name_parts, outline, split, tokenize
 from txvbcast.sql.volatile import volatile_source
-from txvbcast.sql.writes import DEFAULT, NULL, Operation, Write, value_of, writes_in
+from txvbcast.sql.writes import DEFAULT, NULL, Write, WriteKind, value_of, writes_in
 
 #: An expression, and whether it must be true or false.
 _Condition = tuple[Tokens, bool]
@@ -99,7 +99,7 @@ def _steps(code: Tokens, always: list[_Condition]) -> Iterator[_Step]:
 def effects_of(
     dialect: str,
     trigger: Trigger,
-    operation: Operation,
+    operation: WriteKind,
     values: Mapping[str, set[str]],
     is_listed: Callable[[Write], bool],
 ) -> Effects:
@@ -165,7 +165,7 @@ def _ends_write(tokens: Tokens, trigger: Trigger) -> bool:
 class _Row(NamedTuple):
     """The facts that a statement gives about the row for which a trigger fires."""
 
-    operation: Operation
+    operation: WriteKind
     values: Mapping[str, set[str]]
 
     def reachable(self, steps: tuple[_Step, ...]) -> Iterator[_Step]:

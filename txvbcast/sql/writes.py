@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from txvbcast.sql.tokens import TIME_WORDS, Tokens, at, find, name_of, name_parts, split
 
-Operation = Literal["insert", "update", "delete"]
+WriteKind = Literal["insert", "update", "delete"]
 Name = tuple[str, ...]
 
 DEFAULT: Final = "default"
@@ -33,7 +33,7 @@ class Write(NamedTuple):
     """
 
     name: Name
-    operation: Operation
+    operation: WriteKind
     columns: tuple[str, ...] | None = ()
     rows: frozenset[tuple[str, ...]] = frozenset()
 

@@ -60,7 +60,7 @@ class QueuedAbsence(msgspec.Struct, frozen=True):
     record: PastAbsence
 
 
-Operation = Union[QueuedWrite, QueuedRead, QueuedAbsence]
+QueuedWork = Union[QueuedWrite, QueuedRead, QueuedAbsence]
 
 #: The fields of a Persist that must never decrease.
 MONOTONIC_FIELDS = ("promised_epoch", "log_epoch", "committed", "incarnation", "begin")
@@ -121,7 +121,7 @@ class BaseStore(abc.ABC):
         self._turn = turn
         self._rules = LogRules(state)
         self._on_failure = on_failure
-        self._queued: list[Operation] = []
+        self._queued: list[QueuedWork] = []
         self._records: deque[PastAbsence] = deque(maxlen=ABSENCES_KEPT)
         self._saves_absences = True
         self._outstanding = 0
@@ -192,7 +192,7 @@ class BaseStore(abc.ABC):
         return waiter
 
     @abc.abstractmethod
-    def _begin(self, batch: list[Operation]) -> None:
+    def _begin(self, batch: list[QueuedWork]) -> None:
         """Start the writes and reads that were queued in one reactor turn.
 
         The subclass later calls :meth:`_complete` or :meth:`_fail`.
@@ -205,7 +205,7 @@ class BaseStore(abc.ABC):
         The subclass then calls :meth:`_stopped`.
         """
 
-    def _queue(self, operation: Operation) -> None:
+    def _queue(self, operation: QueuedWork) -> None:
         if self._outstanding == OPERATIONS_MAX:
             self._reject(LocalProtocolError(f"more than {OPERATIONS_MAX} writes and reads are queued"))
             return
@@ -221,7 +221,7 @@ class BaseStore(abc.ABC):
         if batch:
             self._begin(batch)
 
-    def _add_records(self, batch: list[Operation]) -> None:
+    def _add_records(self, batch: list[QueuedWork]) -> None:
         for after, operation in enumerate(batch, 1):
             if isinstance(operation, QueuedWrite) and operation.persist.promised_epoch is not None:
                 batch[after:after] = self._take_records()

@@ -237,5 +237,5 @@ def listen_on_local_socket(
         listener.doStop()  # type: ignore[no-untyped-call]  # Twisted has started it
         raise error.socketError from error
     if directory is not None:
-        listener.secret.copy_to(directory)  # only now, because clients send it to the holder of the name
+        listener.secret.copy_to(directory)  # only now, because clients send it to the owner of the name
     return port

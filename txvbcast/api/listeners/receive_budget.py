@@ -47,7 +47,7 @@ class ReceiveBudget:
         self._free_bytes = bytes_max
         self._reserved: dict[BudgetWaiter, int] = {}
         self._waiting: dict[BudgetWaiter, int] = {}  # in order of arrival
-        self._stalled: set[BudgetWaiter] = set()  # holders that have received nothing since the last check
+        self._stalled: set[BudgetWaiter] = set()  # those that have received nothing since the last check
         self._next_check: Any = None  # an IDelayedCall while others wait
 
     def enter(self, waiter: BudgetWaiter, size_bytes: int) -> bool:

@@ -4,7 +4,7 @@ The native, HTTP and etcd ports share one budget. A large response waits for roo
 until its client has read it. If its size is not known in advance, it is charged chunk by chunk. When the budget is used
 up, only the oldest response continues, so that partial responses cannot block each other, and even that one waits while
 unread responses fill the budget. The responses therefore take at most twice the budget, plus the largest one, plus one
-chunk for each waiting call. Equal bytes that several watchers have yet to read are kept and charged once.
+chunk for each waiting call. Equal bytes that several subscribers have yet to read are kept and charged once.
 
 The results of native submissions do not wait. Neither do ``GET /v1/kv`` and ``GET /v1/kv/KEY``, which the node sends
 directly from the store as fast as the client reads, nor an etcd Range, Put or DeleteRange response that holds only one

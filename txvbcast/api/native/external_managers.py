@@ -85,10 +85,12 @@ class ExternalManagerQueries:
             self.forget(query.query)
             raise
         registration = self._outstanding.get(query.query)
-        if registration is None or registration.holder is None:  # a late poll of a dead connection may have taken it
+        if (
+            registration is None or registration.connection is None
+        ):  # a late poll of a dead connection may have taken it
             registration = served.manager.register(query.life, self, query.guest, history)
             self._registered[registration] = served
-        work = served.manager.work(registration, query, applied, history) if registration.holder is self else None
+        work = served.manager.work(registration, query, applied, history) if registration.connection is self else None
         if work is None:
             self._outstanding[query.query] = registration
             self._waiting[query.query] = wake = partial(self._wake, query)

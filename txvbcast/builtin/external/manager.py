@@ -94,13 +94,15 @@ class ExternalManager:
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
-    def register(self, registration_id: str, holder: object, is_guest: bool = False, history: int = 0) -> Registration:
+    def register(
+        self, registration_id: str, connection: object, is_guest: bool = False, history: int = 0
+    ) -> Registration:
         """Register a client that serves this manager; see :meth:`ExternalVotes.register`."""
-        return self.votes.register(registration_id, holder, is_guest, history)
+        return self.votes.register(registration_id, connection, is_guest, history)
 
-    def leave(self, registration: Registration, holder: object) -> None:
+    def leave(self, registration: Registration, connection: object) -> None:
         """Record that a client has disconnected; see :meth:`ExternalVotes.leave`."""
-        self.votes.leave(registration, holder)
+        self.votes.leave(registration, connection)
 
     def work(self, registration: Registration, query: AskWork, applied: int, history: int = 0) -> Work | None:
         """Return the next vote requests, decisions or snapshot chunks for a client, or None if there are none yet.

@@ -79,7 +79,7 @@ class Registration:
     :ivar life: the registration ID. A client that is given a new ID must release everything that it has prepared.
     :ivar history: the result of the client's latest admission, or 0. It ends ``life``, which the client repeats to any
         node.
-    :ivar holder: the connection to the client, or None while it is disconnected.
+    :ivar connection: the connection to the client, or None while it is disconnected.
     :ivar is_guest: whether the client's home is another node.
     :ivar newest: the number of the latest instruction.
     :ivar sent: the highest number that was sent to the client.
@@ -93,7 +93,7 @@ class Registration:
 
     history: int = 0
     life: str = attrs.Factory(lambda self: _new_id(self.history), takes_self=True)
-    holder: object = None
+    connection: object = None
     is_guest: bool = False
     newest: int = 0
     sent: int = 0

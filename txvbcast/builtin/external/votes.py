@@ -60,22 +60,22 @@ class ExternalVotes:
     @property
     def connected(self) -> list[Registration]:
         """The registrations of the clients that are currently connected."""
-        return [registration for registration in self._registrations.values() if registration.holder is not None]
+        return [registration for registration in self._registrations.values() if registration.connection is not None]
 
-    def register(self, life: str, holder: object, is_guest: bool = False, history: int = 0) -> Registration:
+    def register(self, life: str, connection: object, is_guest: bool = False, history: int = 0) -> Registration:
         """Register a client, or resume its earlier registration.
 
-        :param holder: the client's connection.
+        :param connection: the client's connection.
         :param life: the ID of the registration to resume. If it is unknown, a new registration is created.
         :param history: the history of a new registration.
         """
         registration = self._registrations.pop(life, None) or Registration(history)
         self._registrations[registration.life] = registration
         if is_guest != registration.is_guest:
-            self.leave(registration, registration.holder)
+            self.leave(registration, registration.connection)
             registration.is_guest = is_guest
-        if registration.holder is not holder:
-            registration.holder, registration.round = holder, None
+        if registration.connection is not connection:
+            registration.connection, registration.round = connection, None
             self._begin_voting(registration)
         return registration
 
@@ -89,14 +89,14 @@ class ExternalVotes:
             vote.prepared.discard(registration)
         self._begin_voting(registration)
 
-    def leave(self, registration: Registration, holder: object) -> None:
-        """Record that the connection ``holder`` has closed, unless the client has already reconnected."""
-        if registration.holder is not holder:
+    def leave(self, registration: Registration, connection: object) -> None:
+        """Record that ``connection`` has closed, unless the client has already reconnected."""
+        if registration.connection is not connection:
             return
-        registration.holder = None
+        registration.connection = None
         self._end_voting(registration)
         self._notify()  # a poll on another connection may be waiting for this registration
-        disconnected = [each for each in self._registrations.values() if each.holder is None]
+        disconnected = [each for each in self._registrations.values() if each.connection is None]
         for forgotten in disconnected[:-DISCONNECTED_MAX]:
             del self._registrations[forgotten.life]
 

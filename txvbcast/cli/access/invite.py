@@ -29,8 +29,8 @@ WAIT_S = 30.0
 def invite(session: CommandSession, ttl_s: float, node_id: int | None, witness: bool, learner: bool) -> None:
     """Print a token with which one host can join the cluster: run vbcast join TOKEN there.
 
-    Only the token goes to stdout. Keep it secret until it is used, because its holder can become a member and then has
-    full access. The signer, which is the node that holds the CA key, must be running when the host joins.
+    Only the token goes to stdout. Keep it secret until it is used, because anyone who has it can become a member and
+    then has full access. The signer, which is the node that holds the CA key, must be running when the host joins.
     """
     role = role_of(witness, learner)
     if ttl_s > TTL_S_MAX:

@@ -138,7 +138,7 @@ class CoverageProbe(Enum):
     CANDIDATE_IS_NO_VOTER = "A candidate gives up because it is not a voter in the best log."
     BEST_LOG_IS_ANOTHERS = "The best log among the grants belongs to another node."
     BEST_LOG_FETCHED = "A candidate fetches missing entries of the best log."
-    GRANTER_MOVED_ON = "A candidate claims again because the holder of the best log rejected its fetch."
+    GRANTER_MOVED_ON = "A candidate claims again because the owner of the best log rejected its fetch."
     TAIL_DROPPED_FOR_BEST_LOG = "A candidate drops entries that conflict with the best log."
     BEST_LOG_ADOPTED_TOO_LATE = "A candidate's adoption of the best log becomes durable after its claim has ended."
     DEPOSED_WHILE_STARTING = "A master is deposed before a majority has adopted its log."

@@ -68,7 +68,7 @@ class NewerLogs:
         newer = (peer for peer in sorted(peers) if peer in self.identities and self.log_of(peer) > own)
         return [peer for peer in newer if peer not in self.lost and not self.is_given_up(peer)]
 
-    def holder(self, among: Iterable[int] | None = None) -> int:
+    def owner(self, among: Iterable[int] | None = None) -> int:
         """Return the node with the newest log: this node, or one of ``among``, which defaults to the linked peers."""
         peers = self.context.links if among is None else among
         return max(self._ahead(peers), key=self.log_of, default=self.context.me)
@@ -76,7 +76,7 @@ class NewerLogs:
     @property
     def members(self) -> frozenset[int]:
         """The members in the newest log of this node and its linked peers."""
-        return self.members_of(self.holder())
+        return self.members_of(self.owner())
 
     def has_left(self, peer: int) -> bool:
         """Return whether a newer log has removed one of this node's members, or has given up its disk."""
@@ -97,10 +97,10 @@ class NewerLogs:
 
     @property
     def report(self) -> NewerLog | None:
-        """The peers' newest log, if its holder joined after this node's log ends. A candidate may not know of it."""
-        holder = self.holder(peer for peer in self._peers if peer in self.members_of(peer))
-        is_known = holder == self.context.me or self.journal.table[holder].has_joined
-        return None if is_known else NewerLog(holder, *self.log_of(holder))
+        """The peers' newest log, if its owner joined after this node's log ends. A candidate may not know of it."""
+        owner = self.owner(peer for peer in self._peers if peer in self.members_of(peer))
+        is_known = owner == self.context.me or self.journal.table[owner].has_joined
+        return None if is_known else NewerLog(owner, *self.log_of(owner))
 
     def on_reply(self, peer: int, report: NewerLog | None, is_supporting: bool) -> None:
         """Record a peer's response to this node's pre-vote."""

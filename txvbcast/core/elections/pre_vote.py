@@ -25,13 +25,13 @@ def allows_claim(disks: DiskRegistry, supporters: set[int], obstacles: Mapping[i
     if disks.has_quorum(supporters) or _newer_log_allows_election(disks, supporters, obstacles):
         return True
     newer, me = disks.newer, disks.context.me
-    holder = newer.holder(supporters)
-    if newer.passed_over(supporters, newer.log_of(holder)):
+    owner = newer.owner(supporters)
+    if newer.passed_over(supporters, newer.log_of(owner)):
         return False
-    missing = newer.members_of(holder) - supporters - disks.lost
+    missing = newer.members_of(owner) - supporters - disks.lost
     if not disks.blocked_reason(supporters):
-        return holder not in obstacles or missing <= newer.members_of(me)
-    if holder == me:
+        return owner not in obstacles or missing <= newer.members_of(me)
+    if owner == me:
         return False
     # This node's log may require members or disks that the newer log has replaced.
     if not disks.journal.tail and not disks.context.was:
@@ -40,7 +40,7 @@ def allows_claim(disks: DiskRegistry, supporters: set[int], obstacles: Mapping[i
     if disks.lost and not missing:
         return True
     is_unanimous = all(map(newer.is_given_up, missing.intersection(disks.context.links)))
-    return is_unanimous and holder not in obstacles and not _can_lead(disks, holder)
+    return is_unanimous and owner not in obstacles and not _can_lead(disks, owner)
 
 
 def _has_granted_in_vain(disks: DiskRegistry) -> bool:
@@ -68,23 +68,23 @@ def blocked_reason(disks: DiskRegistry, obstacles: Mapping[int, str]) -> str:
     own = disks.blocked_reason(disks.context.links)
     if not disks.journal.tail:
         return next(iter(obstacles.values()), own)  # a node with an empty log does not know the registered disks
-    holder = awaited_holder(disks)
-    if not holder:
+    owner = awaited_owner(disks)
+    if not owner:
         return own
-    missing = sorted({holder, *disks.newer.members} - {disks.context.me, *disks.context.links, *disks.lost})
-    detail = obstacles.get(holder, f"node {holder} has not voted yet")
+    missing = sorted({owner, *disks.newer.members} - {disks.context.me, *disks.context.links, *disks.lost})
+    detail = obstacles.get(owner, f"node {owner} has not voted yet")
     if missing:
         detail = f"{name_nodes(missing)} not connected"
-    return f"node {holder} has a newer log with other members, and a bootstrap needs them all: {detail}"
+    return f"node {owner} has a newer log with other members, and a bootstrap needs them all: {detail}"
 
 
-def awaited_holder(disks: DiskRegistry) -> int:
+def awaited_owner(disks: DiskRegistry) -> int:
     """Return the node whose newer log, which has other members than this node's, a bootstrap must use; otherwise 0."""
     newer, me, links = disks.newer, disks.context.me, disks.context.links
     if not disks.journal.tail or disks.has_quorum(links):
         return 0
-    holder = newer.holder(links.keys() - newer.silent)
-    if unlinked := newer.passed_over({me, *links}, newer.log_of(holder)):
+    owner = newer.owner(links.keys() - newer.silent)
+    if unlinked := newer.passed_over({me, *links}, newer.log_of(owner)):
         return unlinked[0]
-    is_same = newer.members_of(holder) == newer.members_of(me) and disks.journal.table[holder].has_joined
-    return 0 if holder == me or is_same else holder
+    is_same = newer.members_of(owner) == newer.members_of(me) and disks.journal.table[owner].has_joined
+    return 0 if owner == me or is_same else owner

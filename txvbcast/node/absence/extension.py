@@ -1,10 +1,11 @@
-"""The terms on which an absence is extended while its holder still reports the operation.
+"""The terms on which an absence is extended while its reporter says that the operation continues.
 
-A holder is an adapter, a stalled write, or a job: a block in ``Service.inactive`` or ``vbcast inactive run``.
+A reporter is an adapter, a stalled write, or a job: a block in ``Service.inactive`` or ``vbcast inactive run``.
 
-A member that is paused for longer than a step misses an extension. What happens when it resumes depends on the holder:
+A member that is paused for longer than a step misses an extension. What happens when it resumes depends on the
+reporter:
 
-* If the holder is a job on another node, that proxy announces the absence again, unless the absence was ended or the
+* If the reporter is a job on another node, that proxy announces the absence again, unless the absence was ended or the
   member has restarted. The member may be listed as catching up or normal for a moment.
 * If it is a job on the paused node, the node takes one more step, in which the job can report again. Until then, the
   others may list the node as failed, and ``vbcast inactive end`` finds no absence.
@@ -20,7 +21,7 @@ from typing import Final
 
 import attrs
 
-#: The interval at which an absence polls a holder in the node's own process.
+#: The interval at which an absence polls a reporter in the node's own process.
 POLL_INTERVAL_S: Final = 0.25
 #: The step for a job. It covers a pause of the job or its node, and is the price of a job that is killed.
 JOB_STEP_S: Final = 20.0
@@ -28,13 +29,13 @@ JOB_STEP_S: Final = 20.0
 
 @attrs.frozen
 class Extension:
-    """A holder's report that its operation continues.
+    """A report that an absence's operation continues.
 
     :ivar step_s: the new estimate, from now.
     :ivar lead_s: the rest of the current estimate at which the step is due.
     :ivar limit_s: the age after which the absence gets no more steps.
     :ivar is_exact: whether the step replaces the estimator, instead of being a fact for it.
-    :ivar job_allowed_s: the time until a job reaches ``inactivity.max``, or None if the holder is not a job.
+    :ivar job_allowed_s: the time until a job reaches ``inactivity.max``, or None if the reporter is not a job.
     """
 
     step_s: float

@@ -1,4 +1,4 @@
-"""Measure the time from a put until every watcher of a prefix is notified."""
+"""Measure the time from a put until every subscriber of a prefix is notified."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class WatchLatencies:
     """The watch notification latencies of a series of sequential puts.
 
     :ivar system: ``txvbcast`` or ``etcd``.
-    :ivar times_ms: for each put, the time until the last watcher was notified.
+    :ivar times_ms: for each put, the time until the last subscriber was notified.
     :ivar server_ms: the total CPU time of all servers per put, where available.
-    :ivar cores: the CPU use of this process, which runs all the watchers.
+    :ivar cores: the CPU use of this process, which runs all the subscribers.
     """
 
     system: str
@@ -40,17 +40,17 @@ class WatchLatencies:
 
     @property
     def median_ms(self) -> float:
-        """The median time to notify all watchers of a put."""
+        """The median time to notify all subscribers of a put."""
         return statistics.median(self.times_ms)
 
     @property
     def worst_ms(self) -> float:
-        """The longest time to notify all watchers of a put."""
+        """The longest time to notify all subscribers of a put."""
         return max(self.times_ms)
 
 
-class WatcherGroup:
-    """Counts the messages that a group of watchers receives, and waits until an expected total is reached."""
+class SubscriberGroup:
+    """Counts the messages that a group of subscribers receives, and waits until an expected total is reached."""
 
     def __init__(self, clients: Sequence[EtcdClient]) -> None:
         self._clients = clients
@@ -90,12 +90,12 @@ def watch(key: bytes, end: bytes = b"") -> Any:
     return WatchRequest(create_request=WatchCreateRequest(key=key, range_end=end))
 
 
-async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -> WatcherGroup:
+async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -> SubscriberGroup:
     """Open each watch on its own stream, as separate clients would, and wait until all are confirmed.
 
     :raises LoadFailed: if a watch is not confirmed in time.
     """
-    group = WatcherGroup(clients)
+    group = SubscriberGroup(clients)
     for begin in range(0, len(requests), OPENING_MAX):
         batch = requests[begin : begin + OPENING_MAX]
         group.expect(len(batch))
@@ -105,14 +105,14 @@ async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -
     return group
 
 
-async def measure_watchers(
+async def measure_watches(
     system: str, servers: Mapping[str, int], watchers: int, connections: int, keys: Sequence[bytes], value: bytes
 ) -> WatchLatencies:
-    """Put the keys one at a time, and measure how long it takes to notify all watchers of each put.
+    """Put the keys one at a time, and measure how long it takes to notify all subscribers of each put.
 
-    :param servers: the process ID of each server, by address. The watchers are spread over all servers, and the first
-        server receives the puts.
-    :raises LoadFailed: if a watcher misses a put, or a server is unreachable.
+    :param servers: the process ID of each server, by address. The subscribers are spread over all servers, and the
+        first server receives the puts.
+    :raises LoadFailed: if a subscriber misses a put, or a server is unreachable.
     """
     times_ms, targets = [], tuple(servers)
     async with connected(targets, connections) as clients, connected(targets, 1) as (writer,):

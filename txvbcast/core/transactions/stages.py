@@ -1,6 +1,6 @@
 """The common interface of the parts of a coordinator that hold transactions without a result.
 
-A pending transaction is in exactly one holder: a queue, a flight, an absent node's forward, a forward to the master's
+A pending transaction is in exactly one stage: a queue, a flight, an absent node's forward, a forward to the master's
 rival queue, or the pending aborts. A query that omitted one could report an abort of a request that still commits.
 """
 
@@ -16,7 +16,7 @@ from txvbcast.wire.labels import labels_without
 from txvbcast.wire.messages import FlightId, Label
 
 
-class TransactionHolder(Protocol):
+class TransactionStage(Protocol):
     """A part of the coordinator that holds pending transactions."""
 
     @property
@@ -39,7 +39,7 @@ class TransactionHolder(Protocol):
 
 @attrs.define(eq=False)
 class OwnFlights:
-    """The flights that this node has proposed, as a :class:`TransactionHolder`."""
+    """The flights that this node has proposed, as a :class:`TransactionStage`."""
 
     by_number: dict[int, CoordinatedFlight]
 
