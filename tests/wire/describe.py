@@ -10,10 +10,12 @@ import types
 import typing
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 from typing import Annotated, Any, Union
 
 import msgspec
 
+from txvbcast.conformance.requirements import SECTIONS
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.messages import DATAGRAM_TYPES, INT64_MAX, OPCODES, Entry
 
@@ -30,10 +32,13 @@ COMMON_MIN = 2
 #: The possible origins of the annotation ``X | Y``, which depend on X and Y.
 UNIONS = (types.UnionType, Union)
 _NUMBERS = {cls: number for number, cls in {**OPCODES, **CLIENT_OPCODES}.items()}
-#: The endings of descriptions that only repeat the page's general rule for defaults.
+#: The endings of an optional field's description that only repeat the page's general rule for defaults.
 _USUAL_DEFAULT = re.compile(
-    r"; (otherwise absent|(0|absent) if not reported|absent if (there (is|are)|it has|that has) none)(?=\.$)"
+    r"; (otherwise absent|(0|absent|empty|nil) if (not reported|(that is )?unknown|it knows of no reason"
+    r"|(there (is|are|was)|it has|that has|they have) (none(, or it is unknown)?|no [\w ]+)))(?=\.$)"
 )
+#: A last sentence that restates the requirement which it cites. The page links to that requirement instead.
+_RESTATED = re.compile(r"(?<=\. )[^.]+ \((([A-Z]+)-\d+)\)\.$")
 
 
 def message_tables() -> str:
@@ -91,9 +96,15 @@ def _type_number(cls: type) -> str:
 def _rows(cls: type) -> list[tuple[str, ...]]:
     descriptions = _descriptions(cls)
     return [
-        (f"`{field.name}`", _shape(field.type) + _default(field), descriptions.get(field.name, ""))
+        (f"`{field.name}`", _shape(field.type) + _default(field), _brief(field, descriptions.get(field.name, "")))
         for field in msgspec.structs.fields(cls)
     ]
+
+
+def _brief(field: msgspec.structs.FieldInfo, description: str) -> str:
+    """Return a field's description without the parts that the specification states elsewhere."""
+    description = _RESTATED.sub(lambda found: f"See [{found[1]}]({SECTIONS[found[2]]}.md).", description)
+    return description if field.required else _USUAL_DEFAULT.sub("", description)
 
 
 def _common_rows(classes: Sequence[type]) -> list[tuple[str, ...]]:
@@ -115,7 +126,21 @@ def _fields(cls: type, common: Sequence[tuple[str, ...]]) -> str:
 
 
 def _field_list(rows: Sequence[tuple[str, ...]]) -> str:
-    return "\n".join(f"- {name} ({shape}): {description}" for name, shape, description in rows)
+    """List ``rows``. Consecutive fields that echo the same message share one item."""
+    items = []
+    for source, group in groupby(rows, _echoed_message):
+        fields = [(f"{name} ({shape})", description) for name, shape, description in group]
+        if source and len(fields) > 1:
+            fields = [(", ".join(field for field, _ in fields), f"those of {source}")]
+        items += [f"- {field}: {description}" for field, description in fields]
+    return "\n".join(items)
+
+
+def _echoed_message(row: tuple[str, ...]) -> str:
+    """Return the end of a description such as "the `epoch` of the Fetch.", or else an empty string."""
+    name, _, description = row
+    found = re.fullmatch(rf"the {name} of (the \w+\.)", description)
+    return found[1] if found else ""
 
 
 def _is_tuple(cls: Any) -> bool:
@@ -144,7 +169,7 @@ def _default(field: msgspec.structs.FieldInfo) -> str:
     if field.required:
         return ""
     if field.default is msgspec.UNSET:
-        return ", default absent"
+        return ", optional"
     if field.default == b"":
         return ", default empty"
     default = field.default.value if isinstance(field.default, enum.Enum) else field.default
@@ -160,7 +185,7 @@ def _descriptions(cls: type) -> dict[str, str]:
     """Return the ``:ivar`` description of each field in the class's docstring."""
     found: dict[str, str] = {}
     for names, text in re.findall(r":ivar ([\w, ]+): (.*?)(?=\n:|\n\n|\Z)", inspect.getdoc(cls) or "", re.DOTALL):
-        found |= dict.fromkeys(re.split(r", *", names), _USUAL_DEFAULT.sub("", _prose(text)))
+        found |= dict.fromkeys(re.split(r", *", names), _prose(text))
     return found
 
 

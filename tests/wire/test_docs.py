@@ -15,6 +15,7 @@ from tests.wire.describe import INTEGERS, client_tables, message_tables
 from tests.wire.samples import TYPICAL
 from tests.wire.test_hello import DIGEST_OF_TWO
 from txvbcast.api.native import protocol, queries, session
+from txvbcast.conformance.requirements import load_requirements
 from txvbcast.wire import codec, datagram
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX, VERSION
@@ -82,7 +83,9 @@ class PageTests(unittest.TestCase):
             "- `refused` (array of [Refusal](#refusal), default []):",
             "- `mode` (str [Mode](#mode)):",
             "- `times` (array of tuple [LeaseTime](#leasetime)):",
-            "- `parent` (positive, default absent):",
+            "- `parent` (positive, optional):",
+            "the highest feature level that the sender supports. See [LINK-21](handshake.md).",
+            "- `epoch` (positive), `log_epoch` (uint): those of the Fetch.",
             "- `sticky` (bool, default false):",
             '- `source` (str, default "self"):',
             "Type 60. Also a datagram. ",
@@ -91,6 +94,11 @@ class PageTests(unittest.TestCase):
             '`"broadcast"`, `"2pc"`, `"3pc"`',
         ):
             self.assertIn(row, tables)
+
+    def test_cited_requirements_exist(self) -> None:
+        cited = set(re.findall(r"See \[([A-Z]+-\d+)\]", self.page))
+        self.assertIn("CLIENT-24", cited)
+        self.assertEqual(cited - load_requirements().keys(), set())
 
     def test_framing_page_defines_each_integer_range(self) -> None:
         page = (FOLDER / "framing.md").read_text().replace("-2^63", str(-(2**63))).replace("2^63-1", str(2**63 - 1))

@@ -110,10 +110,10 @@ class Refused(msgspec.Struct, frozen=True):
 
     :ivar reason: a human-readable explanation.
     :ivar nodes: all nodes of the cluster if another node may accept this client; otherwise empty.
-    :ivar code: the cause: ``protocol-error`` for an invalid frame or message, ``timeout`` for one that arrives too
-        slowly, ``version``, ``other-cluster``, ``tls-required``, ``unauthenticated``, ``no-quorum`` if the node cannot
-        check a token yet, ``full``, ``stopping`` or ``witness``. A client accepts unknown codes. Version 0.12.0 sends
-        none.
+    :ivar code: the cause. A client accepts unknown codes, and version 0.12.0 sends none. The codes are
+        ``protocol-error`` for an invalid frame or message, ``timeout`` for one that arrives too slowly, ``version``,
+        ``other-cluster``, ``tls-required``, ``unauthenticated``, ``no-quorum`` if the node cannot check a token yet,
+        ``full``, ``stopping`` and ``witness`` (CLIENT-24).
     :ivar cluster_id: the ID of the node's cluster, if ``code`` is ``other-cluster``.
     :ivar node_id: the node's ID, if ``code`` is ``witness``.
     """
