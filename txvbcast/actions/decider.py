@@ -28,7 +28,8 @@ class Decider:
     """Commits a run once every normal host has voted yes, and aborts it if the vote times out or the backlog is full.
 
     Every node has a decider, which acts while the node is the master. The first decision in the log counts. That of a
-    deposed master is as valid as any: each host that it leaves out was absent at some time after the proposal.
+    deposed master is as valid as any. It had applied the proposal, so its membership table is no older than the vote,
+    and each host that it leaves out was absent at some time after the proposal.
     """
 
     def __init__(

@@ -3,6 +3,8 @@
 A value proves that its key had a put at some revision, but not that this was the key's only event there. A watch that
 resumes at a dropped revision needs to know; see :mod:`txvbcast.kv.watches.gap`. Events are examined as they leave the
 key history, so that the table describes exactly the values at the start of the history.
+
+A single counter would be smaller than the table, but one key's writes would then cancel the watches of all others.
 """
 
 from __future__ import annotations

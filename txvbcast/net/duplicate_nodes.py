@@ -114,7 +114,8 @@ class DuplicateNodeDetector:
         """Check a process that reports its address, although another one has the link ``older`` under its node ID.
 
         Such a connection never becomes a link, so ``older`` stays in any case. Return the rejection that stops an
-        untrusted copy, or None for any other process: a replaced original must keep reporting its address.
+        untrusted copy, or None for any other process: a replaced original must keep reporting its address. A process
+        counts as such a copy if it has a ``was``, and ``older`` has the registered disk.
         """
         peer, known, identity = older.peer, self._linked[older.peer], identity_of(theirs)
         if _may_be_same(identity, known.identity):

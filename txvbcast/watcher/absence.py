@@ -2,6 +2,10 @@
 
 No request is queued. :meth:`GuestAbsence.step` sends what the current state of the machine in ``life_cycle.py``
 needs. A retry therefore never announces an operation that is over, and never ends one that lasts.
+
+If a source names its host, an absence without an operation is ended whenever the status lists that source, because a
+node may announce late. A node of 0.12.0 rejects the field ``copying``, so the watcher tries the other nodes, and then
+omits it.
 """
 
 from __future__ import annotations

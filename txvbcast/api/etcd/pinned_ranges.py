@@ -4,6 +4,9 @@ A stream refers to the store's own values, so it survives a compaction and costs
 keys also share those references. A value takes memory of its own only after it was overwritten and has left the key
 history. A periodic check counts such values, and ends the slowest streams if they exceed the limit. They are not
 charged to the budget for large responses, where other clients would have to wait for them.
+
+etcd instead reads each message separately, which fails after a compaction. That would not do here, because a node trims
+its key history automatically.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A reactor reads from every ready socket before it runs a timer, and a thousand TLS handshakes take seconds. Here, client
 sockets are read only until the turn's time slice is used up. The others are queued, and their data stays in the kernel.
 New connections have queues of their own, so that a burst of them does not hold up established clients.
+
+The three client-facing ports share the time slices. The local socket for ``vbcast`` commands is not limited. Watch
+events, lease renewals, lease expiries and drains are also spread over reactor turns, by their own modules.
 """
 
 from __future__ import annotations

@@ -2,6 +2,16 @@
 
 Re-admission takes any disk of a member that has no link. An absent member has none, although it will return. Safety
 does not depend on this module. See ``docs/design/disk-identity.md``.
+
+While a member is in an announced absence that is not overdue, a process with a former disk and another address is
+rejected, and an existing link to it is closed. After the absence, that continues until this node has a link to the
+registered disk, the member has failed, or the absence would have been overdue.
+
+The log keeps no list of former disks, so the rule has these limits:
+
+- A peer that has restarted knows only the listed address of a member behind a NAT. It takes a former disk behind that
+  NAT for another machine, so such a reverted VM waits too.
+- A new disk at a new address waits too, if its link breaks after it has fetched the log and before it is re-admitted.
 """
 
 from __future__ import annotations

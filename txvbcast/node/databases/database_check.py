@@ -5,12 +5,14 @@ new, rolled back or behind the database. Neither does a master's commit watermar
 deposed. The check needs a *limit*: a seq that no entry exceeds which was committed before this process started. It uses
 the first of these:
 
-- the end of the log from which this process has helped to bootstrap the cluster;
-- the end of the log with which it has opened a term as the master;
+- the end of the log from which this process has helped to bootstrap the cluster. The bootstrap entry must register its
+  disk, have been adopted as the last entry of the master's log, and have committed;
+- the end of the log with which it has opened a term as the master, once that is committed;
 - the index of a linearizable read, which it requests at startup;
 - the seq before an entry that it has proposed.
 
-If the node applies the log up to ``applied_seq`` before it knows a limit, the manager is accepted.
+If the node applies the log up to ``applied_seq`` before it knows a limit, the manager is accepted. Its votes wait until
+one of the two has happened.
 """
 
 from __future__ import annotations
