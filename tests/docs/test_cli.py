@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
@@ -29,7 +30,7 @@ COMMON_OPTIONS = {
     "-h, --help": "Show this message and exit.",
 }
 #: The reference describes an option only once if its text has this many words, and its repetitions have this many.
-SHARED_WORDS_MIN, REPEATED_WORDS_MIN = 10, 12
+SHARED_WORDS_MIN, REPEATED_WORDS_MIN = 5, 6
 OPTION = re.compile(r"\n  (?P<option>-\S+(?: \S+)*)(?P<meaning>.*(?:\n   .*)*)")
 #: The guides to which the reference links, after a command's help.
 GUIDES = {
@@ -112,8 +113,11 @@ def command_reference() -> str:
         "",
         GENERATED,
         "",
-        "This page has the help of every command, except the individual benchmarks, which have `--help` too. See",
-        "also the [exit codes](processes.md#exit-codes).",
+        "This page has the help of every command, except the individual benchmarks, which have `--help` too. A",
+        "command without a usage line takes only options or a subcommand. See also the",
+        "[exit codes](processes.md#exit-codes).",
+        "",
+        *contents(helps["vbcast"]),
         "",
         "## Common options",
         "",
@@ -126,18 +130,48 @@ def command_reference() -> str:
         "",
         "## Shared options",
         "",
-        "The entries below mark these options as `(shared)`.",
+        "The entries below only name these options, after `Shared:`.",
         "",
         *(f"- `{option}`: {meaning}" for option, meaning in shared.items()),
     ]
     for name, whole in helps.items():
-        text = OPTION.sub(lambda found: _marked(found, shared), whole)
-        if name not in ("vbcast", "vbcast bench"):  # any other group's commands follow it, each with its summary
-            text = re.sub(r"\n\nCommands:(?:\n  .*)+", "", text)
-        lines += ["", f"## {name}", "", f"```text\n{text}\n```"]
+        text = entry(name, whole, shared)
+        is_sentence = re.fullmatch(r"  [^\n<*_$]*", text)  # it needs no layout, and has no markup
+        lines += ["", f"## {name}", "", text.strip() if is_sentence else f"```text\n{text}\n```"]
         if guide := GUIDES.get(name.removeprefix("vbcast ")):
             lines += ["", f"See the [guide](../{guide})."]
     return "\n".join(lines) + "\n"
+
+
+def contents(root_help: str) -> list[str]:
+    """Return a list item for each topic of ``vbcast --help``, with links to its commands."""
+    items = []
+    for topic, listed in re.findall(r"(?m)^ (\w.*):((?:\n  .*)+)", root_help):
+        links = (f"[{name}](#vbcast-{name})" for name in re.findall(r"\n  (\S+)", listed))
+        items.append(f"- {topic}: {', '.join(links)}")
+    return items
+
+
+def entry(name: str, text: str, shared: dict[str, str]) -> str:
+    """Return a command's help without the parts that the page has elsewhere."""
+    if name != "vbcast bench":  # any other group's commands follow it, each with its summary
+        text = text.partition("\n\nCommands:")[0]
+    usage, _, text = text.partition("\n\n")
+    arguments = re.sub(r" \[?COMMAND]? \[ARGS]\.\.\.$", "", usage.partition(" [OPTIONS]")[2])
+    about, _, options = text.partition("\n\nOptions:")
+    if name == "vbcast":  # the introduction links to all exit codes
+        about = about.partition("\n\n  Exit codes:")[0]
+    flags = []
+    for found in OPTION.finditer(options):
+        option, meaning = _described(found)
+        if shared.get(option) == meaning:
+            flags.append(option.split()[0])
+            options = options.replace(found[0], "")
+    if flags:
+        listed = f"Shared: {', '.join(flags)}"
+        options += "\n" + textwrap.indent(textwrap.fill(listed, HELP_COLUMNS - 2, break_on_hyphens=False), "  ")
+    parts = (name + arguments if arguments else "", about, options.removeprefix("\n"))
+    return "\n\n".join(part for part in parts if part)
 
 
 def without_common_options(text: str) -> str:
@@ -150,26 +184,18 @@ def without_common_options(text: str) -> str:
 
 
 def shared_options(helps: Iterable[str]) -> dict[str, str]:
-    """Return the meanings of the options that several commands describe alike. Each name has only its commonest one."""
+    """Return the meanings of the options that several commands describe alike. Each flag has only its commonest one."""
     counts = Counter(_described(found) for text in helps for found in OPTION.finditer(text))
-    shared: dict[str, str] = {}
+    shared: dict[str, tuple[str, str]] = {}
     for (option, meaning), count in counts.most_common():
         words = len(meaning.split())
         if words >= SHARED_WORDS_MIN and (count - 1) * words >= REPEATED_WORDS_MIN and option not in COMMON_OPTIONS:
-            shared.setdefault(option, meaning)
-    return dict(sorted(shared.items()))
+            shared.setdefault(option.split()[0], (option, meaning))
+    return dict(sorted(shared.values()))
 
 
 def _described(found: re.Match[str]) -> tuple[str, str]:
     return found["option"], " ".join(found["meaning"].split())
-
-
-def _marked(found: re.Match[str], shared: dict[str, str]) -> str:
-    option, meaning = _described(found)
-    if shared.get(option) != meaning:
-        return found[0]
-    padding = found["meaning"].removesuffix(found["meaning"].lstrip())
-    return f"\n  {option}{padding}(shared)"
 
 
 def _walk(
@@ -198,15 +224,26 @@ class CommandTests(unittest.TestCase):
         text = CLI_PAGE.read_text()
         self.assertEqual([name for name in COMMANDS if f"\n## vbcast {name}\n" not in text], [])
 
+    def test_contents_link_to_every_command(self) -> None:
+        linked = re.findall(r"\]\(#vbcast-([\w-]+)\)", CLI_PAGE.read_text())
+        self.assertEqual(sorted(linked), sorted(COMMANDS))
+
     def test_reference_has_all_that_the_help_option_prints_except_the_common_options(self) -> None:
-        for words in (["restore"], ["master", "move"], ["members", "force-quorum"]):
-            ran = CliRunner().invoke(root, [*words, "--help"], prog_name="vbcast", terminal_width=HELP_COLUMNS)
-            page = CLI_PAGE.read_text()
-            shared = dict(re.findall(r"(?m)^- `(-.*?)`: (.*)$", page))
-            for option, meaning in shared.items():
-                page = re.sub(rf"{re.escape(option)} +\(shared\)", f"{option} {meaning}", page)
-            printed = f"```text\n{without_common_options(ran.output.rstrip())}\n```"
-            self.assertIn(" ".join(printed.split()), " ".join(page.split()))
+        page = CLI_PAGE.read_text()
+        shared = {flag: f"{flag}{rest} {text}" for flag, rest, text in re.findall(r"(?m)^- `(-\S+)(.*?)`: (.*)$", page)}
+        entries = dict(re.findall(r"(?s)\n## vbcast ([^\n]+)\n(.*?)(?=\n```\n|\n## |$)", page))
+        self.assertEqual(len(entries), page.count("\n## vbcast "))
+        for name, text in entries.items():
+            ran = CliRunner().invoke(root, [*name.split(), "--help"], prog_name="vbcast", terminal_width=HELP_COLUMNS)
+            printed = without_common_options(ran.output.partition("\n\nCommands:")[0].rstrip())
+            usage, _, rest = printed.partition("\n\n")
+            about, _, options = rest.partition("\n\nOptions:")
+            own, _, flags = text.partition("  Shared: ")
+            expanded = " ".join([*own.split(), *(shared[flag] for flag in flags.replace(",", "").split())])
+            parts = [about, *(found[0] for found in OPTION.finditer(options))]
+            if "COMMAND" not in usage and not usage.endswith("[OPTIONS]"):
+                parts.append(usage.removeprefix("Usage: ").replace(" [OPTIONS]", ""))
+            self.assertEqual([part for part in parts if " ".join(part.split()) not in expanded], [], name)
 
     def test_only_options_with_the_common_text_are_removed(self) -> None:
         usage, own = "Usage: x\n\nOptions:", "\n  --json  Print a report,\n          as JSON."
