@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+import textwrap
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import yaml
 from twisted.trial import unittest
 
-from tests.docs.pages import DOCS, rows
+from tests.docs.pages import DOCS, code, rows
 from txvbcast.config.declaration import REQUIRED, Section, Setting, dotted
 from txvbcast.config.file import parse
 from txvbcast.config.settings import CONFIG
@@ -27,22 +28,36 @@ insecure: true
 """
 
 PAGE = DOCS / "reference/configuration.md"
-HEADER = "| key | value | default | scope | description |\n| --- | --- | --- | --- | --- |\n"
+HEADER = "| key | value | default | description |\n| --- | --- | --- | --- |\n"
+#: The words that begin each generated list of keys, and the condition for being in it.
+SCOPES: dict[str, Callable[[Setting], bool]] = {
+    "These keys and sections are cluster-wide:": lambda setting: setting.cluster_wide,
+    "These keys and sections are reloadable:": lambda setting: setting.reloadable,
+}
 
 
-def table_rows(section: Section[Any], prefix: str = "", outer_scope: str = "") -> Iterator[str]:
+def table_rows(section: Section[Any], prefix: str = "") -> Iterator[str]:
     """Yield a row for each key. The keys of a list's or mapping's items follow its own row."""
     for entry in section.leaves():
         key, each = dotted(prefix, entry.key), entry.setting
-        flags = (("reloadable", each.reloadable), ("cluster-wide", each.cluster_wide))
-        scope = outer_scope or ", ".join(word for word, is_set in flags if is_set)
         doc = each.doc + "".join(f" The older name `{alias}` is also accepted." for alias in each.aliases)
         has_keys = isinstance(each.type, ListOf | MapOf) and isinstance(each.type.item, Section)
         is_list = isinstance(each.type, ListOf)
         value = ("list" if is_list else "mapping") if has_keys else each.type.describe()
-        yield f"| {key} | {value}{_limits(each)} | {_default(each)} | {scope} | {doc} |\n".replace("|  |", "| |")
+        yield f"| {key} | {value}{_limits(each)} | {_default(each)} | {doc} |\n".replace("|  |", "| |")
         if has_keys:
-            yield from table_rows(each.type.item, f"{key}[]" if is_list else f"{key}.NAME", scope)
+            yield from table_rows(each.type.item, f"{key}[]" if is_list else f"{key}.NAME")
+
+
+def keys_with(has_scope: Callable[[Setting], bool]) -> list[str]:
+    """Return the keys that have a scope. A section stands for its keys if all of them have it."""
+    sections: dict[str, dict[str, bool]] = {}
+    for entry in CONFIG.leaves():
+        sections.setdefault(entry.key.partition(".")[0], {})[entry.key] = has_scope(entry.setting)
+    keys = []
+    for name, inner in sections.items():
+        keys += [name] if all(inner.values()) else [key for key, has_it in inner.items() if has_it]
+    return keys
 
 
 def _limits(each: Setting) -> str:
@@ -64,7 +79,10 @@ def _default(each: Setting) -> str:
 
 
 def with_current_table(page: str) -> str:
-    """Return the page with its table of keys replaced by a generated one."""
+    """Return the page with a generated table of keys, and generated lists of the keys in each scope."""
+    for lead, has_scope in SCOPES.items():
+        listed = ", ".join(f"`{key}`" for key in keys_with(has_scope))
+        page = re.sub(rf"(?m)^{lead}.*(\n.+)*", textwrap.fill(f"{lead} {listed}.", 120), page)
     return re.sub(r"(?m)^\| key \|.*\n(\|.*\n)*", lambda _: HEADER + "".join(table_rows(CONFIG)), page, count=1)
 
 
@@ -104,6 +122,14 @@ class ConfigurationTests(unittest.TestCase):
         page = PAGE.read_text()
         self.assertEqual(page, with_current_table(page), "regenerate the page with TXVBCAST_REWRITE_DOCS=1")
 
+    def test_reference_lists_the_keys_of_each_scope(self) -> None:
+        page = PAGE.read_text()
+        for lead, has_scope in SCOPES.items():
+            listed = code(page.partition(lead)[2].partition("\n\n")[0])
+            for entry in CONFIG.leaves():
+                is_listed = entry.key in listed or entry.key.partition(".")[0] in listed
+                self.assertEqual(is_listed, has_scope(entry.setting), (lead, entry.key))
+
     def test_reference_lists_exactly_the_known_keys(self) -> None:
         known = known_keys()
         self.assertIn("members[].peer", known)
@@ -112,7 +138,7 @@ class ConfigurationTests(unittest.TestCase):
     def test_writing_the_documented_defaults_changes_nothing(self) -> None:
         least = LEAST + "security: {ca: a, cert: b, key: c}\n"
         written = yaml.safe_load(least)
-        literal = [(key, default) for key, _, default, _, _ in self.table if re.fullmatch("`[^`]*`", default)]
+        literal = [(key, default) for key, _, default, _ in self.table if re.fullmatch("`[^`]*`", default)]
         self.assertGreater(len(literal), 40)
         for key, default in literal:
             name, _, inner = key.rpartition(".")

@@ -57,7 +57,7 @@ def permissions_page() -> str:
         "`write` on all keys. The [client protocol](../protocol/clients.md) describes the queries below."
     )
     for heading, about, found in (
-        ("HTTP API", "The [HTTP API reference](http-api.md) describes these endpoints.", http),
+        ("HTTP API", "See the [HTTP API reference](http-api.md).", http),
         ("Native client port", clients, queries),
         ("etcd API", "See [etcd compatibility](../development/etcd-compatibility.md).", etcd),
     ):

@@ -36,6 +36,8 @@ TABLES = {
     "<!-- generated from txvbcast/api/etcd/metrics.py: begin -->\n": ETCD_METRICS,
 }
 END = "<!-- generated: end -->\n"
+#: The end of a description that the page states once for all metrics.
+OTHERWISE_ZERO = re.compile(r", (otherwise 0|0 for the other \w+)$")
 EXAMPLES = ROOT / "examples" / "prometheus"
 BOARD = json.loads((EXAMPLES / "board.json").read_text())
 
@@ -47,9 +49,13 @@ ODD = '<script>alert("1")</script>\\ {x="y"} ü\u2028'
 
 
 def table(metrics: Iterable[Any]) -> str:
-    """Return the Markdown table of these metrics."""
-    lines = ["| metric | labels | type | description |", "| --- | --- | --- | --- |"]
-    lines += [f"| `{each.name}` | {', '.join(each.labels)} | {each.kind} | {each.help} |" for each in metrics]
+    """Return the Markdown table of these metrics. A row gives the type only if the name does not imply it."""
+    lines = ["| metric and labels | description |", "| --- | --- |"]
+    for each in metrics:
+        implied = "counter" if each.name.endswith("_total") else "gauge"
+        kind = "" if each.kind == implied else f" ({each.kind})"
+        labels = f"{{{', '.join(each.labels)}}}" if each.labels else ""
+        lines.append(f"| `{each.name}{labels}`{kind} | {OTHERWISE_ZERO.sub('', each.help)} |")
     return "\n".join(lines)
 
 
