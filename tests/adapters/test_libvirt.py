@@ -141,7 +141,7 @@ class DocsTests(LibvirtCase):
         refused = self.assertRaises(ValueError, read_settings, {"x": 1}, adapter_context(None))
         known = str(refused).rpartition(": ")[2].split(", ")
         self.assertEqual(sorted(row[0] for row in table), sorted(known))
-        documented = {row[0]: yaml.safe_load(row[2].split(";")[0].strip("`")) for row in table}
+        documented = {row[0]: yaml.safe_load(row[1].split(";")[0].strip("`")) for row in table}
         self.assertEqual(read_settings(documented, adapter_context(None)), read_settings({}, adapter_context(None)))
 
     def test_documented_kinds_match(self) -> None:

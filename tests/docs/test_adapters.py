@@ -36,7 +36,7 @@ class AdapterTests(unittest.TestCase):
     def test_option_tables_list_exactly_the_supported_options(self) -> None:
         for name in BUILT_IN:
             page = (DOCS / "adapters" / f"{name}.md").read_text()
-            table = page.partition("| option | value | default | meaning |\n| --- | --- | --- | --- |\n")[2]
+            table = page.partition("| option | default | meaning |\n| --- | --- | --- |\n")[2]
             documented = re.findall(r"^\| (\w+) \|", table.partition("\n\n")[0], re.MULTILINE)
             if "[common options](README.md#management-apis)" in page:
                 documented += self.common_options()

@@ -1,4 +1,7 @@
-"""The ``proxmox`` adapter: polls a VM's lock in Proxmox VE for migrations and for VM snapshots with RAM."""
+"""The ``proxmox`` adapter: polls a VM's lock in Proxmox VE for migrations and for VM snapshots with RAM.
+
+Only the task's log shows the phases of a migration, as free text, and reading it needs ``Sys.Audit`` on the host.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Read the SMBIOS UUID, by which a platform's management API knows this VM."""
+"""Read the SMBIOS UUID, by which a platform's management API knows this VM.
+
+Only root can read ``/sys/class/dmi/id/product_uuid``, so the copy that the systemd unit makes is tried first.
+"""
 
 from __future__ import annotations
 

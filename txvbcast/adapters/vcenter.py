@@ -2,6 +2,8 @@
 
 It uses four calls of the SOAP API (vim25), because the JSON form of that API needs vSphere 8.0 Update 1 and pyVmomi
 blocks. vCenter sends no update notifications for ``recentTask``, so the property is polled.
+
+The API does not define which phase or percentage of a task precedes the stun.
 """
 
 from __future__ import annotations

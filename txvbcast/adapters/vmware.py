@@ -3,6 +3,12 @@
 VMware Tools forwards ``vm-operation-notification`` RPCs to the host. An application registers once, receives a token,
 and uses the token to poll for events. It must acknowledge each ``start`` event, or the host waits until its timeout.
 Requests, replies and error messages follow VMware's documentation and public scripts.
+
+vSphere sends notifications only for the operation ``host-migration``, which the adapter reports as a VM change of kind
+``migrate_out``. Any other operation would be reported as ``custom``.
+
+Outside a VMware guest, ``vmtoolsd`` 12.2.0 prints nothing and exits with status 1. To test without vSphere, set
+``command`` to a substitute such as ``tests/adapters/fake_vmtoolsd.py``.
 """
 
 from __future__ import annotations

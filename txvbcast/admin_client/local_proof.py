@@ -2,6 +2,9 @@
 
 Any process can take a free socket name, so a secret is sent only to the name that its label has, and only over a
 connection that cannot be older than the secret. A node revokes its secret when it releases the name.
+
+The secret in ``/proc`` is available to a process that sees the node's PID, and has either ``CAP_SYS_PTRACE``, or the
+node's user, group and capabilities.
 """
 
 from __future__ import annotations

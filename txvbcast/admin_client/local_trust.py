@@ -1,6 +1,8 @@
 """Decide which local users may receive a command's plaintext requests.
 
 Any user can listen on a free port or abstract socket, so an address alone does not identify a node.
+
+Even with an ``http://`` address, a command prefers the Unix socket if a trusted user listens on it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Format the results of a run as text, JSON and JUnit XML."""
+"""Format the results of a run as text, JSON and JUnit XML.
+
+A failure shows what was expected, the statement of the case, the text of its requirements, the last 300 lines of the
+decoded exchange, and the last 16 KiB of the node's output. Control characters are escaped.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Keep other users out of a configuration file that may contain a password."""
+"""Keep other users out of a configuration file that may contain a password.
+
+A command finds the node's user from the owner of the data directory or of the node's key.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,12 @@
 """Compute the revision at which a key-value store continues after a recovery that may have discarded writes.
 
 A recovery knows nothing of other recoveries of the same data, so the clock alone must put it above them.
+
+Each later jump is computed from the store's state before the first one. All recoveries thus follow the same rising
+function of the time, whichever backup or disk they start from, and none has to wait.
+
+A later jump leaves room for the writes since the previous one, which is under 10^9 for the first three hours. If the
+revision is already that high, as after a clock has gone back, the jump adds 10^9 and begins a new series.
 """
 
 from __future__ import annotations

@@ -1,4 +1,25 @@
-"""The format of a dump, which snapshots and backups store. docs/reference/file-formats.md specifies it."""
+"""The format of a dump, which snapshots and backups store.
+
+A dump begins with the 12 bytes ``txvbcast-sql`` and its version, which is 1. Other versions are rejected. Frames
+follow, each with a table number, the length of its body, and the body. The numbers are unsigned, big-endian and 4 bytes
+long.
+
+- The header has the table number 0, and a JSON object as its body.
+- A frame of rows has the table's place in the header, from 1, and about 256 KiB of whole rows. PostgreSQL uses the text
+  format of ``COPY``. The others use a MessagePack array of arrays, in which MariaDB's values are text or bytes. Text
+  that is not valid Unicode has the bytes of its column's character set.
+- The last frame has the table number 0, and an empty body.
+
+The header has these fields:
+
+- ``dialect``: ``sqlite``, ``postgresql`` or ``mariadb``.
+- ``position.seq``, ``position.index``: the last transaction, or 0 and 0.
+- ``position.result``: its result in base64, or nothing if that exceeds 64 KiB.
+- ``position.initial.digest``, ``position.initial.columns``: the digest of the initial rows, or ``empty``, and the
+  columns from which it was computed.
+- ``tables``: the column names of each table, in the order of the rows' values.
+- ``types``: the type of each column, by table and column. Older dumps lack it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Follow a write through a trigger, to find whether a volatile value reaches the replicated rows or the result."""
+"""Follow a write through a trigger, to find whether a volatile value reaches the replicated rows or the result.
+
+A trigger's conditions count as true, except those that the statement decides: tests of ``TG_OP``, of whether a new
+value is ``NULL``, and of whether a column has changed.
+"""
 
 from __future__ import annotations
 

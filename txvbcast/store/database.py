@@ -7,6 +7,16 @@ Nothing here depends on threads or a reactor.  Every function that takes a conne
 
 SQLite is the copy that apsw bundles.  Python's ``sqlite3`` module must never open a store as well: when one of two
 libraries in a process closes a file, the kernel drops the other's locks on it.
+
+The bundled copy is needed because versions 3.7.0 to 3.51.2 can lose committed data when one connection checkpoints
+while another writes: see https://sqlite.org/wal.html#walresetbug.
+
+The database has these tables:
+
+- ``meta`` has one row per value (``key``, ``value``, ``crc``), including the store format in ``format``.
+- ``log`` has the entries (``seq``, ``epoch``, ``body``) that were written before format 6 or restored from a backup.
+  They stay until they are compacted, and the next start frees their space.
+- ``absences`` has the records of past absences, and of pauses with the outcome ``unannounced``.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ segments is still possible, entries are stored as database rows instead.
 
 From format 8 on, each transaction that changes an election promise or the log is also recorded in the progress file, so
 that its loss can be detected.
+
+An append is one synchronous write, with ``O_DIRECT`` if the file system supports it. An append to a full segment is a
+transaction too. The progress file is written after the transaction. A clean shutdown closes the open segment. After a
+crash, the next start closes it at the end of its last complete write.
 """
 
 from __future__ import annotations

@@ -3,6 +3,18 @@
 A truncated WAL or an older copy of a file is valid in itself, so only a second file can reveal the rollback. The
 progress file is never ahead of the durable data: a crash can make it lag, but cannot cause a false report of
 corruption. Everything here may raise :class:`OSError`.
+
+A transaction is recorded after it commits, and before it is acknowledged. The log's last seq is recorded within 0.2 s
+after appends pause, and every 0.5 s under load. Appends do not wait for that background write, which does not begin
+during a database transaction.
+
+The file has two slots of 4096 bytes, which are written alternately. Each slot holds the number of the last database
+transaction and the log's last seq, each big-endian in 8 bytes, then their CRC-32, and zero padding. A reader uses the
+valid slot with the higher numbers.
+
+Below store format 8 there is no progress file. These faults can then go unnoticed: an older database; a truncated,
+deleted or older WAL; a truncated or older open segment; and corruption in the last two WAL transactions, or in the last
+append.
 """
 
 from __future__ import annotations

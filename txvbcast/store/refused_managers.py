@@ -1,6 +1,8 @@
 """The file that lists the resource managers whose databases were found to be ahead of the cluster's log.
 
 The log soon passes such a manager's ``applied_seq``. From then on, only this file shows that its state is foreign.
+
+The file is a JSON object with the ``applied_seq`` of each such manager. Release 0.12.0 wrote a list of names.
 """
 
 from __future__ import annotations

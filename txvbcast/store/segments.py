@@ -1,8 +1,26 @@
-"""Segments: the append-only files that hold log entries. See ``docs/reference/file-formats.md`` for the format.
+"""Segments: the append-only files that hold log entries.
 
 The database lists the valid segments, and the valid entries in each. Only the last segment may be **open**, which means
 that it is valid up to its last complete write. Appending entries therefore takes one disk write and no database
 transaction, which gives about 20 % more throughput than rows in SQLite. Everything here may raise :class:`OSError`.
+
+A segment has one record per log entry, with unsigned big-endian integers:
+
+======== ====================================================================================
+bytes    field
+======== ====================================================================================
+8        the segment's mark; files are reused, and leftover records have a different mark
+8        the seq of the entry
+4        the index of the entry within its write, from 0
+4        the number of entries in that write
+8        the highest seq known to be committed
+4        the length of the entry
+4        the CRC-32 of the preceding 36 bytes, seeded with the record's offset in the file
+variable the encoded entry
+======== ====================================================================================
+
+A segment is created as a sparse file of its full size, so a shorter file indicates corruption rather than a crash. The
+database does not list the last entry of the open segment.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 The database lists the current files, and changes that list atomically. An unlisted file is either unfinished or
 obsolete. A dedicated thread reads and writes the files, so that neither the reactor nor a transaction waits for them.
+
+The node deletes or reuses unlisted files. It writes its own snapshots in 256 KiB blocks, bypassing the page cache if
+the file system allows it.
+
+A received file can hold several deltas, some of which the node may later merge into a new file. The merged deltas
+always extend to the end of the received file, so the part that remains in use is a prefix of that file.
 """
 
 from __future__ import annotations

@@ -2,6 +2,28 @@
 
 :func:`check_store` runs before anything writes to a directory. :func:`verify` runs the same checks, even while the node
 is running, and also checks the data that a node does not need in order to start.
+
+================== ========================================= ==============================================
+file               flipped bits are detected by              truncation, deletion or an older version by
+================== ========================================= ==============================================
+``log.sqlite``     SQLite's integrity check, a CRC-32 per    those same checks, the presence of the other
+                   row, and checksums of ``meta`` and the    files, and the progress file
+                   last log row
+``log.sqlite-wal`` frame checksums; for the last             the progress file
+                   transaction, the progress file
+closed segment     entry checksums                           the database's list of entries
+open segment       a valid write after the invalid record,   its size, the progress file and the database
+                   or the progress file
+snapshot           frame checksums                           its files, which must be consecutive and reach
+                                                             the log
+``progress``       a checksum per slot                       the database, which records that it must exist
+================== ========================================= ==============================================
+
+These faults lose no data, so they do not prevent a start:
+
+- corruption in ``log.sqlite-shm``, in unused space or in the absence history;
+- a progress file that is outdated, or in which one of the two slots is corrupt;
+- a corrupt snapshot, if the whole log still exists.
 """
 
 from __future__ import annotations

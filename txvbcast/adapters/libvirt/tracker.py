@@ -5,6 +5,9 @@ finds that the job is gone, and ends the change as ``cancelled``.
 
 A poll finds a new CPU count or memory size by comparison with the previous poll. A change before a guest's first poll
 is therefore reported only if libvirt sends an event for it.
+
+Only a poll can distinguish a save from a pause. libvirt has no statistics for a revert to a VM snapshot, so reverts are
+reported only for guests in ``members``.
 """
 
 from __future__ import annotations

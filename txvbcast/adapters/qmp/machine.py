@@ -5,6 +5,11 @@ delay. This module does no I/O and reads no clock.
 
 QEMU's behaviour was observed with version 7.2. The names come from its ``qapi/migration.json`` and
 ``qapi/run-state.json``.
+
+QEMU cannot enable migration events during a migration. A migration that began before the adapter connected is tracked
+by polling alone.
+
+The adapter treats migration states added after QEMU 7.2 as part of the migration.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ machine's nodes by listing these names.
 A container on the host's network can reach the socket, and may run as root. So a client also proves that it can read
 the node's files: before its first request, it sends the node's secret between PROOF_START and PROOF_END. If it sends
 nothing between them, the node responds with PROOF_START and the directory of the secret's file, and disconnects.
+
+The name is ``vbcast-http-PORT``, or ``vbcast-http-ADDRESS:PORT`` if ``listen.http`` is a loopback address.
 """
 
 from __future__ import annotations

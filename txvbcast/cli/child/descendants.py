@@ -3,6 +3,12 @@
 This process becomes a *child subreaper* (see prctl(2)), so Linux makes it the parent of the command's orphans. Each of
 the command's processes is then a child of this one, or descends from such a child. A child exists until it is reaped,
 so a search that finds none proves that all have ended, however quickly they fork.
+
+A process that ``/proc`` hides, as with systemd's ``ProtectProc``, is found and signalled after the visible ones have
+ended.
+
+Of the processes that stem from earlier children, only one that becomes an orphan in a new process group within a second
+of its start is taken for the command's.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Scan this node's databases for corruption checks, and limit the time that periodic scans take.
 
 The checksums are exchanged and compared in :mod:`txvbcast.core.replication.database_results`.
+
+If ``vbcast check-corruption`` runs repeatedly, only about one run per ``corruption_check_interval`` counts towards an
+overdue comparison. The count begins again if all nodes restart at once.
 """
 
 from __future__ import annotations

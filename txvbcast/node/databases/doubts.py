@@ -2,6 +2,13 @@
 
 A database is in doubt if a corruption check has blamed it, if the members' databases differ without a majority, or if
 they began with different rows and no check has confirmed it since. Its manager then refuses every vote.
+
+The master repeats the check when a member returns that could decide a difference, and when a compared member is removed
+or has a new disk. It also runs one if the databases began with different rows and have had transactions, as after an
+upgrade.
+
+A node that is blamed, but not outvoted in the latest check, refuses its votes on that manager's transactions until the
+next one. That happens under a master of 0.12.0, and for a moment after a blamed member's return.
 """
 
 from __future__ import annotations
