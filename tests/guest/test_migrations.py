@@ -33,6 +33,11 @@ TTL_S = 10
 LIMIT_S = 2 * TTL_S
 
 
+def commits_between(load: Load, began_s: float, ended_s: float) -> int:
+    """Return the number of writes that were both sent and committed in a period."""
+    return sum(began_s < each.sent_s and each.answered_s < ended_s for each in load.committed())
+
+
 class MigrationCase(WatcherCase):
     members = ("node1", "node2", "node3")
 
@@ -106,6 +111,8 @@ class TurnTests(MigrationCase):
     def assert_migrations_take_turns(self, is_live: bool) -> None:
         pauses, load = self.migrate_all(is_live=is_live, has_hook=True)
         self.assertEqual(overlaps(pauses), [])
+        for pause in [] if is_live else pauses:  # a live migration's pause is shorter than the time between writes
+            self.assertGreater(commits_between(load, pause.began_s, pause.ended_s), 0, pause)
         self.assert_all_committed(load)
         self.assertEqual([each for node in GUESTS for each in self.events(node, "node_failed")], [])
 
@@ -117,10 +124,12 @@ class TurnTests(MigrationCase):
         self.assert_migrations_take_turns(is_live=True)
 
     @thorough
-    def test_without_the_hook_pauses_overlap_and_writes_fail(self) -> None:
+    def test_without_the_hook_pauses_overlap_and_writes_stop(self) -> None:
         pauses, load = self.migrate_all(is_live=False, has_hook=False)
         self.assertNotEqual(overlaps(pauses), [])
-        self.assertNotEqual(load.failed(), [])
+        for pair in overlaps(pauses):
+            began_s, ended_s = max(each.began_s for each in pair), min(each.ended_s for each in pair)
+            self.assertEqual(commits_between(load, began_s, ended_s), 0, pair)
 
 
 @thorough
