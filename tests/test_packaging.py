@@ -154,11 +154,23 @@ class PinsTests(unittest.TestCase):
                 self.assertRegex(found.strip(), "^[0-9a-f]{64}$")
 
 
+class InstalledSimulatorTests(unittest.TestCase):
+    """The wheel has everything below ``txvbcast/``, so the simulator's campaigns must stay out of that folder."""
+
+    def test_package_has_only_the_simulator_modules_that_testing_imports(self) -> None:
+        program = "import sys, txvbcast.testing; print(*sys.modules)"
+        loaded = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True, timeout=WAIT_S).split()
+        paths = [path.relative_to(ROOT).with_suffix("") for path in ROOT.glob("txvbcast/sim/**/*.py")]
+        installed = {".".join(path.parts).removesuffix(".__init__") for path in paths}
+        self.assertIn("txvbcast.sim.cluster", installed)
+        self.assertEqual(installed - set(loaded), set())
+
+
 class LayersTests(unittest.TestCase):
     """A layering rule that import contracts cannot express, because they treat Twisted as one module."""
 
     def test_simulator_does_not_import_the_reactor(self) -> None:
-        for path in sorted((ROOT / "txvbcast" / "sim").rglob("*.py")):
+        for path in (*ROOT.glob("txvbcast/sim/**/*.py"), *ROOT.glob("tests/simulation/**/*.py")):
             self.assertNotIn("twisted.internet.reactor", imported(path), str(path))
 
     def test_reactor_import_inside_a_function_is_detected(self) -> None:

@@ -24,10 +24,10 @@ All nodes must serve clients again after the last fault. These checks follow:
 
 * ``tests/blackbox/history.py`` requires identical logs without gaps, of which each incarnation applied a prefix, keys
   that match them, and no logged bug.
-* ``txvbcast/sim/checks/history_check.py`` checks every response and the real-time order against a replay of the log,
-  which must lack rejected, duplicate and unrequested writes.
-* ``txvbcast/sim/checks/linearizability.py`` searches for each key's linearization without the log. Reaching its step
-  limit is a failure.
+* ``tests/simulation/checks/history_check.py`` checks every response and the real-time order against a replay of the
+  log, which must lack rejected, duplicate and unrequested writes.
+* ``tests/simulation/checks/linearizability.py`` searches for each key's linearization without the log. Reaching its
+  step limit is a failure.
 
 The checks must also reject four planted anomalies: a stale read, an altered result, a lost write and swapped
 transactions.

@@ -15,9 +15,9 @@ import msgspec
 from tests.blackbox.history import CheckResult, Evidence, judge, writes_in
 from tests.blackbox.lab import Lab
 from tests.blackbox.partitions import Split
+from tests.simulation.checks.history_check import AFTER_ALL, ClientCall, Get, GetResult, Set, SetResult
+from tests.simulation.checks.linearizability import Linearizability
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.sim.checks.history_check import AFTER_ALL, ClientCall, Get, GetResult, Set, SetResult
-from txvbcast.sim.checks.linearizability import Linearizability
 from txvbcast.wire.messages import Entry
 
 _KEY = "calibration"

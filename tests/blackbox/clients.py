@@ -18,8 +18,7 @@ from urllib.parse import quote, urlencode
 import attrs
 
 from tests.api.http.http_connection import Connection
-from txvbcast.admin_client.exit_codes import TYPE_PREFIX
-from txvbcast.sim.checks.history_check import (
+from tests.simulation.checks.history_check import (
     AFTER_ALL,
     Answer,
     ClientCall,
@@ -30,7 +29,8 @@ from txvbcast.sim.checks.history_check import (
     Set,
     SetResult,
 )
-from txvbcast.sim.checks.linearizability import NEVER
+from tests.simulation.checks.linearizability import NEVER
+from txvbcast.admin_client.exit_codes import TYPE_PREFIX
 from txvbcast.wire.kv import decode_result, delete_payload, put_payload
 
 #: The timeout that is sent with each request, and the client's own timeouts.

@@ -14,9 +14,9 @@ import msgspec
 from tests.blackbox.diary import Line, read_diaries
 from tests.blackbox.lab import Lab
 from tests.cluster.running import live_transactions
-from txvbcast.sim.checks import history_check, linearizability
-from txvbcast.sim.checks.history_check import ClientCall, Get, Logged, Registers, Set
-from txvbcast.sim.checks.linearizability import HistoryVerdict, Linearizability
+from tests.simulation.checks import history_check, linearizability
+from tests.simulation.checks.history_check import ClientCall, Get, Logged, Registers, Set
+from tests.simulation.checks.linearizability import HistoryVerdict, Linearizability
 from txvbcast.wire.messages import Entry
 
 #: Log text that indicates a bug.

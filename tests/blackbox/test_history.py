@@ -14,9 +14,9 @@ from tests.blackbox.calibration import ANOMALIES, calibrate, undetected
 from tests.blackbox.clients import REFUSED, UNKNOWN, Outcome, Unexpected, parse_response, payload_of
 from tests.blackbox.diary import DiaryFactory, read_diaries
 from tests.blackbox.history import Evidence, judge, outcomes, request_in, save, writes_in
+from tests.simulation.checks.history_check import AFTER_ALL, ClientCall, Get, GetResult, Set, SetResult
+from tests.simulation.checks.linearizability import Linearizability
 from txvbcast.interfaces import Run
-from txvbcast.sim.checks.history_check import AFTER_ALL, ClientCall, Get, GetResult, Set, SetResult
-from txvbcast.sim.checks.linearizability import Linearizability
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import Entry, Flight, FlightId, Mode
 

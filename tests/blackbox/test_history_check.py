@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.sim.checks import linearizability
-from txvbcast.sim.checks.history_check import (
+from tests.simulation.checks import linearizability
+from tests.simulation.checks.history_check import (
     AFTER_ALL,
     REPORTED_MAX,
     ClientCall,
@@ -20,7 +20,7 @@ from txvbcast.sim.checks.history_check import (
     check_prefixes,
     operations,
 )
-from txvbcast.sim.checks.linearizability import (
+from tests.simulation.checks.linearizability import (
     NEVER,
     Linearizability,
     Operation,

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.sim.checks.linearizability import (
+from tests.simulation.checks.linearizability import (
     NEVER,
     Action,
     Linearizability,

@@ -51,7 +51,7 @@ from tests.blackbox.workloads.renewals import Renewals
 from tests.blackbox.workloads.watches import Watches
 from tests.blackbox.workloads.withdrawals import Withdrawals
 from tests.released.trees import unpack_earlier
-from txvbcast.sim.checks import history_check, linearizability
+from tests.simulation.checks import history_check, linearizability
 
 #: The workloads that run beside :class:`Progress`, which also runs during an upgrade.
 WORKLOADS: Final = (

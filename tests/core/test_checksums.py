@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.errors import StateDiffers
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import SnapshotChecksum
 
 

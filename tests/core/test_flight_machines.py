@@ -9,6 +9,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import context, effects, entry, examples, flight, journal, only, standing, to_self
 from tests.properties import given
+from tests.simulation.reports.state_tables import STATE_TABLES, Decision
 from txvbcast.config import LimitsConfig
 from txvbcast.core.base.context import TURN
 from txvbcast.core.base.coverage import CoverageProbe
@@ -31,7 +32,6 @@ from txvbcast.core.transactions.coordinator import Coordinator
 from txvbcast.core.transactions.flight_machines import CoordinatedFlight, CoordinatorCore, HeldFlight
 from txvbcast.core.transactions.participant import Participant
 from txvbcast.core.transactions.queued_submission import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES
-from txvbcast.sim.reports.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.labels import Request, requests
 from txvbcast.wire.messages import Decide, Flight, Label, Mode, Propose, Refusal, Standing, Vote, Withdraw

@@ -8,13 +8,13 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import config, stored
+from tests.simulation.world import World
 from txvbcast.core.base import inputs
 from txvbcast.core.base.context import TURN, ReplicaContext
 from txvbcast.core.base.effects import Send
 from txvbcast.core.replica import Replica
 from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.sim.base.outcomes import ClientRead
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import QuorumCheck, Read, ReadAt
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.core.base.membership_table import NO_DISK, Member, MembershipTable, initial, with_members, with_standing
 from txvbcast.errors import NoQuorum, Unsafe
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import ChangeMember, MemberChange, MemberRow, MembersEntry, Role, Standing, StandingEntry
 
 ADD, REMOVE, PROMOTE, MOVE = (

@@ -10,12 +10,12 @@ from twisted.trial import unittest
 
 from tests.core.samples import context, effects, examples, only, signals, standing
 from tests.properties import given
+from tests.simulation.reports.state_tables import STATE_TABLES, Decision
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import Notify
 from txvbcast.core.base.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.base.states import OwnState
 from txvbcast.core.node_states.standing import OwnStanding, Peer
-from txvbcast.sim.reports.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.messages import AbsenceOver, Inactive, Standing, StandingEntry
 
 NORMAL, INACTIVE = Standing.NORMAL, Standing.INACTIVE

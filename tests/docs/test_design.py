@@ -49,5 +49,6 @@ class ReplicationPageTests(unittest.SynchronousTestCase):
         """Every invariant number in a violation message is listed, and every listed number is in use."""
         section = self.page.partition("## Invariants\n")[2].partition("\n## ")[0]
         listed = [int(number) for number in re.findall(r"^(\d+)\. ", section, re.MULTILINE)]
-        source = "".join(path.read_text() for path in (ROOT / "txvbcast/sim").rglob("*.py"))
+        paths = (*ROOT.glob("txvbcast/sim/**/*.py"), *ROOT.glob("tests/simulation/**/*.py"))
+        source = "".join(path.read_text() for path in paths)
         self.assertEqual(listed, sorted({int(number) for number in re.findall(r"invariant (\d+):", source)}))

@@ -40,7 +40,8 @@ class PathTests(unittest.TestCase):
 
     def test_pages_and_headings_that_the_code_names_exist(self) -> None:
         """A message names a heading as in ``see 'The signer' in docs/operations/certificates.md``."""
-        source = "".join(path.read_text() for path in (ROOT / "txvbcast").rglob("*.py"))
+        paths = (*ROOT.glob("txvbcast/**/*.py"), *ROOT.glob("tests/simulation/**/*.py"))
+        source = "".join(path.read_text() for path in paths)
         joined = re.sub(r'"\n +f?"', "", source)
         named = re.findall(r"(?:'([\w -]+)' in )?(docs/[\w/-]+\.md)", joined)
         self.assertIn(("The signer", "docs/operations/certificates.md"), named)

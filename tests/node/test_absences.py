@@ -7,12 +7,12 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR
-from txvbcast.sim.world import World
 
 
 class AbsencesCase(unittest.SynchronousTestCase):

@@ -7,9 +7,9 @@ from itertools import product
 import msgspec
 
 from tests.node.test_absences import AbsencesCase
+from tests.simulation.machines.impairments import Machines
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR
-from txvbcast.sim.machines.impairments import Machines
 from txvbcast.wire.absence_sources import ANY_SOURCE
 from txvbcast.wire.messages import INT64_MAX, AbsenceEnd
 

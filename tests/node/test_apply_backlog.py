@@ -7,17 +7,17 @@ from collections.abc import Iterable
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.machines.slices import SlicedRecorder, SlowApplies
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.config.settings import QueueConfig
 from txvbcast.core.base import apply_progress
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.machines.slices import SlicedRecorder, SlowApplies
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode, Standing
 
 

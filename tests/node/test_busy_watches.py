@@ -11,6 +11,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.test_many_watches import GAP, Sink
+from tests.simulation.world import World
 from tests.tiers import cpu_bound
 from txvbcast.config import KvConfig
 from txvbcast.kv import retention
@@ -21,7 +22,6 @@ from txvbcast.kv.watches.cursor import REVISION, Cursor
 from txvbcast.runtime import pacer
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import Compact

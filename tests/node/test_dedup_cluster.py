@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.errors import Settlement
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Standing
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.net.samples import MemoryCase
+from tests.simulation.world import World
 from tests.wire.samples import TYPICAL
-from txvbcast.sim.world import World
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import OPCODES, Hello, HelloRefused, StartTls
 

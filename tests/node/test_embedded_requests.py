@@ -4,11 +4,11 @@ from twisted.internet.defer import CancelledError
 from twisted.trial import unittest
 
 from tests.node.test_dedup_cluster import SmallTables
+from tests.simulation.world import World
 from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.runtime import requests_in_doubt
 from txvbcast.runtime.requests_in_doubt import RequestsInDoubt
 from txvbcast.service.requests import EmbeddedRequests
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
 

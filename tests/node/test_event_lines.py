@@ -9,12 +9,12 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial import unittest
 
 from tests.node.test_driver import ScriptedCase
+from tests.simulation.world import World
 from txvbcast.core.base.effects import Notify
 from txvbcast.events import Event
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.node.event_lines import EventLevels, describe
-from txvbcast.sim.world import World
 
 
 def role_change(before: str, role: str, epoch: int = 1) -> Event:

@@ -7,12 +7,12 @@ from typing import Any
 from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.simulation.world import World
 from txvbcast.core.base.effects import Send, SendDatagram
 from txvbcast.core.base.inputs import Received
 from txvbcast.core.node_states.liveness import LONG_STOP_S
 from txvbcast.node.heartbeat_queue import merged
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Lag, Probe, QuorumCheck, QuorumCheckReply, Standing
 
 

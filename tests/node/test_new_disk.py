@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.node.test_apply_backlog import Stalls
-from txvbcast.sim.world import World
+from tests.simulation.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK
 

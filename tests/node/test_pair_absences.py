@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import product
 
 from tests.node.test_absences import AbsencesCase
+from tests.simulation.world import World
 from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.node.absence.deferrable_changes import WAIT_S, AbsenceState
-from txvbcast.sim.world import World
 
 HOLD_S = 900.0
 

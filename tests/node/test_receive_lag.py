@@ -9,12 +9,12 @@ from typing import Any
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.machines.impairments import Cycle, Machines
+from tests.simulation.world import World
 from txvbcast.config import HeartbeatConfig
 from txvbcast.core.base import journal
 from txvbcast.core.replication import follower
 from txvbcast.node.receive_lag import MARKS_MAX, ReceiveLag
-from txvbcast.sim.machines.impairments import Cycle, Machines
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Message, Standing
 
 

@@ -31,7 +31,7 @@ SLOTS: Final = 7
 SHARING_JOBS_MIN: Final = 4
 
 CHECKS: Final = {
-    "types": ("mypy", "--strict", "txvbcast"),
+    "types": ("mypy", "--strict", "txvbcast", "tests/simulation"),
     "lint": ("ruff", "check", "."),
     "formatting": ("ruff", "format", "--check", "."),
     "import contracts": ("lint-imports", "--no-logo"),

@@ -206,7 +206,8 @@ class RunnerTests(unittest.TestCase):
         self.environment["FAILING"] = "/.venv/bin/"
         output = self.expect("1 passed, 4 failed", 1)
         self.assertIn("=== FAILED: types\na complaint\n", output)
-        for command in ("ruff check .", "ruff format --check .", "mypy --strict txvbcast", "lint-imports --no-logo"):
+        types = "mypy --strict txvbcast tests/simulation"
+        for command in ("ruff check .", "ruff format --check .", types, "lint-imports --no-logo"):
             self.assertIn(f"\n  .venv/bin/{command}\n", output)
 
     @extended

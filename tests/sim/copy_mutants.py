@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping
 import attrs
 
 from tests.sim.mutants import QUIET, mutant, replaced
+from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Omission
+from tests.simulation.options import Options
 from txvbcast.node.databases.copy_gate import CopyGate
 from txvbcast.node.databases.dump_waits import DumpWait
 from txvbcast.node.managers.resource_managers import ResourceManagers
-from txvbcast.sim.copies.options import CopyOptions, Difference, NewDisk, Omission
-from txvbcast.sim.options import Options
 
 
 def copies(**options: object) -> Options:

@@ -8,10 +8,10 @@ import attrs
 
 from tests.sim.copy_mutants import copies
 from tests.sim.mutants import mutant, replaced
+from tests.simulation.options import Options
 from txvbcast.core.replication.database_results import DatabaseResults
 from txvbcast.node.databases.database_calls import DatabaseCalls
 from txvbcast.node.submissions import Submissions
-from txvbcast.sim.options import Options
 
 _ONE_STRAY_ROW = attrs.evolve(copies(new_disks=()), seconds=10.0)
 

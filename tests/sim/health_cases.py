@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.machines.impairments import Machines
+from tests.simulation.world import World
 from txvbcast.core.base.inputs import Slowness
-from txvbcast.sim.machines.impairments import Machines
-from txvbcast.sim.world import World
 
 SHORT, SLOW_DISK = Slowness(cpu=True), Slowness(disk=True)
 STARVED = Slowness(cpu=True, starved_ms=100)

@@ -20,7 +20,7 @@ from tests.sim.difference_mutants import DIFFERENCE_PROFILES
 from tests.sim.group_mutants import GROUP_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
 from tests.sim.revert_mutants import REVERT_PROFILES
-from txvbcast.sim import campaign
+from tests.simulation import campaign
 from txvbcast.sim.base.violations import Violation
 
 COMMAND = "python -m tests.sim.mutant_seeds"

@@ -20,10 +20,10 @@ import attrs
 
 from tests.sim import mutants
 from tests.sim.test_regressions import LOSSES
+from tests.simulation import campaign
+from tests.simulation.campaign import Result
+from tests.simulation.options import Options
 from txvbcast.core.base.coverage import CoverageProbe
-from txvbcast.sim import campaign
-from txvbcast.sim.campaign import Result
-from txvbcast.sim.options import Options
 
 COMMAND = "python -m tests.sim.reaching"
 FILE = Path(__file__).with_name("reaching.txt")
@@ -118,7 +118,7 @@ class Run:
 
     @property
     def command(self) -> str:
-        return f"{COMMAND} --replay '{self}'" if self.profile else f"python -m txvbcast.sim --seed {self.seed}"
+        return f"{COMMAND} --replay '{self}'" if self.profile else f"python -m tests.simulation --seed {self.seed}"
 
 
 def load(path: Path = FILE) -> dict[str, Run]:

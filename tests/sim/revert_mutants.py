@@ -8,13 +8,13 @@ import attrs
 import msgspec
 
 from tests.sim.mutants import MACHINES, mutant, replaced
+from tests.simulation.faults.revert_signs import REVERT_SIGNS
+from tests.simulation.faults.reverts import HISTORY_INVARIANTS
 from txvbcast.core import status
 from txvbcast.core.base.membership_table import VM_SNAPSHOT, Member, is_quorum
 from txvbcast.core.disks.disk_identity import DiskRegistry
 from txvbcast.core.disks.election_quorum import ElectionQuorum
 from txvbcast.core.replica import Replica
-from txvbcast.sim.faults.revert_signs import REVERT_SIGNS
-from txvbcast.sim.faults.reverts import HISTORY_INVARIANTS
 from txvbcast.wire.messages import Standing
 
 _SIGNED = attrs.evolve(MACHINES.with_reverts(), seconds=1.0, lasting_kinds=("process",), state_bytes=2_000)

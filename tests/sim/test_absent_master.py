@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.core.base.states import MastershipRole
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import SELF, Inactive, Mode, ProbeReply
 
 

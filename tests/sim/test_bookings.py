@@ -6,18 +6,18 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import bookings
+from tests.simulation.bookings.checks import LATE_RETURN, BookingCheck, SessionAges
+from tests.simulation.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, SeenSettlement, taken_by
+from tests.simulation.bookings.options import Hosting
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from tests.tiers import cpu_bound
 from txvbcast.core.base.effects import LevelReached
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settlement, Vetoed
 from txvbcast.interfaces import Tx
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.bookings.checks import LATE_RETURN, BookingCheck, SessionAges
-from txvbcast.sim.bookings.history import SEATS, Booking, BookingAttempt, BookingRequest, SeenSettlement, taken_by
-from txvbcast.sim.bookings.options import Hosting
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.world import World
 from txvbcast.wire.levels import FINGERPRINTS_LEVEL
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode
 

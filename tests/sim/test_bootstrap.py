@@ -6,13 +6,13 @@ from itertools import product
 
 from twisted.trial import unittest
 
+from tests.simulation.faults.reverts import Generations
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.cli.diagnostics.cluster_checks import _no_master
 from txvbcast.core.base import epochs
 from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.core.disks.newer_logs import ALONE_S
-from txvbcast.sim.faults.reverts import Generations
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, MemberChange, Role
 

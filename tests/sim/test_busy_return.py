@@ -7,15 +7,15 @@ from collections import Counter
 from twisted.trial import unittest
 
 from tests.core.samples import config
+from tests.simulation.machines.impairments import Cycle, Machines
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.config import QueueConfig
 from txvbcast.core.queue import fetch_sources
 from txvbcast.core.replication import follower
 from txvbcast.core.replication.compaction import SERVED_TIMES
 from txvbcast.core.transactions import participant
-from txvbcast.sim.machines.impairments import Cycle, Machines
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Mode, Order, Propose, Standing
 
 SIZE = 8000

@@ -12,11 +12,11 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.sim.mutants import QUIET
+from tests.simulation.checks import bounds
+from tests.simulation.machines.capacities import BATCHES, LIMITS, shrunk
+from tests.simulation.options import ROTATION, Options
+from tests.simulation.swarm import Swarm
 from txvbcast.core.replication import follower
-from txvbcast.sim.checks import bounds
-from txvbcast.sim.machines.capacities import BATCHES, LIMITS, shrunk
-from txvbcast.sim.options import ROTATION, Options
-from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.watch import Watcher
 
 #: The endings of the names of durations and feature levels, which are no capacities.
@@ -168,7 +168,7 @@ class ListTests(unittest.SynchronousTestCase):
         lines = [line.split() for text in EXEMPT.values() for line in text.strip().splitlines()]
         listed = Counter([*BATCHES, *LIMITS, *(f"{module}.{name}" for module, *names in lines for name in names)])
         constants = {path for path in whole_constants() if not path.endswith(OTHER_ENDINGS)}
-        advice = "add it to txvbcast/sim/machines/capacities.py, or to EXEMPT with the reason"
+        advice = "add it to tests/simulation/machines/capacities.py, or to EXEMPT with the reason"
         self.assertEqual(sorted(constants - listed.keys()), [], advice)
         self.assertEqual(sorted(listed - Counter(constants)), ["runtime.pacer.WORK_PER_TURN"])
 

@@ -7,20 +7,20 @@ from types import SimpleNamespace
 from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
+from tests.simulation.checks import all_checks
+from tests.simulation.checks.agreement import Agreement
+from tests.simulation.checks.confirmations import Confirmations
+from tests.simulation.checks.facts import LogView, MemberEntryView, MembersView, Observations
+from tests.simulation.checks.outcomes import check_outcomes
+from tests.simulation.checks.reads import ReadCheck
+from tests.simulation.checks.terms import ObservedClaim, Promise, Terms
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from txvbcast.core.base.effects import Persist, ReadReady, Send
 from txvbcast.core.base.inputs import ReadRequested, Received
 from txvbcast.errors import Aborted, Committed
 from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.checks import all_checks
-from txvbcast.sim.checks.agreement import Agreement
-from txvbcast.sim.checks.confirmations import Confirmations
-from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView, Observations
-from txvbcast.sim.checks.outcomes import check_outcomes
-from txvbcast.sim.checks.reads import ReadCheck
-from txvbcast.sim.checks.terms import ObservedClaim, Promise, Terms
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (
     NEW_DISK,

@@ -1,4 +1,4 @@
-"""Tests of ``python -m txvbcast.sim``: single runs, campaigns and failure reports."""
+"""Tests of ``python -m tests.simulation``: single runs, campaigns and failure reports."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts
+from tests.simulation import __main__ as command
+from tests.simulation import campaign
+from tests.simulation.options import Options
+from tests.simulation.reports.trace import TraceCounters
 from tests.tiers import extended, thorough
-from txvbcast.sim import __main__ as command
-from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.options import Options
-from txvbcast.sim.reports.trace import TraceCounters
 from txvbcast.wire.messages import Entry
 
 PAGE = ROOT / "docs" / "contributing/simulation.md"
@@ -37,7 +37,7 @@ SEEDS = (1, 3, 6)
 def start(*words: str, **options: object) -> subprocess.Popen[str]:
     """Start the simulator's command in a subprocess."""
     return subprocess.Popen(
-        [sys.executable, "-m", "txvbcast.sim", *words],
+        [sys.executable, "-m", "tests.simulation", *words],
         cwd=ROOT, text=True, stdout=subprocess.PIPE, **{"stderr": subprocess.PIPE, **options},
     )  # type: ignore[call-overload, no-any-return]  # fmt: skip
 
@@ -134,7 +134,7 @@ class OneRunTests(CommandCase):
         self.assertEqual(f"{float(events[-1][0]):.3f} s", value_of(output, "virtual time").partition(" in")[0])
         self.assertTrue(any(text.startswith("applies 4 = ") for _, text in events))
         self.assertFalse(any("Heartbeat" in text for _, text in events))
-        self.assertTrue(output.endswith("to reproduce\n  python -m txvbcast.sim --seed 6\n"))
+        self.assertTrue(output.endswith("to reproduce\n  python -m tests.simulation --seed 6\n"))
 
     def test_exception_in_watcher_is_reported_with_traceback(self) -> None:
         self.patch(campaign, "TraceCounters", Failing)
@@ -160,7 +160,7 @@ class OneRunTests(CommandCase):
         path = self.mktemp()
         output = self.call("--seed", "6", "--svg", path, "--from", "2", "--to", "4").output
         self.assertIn(f"{path} shows the run from 2.000 s to 4.000 s", output)
-        self.assertIn("python -m txvbcast.sim --seed 6", Path(path).read_text())
+        self.assertIn("python -m tests.simulation --seed 6", Path(path).read_text())
 
     def test_diagram_ends_at_the_violation_by_default(self) -> None:
         self.patch(campaign, "TraceCounters", Tripping)
@@ -217,7 +217,7 @@ class UsageTests(CommandCase):
             self.assertIn(text, self.call(*words, status=2).output)
 
     def test_documented_commands_are_valid(self) -> None:
-        lines = re.findall(r"python -m txvbcast\.sim (.*)$", PAGE.read_text(), re.MULTILINE)
+        lines = re.findall(r"python -m tests\.simulation (.*)$", PAGE.read_text(), re.MULTILINE)
         self.assertGreater(len(lines), 4)
         for line in lines:
             words = [self.mktemp() if word.endswith(".svg") else word for word in line.split()]
@@ -327,9 +327,9 @@ class CampaignTests(CommandCase):
         output = self.call("--seeds", "5-6", "--events", "9", status=1).output
         self.flushLoggedErrors(Violation)
         _, of_lost, of_failing = re.split(r"\nVIOLATION\n", output)
-        self.assertIn("  the worker died\n\nto reproduce\n  python -m txvbcast.sim --seed 2 --soak\n", of_lost)
+        self.assertIn("  the worker died\n\nto reproduce\n  python -m tests.simulation --seed 2 --soak\n", of_lost)
         self.assertIn("  injected: the fifth entry <is> wrong\n\nthe last 9 events\n", of_failing)
-        self.assertIn("to reproduce\n  python -m txvbcast.sim --seed 6\n", of_failing)
+        self.assertIn("to reproduce\n  python -m tests.simulation --seed 6\n", of_failing)
         self.assertTrue(output.endswith("seeds with a violation\n  2, 6\n"))
 
     def test_progress_bar_is_shown_on_a_terminal(self) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
 from txvbcast.kv.history import HistoryPart
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
 
 
 class CompactionTests(unittest.SynchronousTestCase):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.node.test_database_cluster import DatabaseCase
+from tests.simulation.world import World
 from txvbcast.core.absences import proxy_announcements
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Order
 
 #: The slowdown of a disk whose next write takes 20 s.

@@ -11,25 +11,25 @@ from twisted.trial import unittest
 from tests.sim import mutant_seeds
 from tests.sim.copy_mutants import COPY_PROFILES, copies
 from tests.sim.mutants import MUTANTS
+from tests.simulation import __main__ as command
+from tests.simulation import campaign
+from tests.simulation.copies import run
+from tests.simulation.copies.backups import Backups
+from tests.simulation.copies.hosts import DatabaseHosts
+from tests.simulation.copies.ledgers import stray_row
+from tests.simulation.copies.limits import CopyLimit
+from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Omission
+from tests.simulation.copies.restores import read_backup, restored_rows
+from tests.simulation.copies.run import CopyRun
+from tests.simulation.machines.databases import INITIAL_ROW, Ledger, SimDatabase
+from tests.simulation.options import Options
+from tests.simulation.world import World
 from tests.tiers import FIRST_SEED, extended, thorough
 from txvbcast.core.replication.database_results import DatabaseOutvoted, DatabaseResults
 from txvbcast.node.databases.copy_gate import CopyGate
 from txvbcast.node.databases.doubts import DatabaseDoubts
 from txvbcast.node.databases.dump_waits import DumpWait
-from txvbcast.sim import __main__ as command
-from txvbcast.sim import campaign
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.copies import run
-from txvbcast.sim.copies.backups import Backups
-from txvbcast.sim.copies.hosts import DatabaseHosts
-from txvbcast.sim.copies.ledgers import stray_row
-from txvbcast.sim.copies.limits import CopyLimit
-from txvbcast.sim.copies.options import CopyOptions, Difference, NewDisk, Omission
-from txvbcast.sim.copies.restores import read_backup, restored_rows
-from txvbcast.sim.copies.run import CopyRun
-from txvbcast.sim.machines.databases import INITIAL_ROW, Ledger, SimDatabase
-from txvbcast.sim.options import Options
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK
 

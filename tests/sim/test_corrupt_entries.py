@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.core.base.inputs import EntriesCorrupt
 from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.errors import CorruptStore
 from txvbcast.sim.base.recorder import Recorder
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import ChangeMember, Entry, MemberChange, Role
 

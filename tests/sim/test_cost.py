@@ -12,9 +12,9 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.simulation import __main__ as command
+from tests.simulation.reports.cost import MASTER, OTHER, SIZES, QuietCluster, beat_messages, flight_messages, table
 from tests.tiers import cpu_bound, thorough
-from txvbcast.sim import __main__ as command
-from txvbcast.sim.reports.cost import MASTER, OTHER, SIZES, QuietCluster, beat_messages, flight_messages, table
 from txvbcast.wire.messages import Mode
 
 PAGE = ROOT / "docs" / "design/cost.md"

@@ -11,14 +11,14 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.simulation.reports.coverage import CoverageReport, CoverageWatcher
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.journal import RUNS_MAX
 from txvbcast.core.base.states import MastershipRole
-from txvbcast.sim.reports.coverage import CoverageReport, CoverageWatcher
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.world import World
 
 #: Minimum number of coverage probes in the protocol.
 PROBES_MIN = 80

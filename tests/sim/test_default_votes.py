@@ -6,15 +6,15 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.embedded_case import Register
+from tests.simulation.machines.loop_client import SimLoopClient
+from tests.simulation.world import World
 from txvbcast.builtin import loader
 from txvbcast.config import PluginConfig
 from txvbcast.core.transactions import coordinator
 from txvbcast.errors import Aborted, Committed, ConfigError, Vetoed
 from txvbcast.node.managers import resource_managers
-from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
-from txvbcast.sim.machines.loop_client import SimLoopClient
+from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.testing import MemoryCluster
 from txvbcast.wire.messages import LEVEL, Mode
 

@@ -13,20 +13,20 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from tests.properties import given
+from tests.simulation import campaign
+from tests.simulation.faults.injection import FAULTS
+from tests.simulation.options import Options
+from tests.simulation.reports import diagram
+from tests.simulation.reports import trace as trace_module
+from tests.simulation.reports.formatting import message_text, short_text
+from tests.simulation.reports.state_tables import STATE_TABLES
+from tests.simulation.reports.svg import Drawing, plain, shortened, width_of
+from tests.simulation.reports.trace import Trace, cut_text
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from tests.tiers import extended, thorough
 from tests.wire.samples import EPOCH, TYPICAL
-from txvbcast.sim import campaign
 from txvbcast.sim.base.network import Conditions
-from txvbcast.sim.faults.injection import FAULTS
-from txvbcast.sim.options import Options
-from txvbcast.sim.reports import diagram
-from txvbcast.sim.reports import trace as trace_module
-from txvbcast.sim.reports.formatting import message_text, short_text
-from txvbcast.sim.reports.state_tables import STATE_TABLES
-from txvbcast.sim.reports.svg import Drawing, plain, shortened, width_of
-from txvbcast.sim.reports.trace import Trace, cut_text
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.world import World
 from txvbcast.wire import messages as m
 
 SVG = "{http://www.w3.org/2000/svg}"

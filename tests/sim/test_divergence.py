@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.config import ProtocolConfig, QuorumConfig
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 
 

@@ -12,19 +12,19 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.sim.mutants import QUIET
+from tests.simulation import swarm
+from tests.simulation.campaign import run_seed
+from tests.simulation.checks.lasting_state import COUNTERS, LASTING, PERIODIC, UNTIL_NEXT_WRITES
+from tests.simulation.checks.leaks import PACKAGES
+from tests.simulation.faults.bad_reads import BadReads
+from tests.simulation.machines.scarcity import Ballast
+from tests.simulation.world import World
 from txvbcast.core.base.inputs import PastAbsence
 from txvbcast.kv.history import STEP_PARTS, KeyHistory
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage
-from txvbcast.sim import swarm
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.campaign import run_seed
-from txvbcast.sim.checks.lasting_state import COUNTERS, LASTING, PERIODIC, UNTIL_NEXT_WRITES
-from txvbcast.sim.checks.leaks import PACKAGES
-from txvbcast.sim.faults.bad_reads import BadReads
-from txvbcast.sim.machines.scarcity import Ballast
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 
 SHORT = attrs.evolve(
     QUIET, seconds=2.0, rate=10.0, retries=1.0, disk_s=(0.0002, 0.002), state_bytes=10_000, final_restart=True

@@ -8,6 +8,19 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
+from tests.simulation.campaign import Result, skipped_checks
+from tests.simulation.checks.catch_up import OneSnapshot
+from tests.simulation.checks.dropped_proposals import DroppedProposals
+from tests.simulation.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
+from tests.simulation.checks.retention import LogSizes
+from tests.simulation.checks.verdict import Exemption, Verdict
+from tests.simulation.faults.injection import FaultInjector
+from tests.simulation.faults.member_reverts import MemberReverts
+from tests.simulation.faults.reverts import Reverts, VmSnapshot
+from tests.simulation.machines.impairments import Machines
+from tests.simulation.machines.scarcity import Ballast
+from tests.simulation.options import ROTATION, SITUATIONS, Options
+from tests.simulation.world import World
 from txvbcast.config import ProtocolConfig, QueueConfig, QuorumConfig
 from txvbcast.core.base import journal
 from txvbcast.core.elections import election
@@ -16,19 +29,6 @@ from txvbcast.core.terms.reads import QuorumChecks
 from txvbcast.core.transactions import participant
 from txvbcast.errors import Aborted, OutcomeUnknown, Vetoed
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.campaign import Result, skipped_checks
-from txvbcast.sim.checks.catch_up import OneSnapshot
-from txvbcast.sim.checks.dropped_proposals import DroppedProposals
-from txvbcast.sim.checks.read_progress import OVERTAKEN_MAX, ReadsProgress
-from txvbcast.sim.checks.retention import LogSizes
-from txvbcast.sim.checks.verdict import Exemption, Verdict
-from txvbcast.sim.faults.injection import FaultInjector
-from txvbcast.sim.faults.member_reverts import MemberReverts
-from txvbcast.sim.faults.reverts import Reverts, VmSnapshot
-from txvbcast.sim.machines.impairments import Machines
-from txvbcast.sim.machines.scarcity import Ballast
-from txvbcast.sim.options import ROTATION, SITUATIONS, Options
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role, SnapshotChunk
 
 

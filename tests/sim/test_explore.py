@@ -18,16 +18,16 @@ from twisted.trial.unittest import TestCase
 
 from tests.core.samples import config, stored
 from tests.sim.mutants import MUTANTS, Mutant, candidate_keeps_own_log
+from tests.simulation.explore.__main__ import main
+from tests.simulation.explore.replay import Replay, replay
+from tests.simulation.explore.scopes import SCOPES
+from tests.simulation.explore.search import Search, SearchEvent, SearchResult, State
+from tests.simulation.explore.state_codec import FAR_S, OLD_S, TIMEOUT_S, InternTable, RestorableReplica, quantised
+from tests.simulation.explore.trace import SETTLED, read, shown, text_of, written
 from tests.tiers import THOROUGH, cpu_bound, extended, thorough
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.replica import Replica
-from txvbcast.sim.explore.__main__ import main
-from txvbcast.sim.explore.replay import Replay, replay
-from txvbcast.sim.explore.scopes import SCOPES
-from txvbcast.sim.explore.search import Search, SearchEvent, SearchResult, State
-from txvbcast.sim.explore.state_codec import FAR_S, OLD_S, TIMEOUT_S, InternTable, RestorableReplica, quantised
-from txvbcast.sim.explore.trace import SETTLED, read, shown, text_of, written
 
 #: Each mutant must be found within this many states of its scope.
 STATES_TO_FIND = 400_000
@@ -138,7 +138,16 @@ def explored(scope: str, states_max: int, hash_seed: str = "0") -> Deferred[str]
     """Run the model checker in a subprocess and return its output. Fail if it finds a violation."""
     finished = getProcessOutputAndValue(
         sys.executable,
-        ["-m", "txvbcast.sim.explore", "--scope", scope, "--states-max", str(states_max), "--seconds-max", "100000"],
+        [
+            "-m",
+            "tests.simulation.explore",
+            "--scope",
+            scope,
+            "--states-max",
+            str(states_max),
+            "--seconds-max",
+            "100000",
+        ],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
     )
 
@@ -224,7 +233,7 @@ class StateCodecTests(TestCase):
 
 @thorough
 class CommandTests(TestCase):
-    """``python -m txvbcast.sim.explore``."""
+    """``python -m tests.simulation.explore``."""
 
     def _call(self, *words: str) -> Any:
         return CliRunner().invoke(main, words)

@@ -9,12 +9,12 @@ import attrs
 from msgspec.structs import replace
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.config import Address, ProtocolConfig
 from txvbcast.core.base.inputs import Identity
 from txvbcast.core.base.membership_table import Member
 from txvbcast.core.disks.former_disks import FormerDisks
 from txvbcast.core.disks.member_entries import admission_entry
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import Addresses, Entry, MembersEntry, Standing
 

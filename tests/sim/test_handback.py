@@ -6,11 +6,11 @@ from itertools import pairwise
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.config import MasterConfig, ProtocolConfig
 from txvbcast.core.elections.pause_backoff import PauseBackoff
 from txvbcast.sim.base.network import PACKET_BYTES
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Standing, StandingEntry
 
 #: Slowdown factor at which each disk write takes several seconds.

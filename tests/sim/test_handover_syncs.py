@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from tests.store.samples import absence
 from txvbcast.core.absences.restarts import BEGUN
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Handoff, Mode, Start
 
 #: HANDOFF arrives before the followers start an election only with the first of these.

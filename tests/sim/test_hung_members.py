@@ -4,10 +4,10 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
+from tests.simulation.world import World
 from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.interfaces import IDatabaseResourceManager
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
 

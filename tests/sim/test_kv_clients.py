@@ -7,14 +7,14 @@ from twisted.trial import unittest
 
 from tests.sim.mutant_seeds import problems, replay
 from tests.sim.mutants import MUTANTS, PROFILES
+from tests.simulation.checks.kv_store import KvCheck
+from tests.simulation.machines.short_timers import ShortTimers
+from tests.simulation.reports.trace import TraceCounters
+from tests.simulation.swarm import Swarm
+from tests.simulation.workloads.aimed_faults import AFTERMATH, MOMENTS
+from tests.simulation.world import World
 from txvbcast.kv.revision_jump import REVISION_JUMP
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.checks.kv_store import KvCheck
-from txvbcast.sim.machines.short_timers import ShortTimers
-from txvbcast.sim.reports.trace import TraceCounters
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.workloads.aimed_faults import AFTERMATH, MOMENTS
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 

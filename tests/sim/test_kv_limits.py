@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.config import KvConfig
 from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 
 
 class Publishers(Watcher):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.checks.kv_store import KvCheck
+from tests.simulation.workloads.kv_subscribers import Subscriber
+from tests.simulation.world import World
 from txvbcast.config import KvConfig
 from txvbcast.kv import history
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watches.cursor import REVISION, Batch
-from txvbcast.sim.checks.kv_store import KvCheck
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.workloads.kv_subscribers import Subscriber
-from txvbcast.sim.world import World
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_operations import DeleteRangeOp, PutOp, TxnCommand, encode_command
 from txvbcast.wire.kv_values import KeyEvent

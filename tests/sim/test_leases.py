@@ -5,16 +5,16 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
+from tests.simulation.workloads.lease_holders import TTL_S, Holders
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.kv import lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.workloads.lease_holders import TTL_S, Holders
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 

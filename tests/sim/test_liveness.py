@@ -5,10 +5,10 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from tests.tiers import THOROUGH, extended
 from txvbcast.config import HeartbeatConfig, ProtocolConfig, QuorumConfig, ResponseTimeoutConfig
 from txvbcast.sim.base.network import Conditions
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
 IDLE_S = 600.0 if THOROUGH else 150.0

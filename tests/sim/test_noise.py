@@ -7,13 +7,13 @@ from random import Random
 from click.testing import CliRunner
 from twisted.trial import unittest
 
+from tests.simulation import __main__ as command
+from tests.simulation.faults.noise import ALARMS, Noise, NoiseResult, NoisyCluster
+from tests.simulation.world import World
 from tests.tiers import THOROUGH, cpu_bound, extended, thorough
 from txvbcast.config import HeartbeatConfig
-from txvbcast.sim import __main__ as command
-from txvbcast.sim.faults.noise import ALARMS, Noise, NoiseResult, NoisyCluster
-from txvbcast.sim.world import World
 
-#: Virtual seconds of noise per test. For a full hour, run ``python -m txvbcast.sim --noise 1h``.
+#: Virtual seconds of noise per test. For a full hour, run ``python -m tests.simulation --noise 1h``.
 NOISE_S = 600.0
 
 

@@ -6,8 +6,8 @@ from random import Random
 
 from twisted.trial import unittest
 
-from txvbcast.sim.faults.injection import FaultInjector
-from txvbcast.sim.world import World
+from tests.simulation.faults.injection import FaultInjector
+from tests.simulation.world import World
 from txvbcast.store.memory import Disk
 
 

@@ -6,14 +6,14 @@ from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
 from tests.sim.test_reverts import RevertCase, announce
+from tests.simulation.checks.reverts import RepeatedOutcomes
+from tests.simulation.world import World
 from txvbcast.core.base.effects import ReplyAborted, ReplyOverloaded, SubmissionSlice
 from txvbcast.core.base.inputs import Submitted
 from txvbcast.core.node_states.liveness import LONG_STOP_S
 from txvbcast.errors import Vetoed
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.checks.reverts import RepeatedOutcomes
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 from txvbcast.wire.problems import FailureCode
 

@@ -7,17 +7,17 @@ from itertools import permutations, product
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.faults.platform_operations import RESUME_S
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
+from tests.simulation.workloads.lease_holders import TTL_S, Holders
+from tests.simulation.world import World
 from txvbcast.api.http.health import why_not_ready
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.base.network import Conditions
-from txvbcast.sim.faults.platform_operations import RESUME_S
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.workloads.lease_holders import TTL_S, Holders
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
 OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tests.sim.mutants import MUTANTS
 from tests.sim.test_bootstrap import BootstrapCase
+from tests.simulation.machines.allowances import log_bytes
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.queue.catchup import SERVED_S
-from txvbcast.sim.machines.allowances import log_bytes
 from txvbcast.wire.messages import Role
 
 QUEUE_BYTES = 40_000

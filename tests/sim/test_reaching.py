@@ -9,9 +9,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.sim import reaching
 from tests.sim.reaching import Run
+from tests.simulation.campaign import Result
+from tests.simulation.options import Options
 from txvbcast.core.base.coverage import CoverageProbe
-from txvbcast.sim.campaign import Result
-from txvbcast.sim.options import Options
 
 FIRST, SECOND, *_ = (probe for probe in CoverageProbe if probe not in (*reaching.RARE, *reaching.SCRIPTED))
 

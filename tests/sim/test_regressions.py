@@ -8,6 +8,9 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
+from tests.simulation.reports.coverage import CoverageWatcher
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from tests.tiers import extended, thorough
 from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig, QuorumConfig
 from txvbcast.core.base.coverage import CoverageProbe
@@ -18,10 +21,7 @@ from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.reports.coverage import CoverageWatcher
-from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (
     LEVEL,

@@ -8,6 +8,10 @@ from random import Random
 import attrs
 from twisted.trial import unittest
 
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
+from tests.simulation.workloads.remote import RemoteClient
+from tests.simulation.world import World
 from tests.tiers import thorough
 from txvbcast.api.native.session import ClientConnection
 from txvbcast.client.batch import Batch
@@ -15,11 +19,7 @@ from txvbcast.client.transactions import Transactions
 from txvbcast.errors import Committed
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.workloads.remote import RemoteClient
-from txvbcast.sim.world import World
+from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.wire.messages import Label, Mode
 
 #: Seconds between two transactions of a steady load.

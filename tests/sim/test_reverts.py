@@ -6,13 +6,13 @@ from itertools import product
 
 from twisted.trial import unittest
 
+from tests.simulation.checks.reverts import IntactDisks, RevertEvidence
+from tests.simulation.faults.reverts import Generations
+from tests.simulation.world import World
 from txvbcast.core.base.effects import Persist, Send
 from txvbcast.core.base.inputs import TimerFired
 from txvbcast.errors import OutcomeUnknown
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.checks.reverts import IntactDisks, RevertEvidence
-from txvbcast.sim.faults.reverts import Generations
-from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 from txvbcast.wire.messages import ChangeMember, Entries, MemberChange, Mode, Role
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.machines.scarcity import Resources, Scarcity
+from tests.simulation.options import Options
+from tests.simulation.world import World
 from txvbcast.core.base.inputs import WasBusy
 from txvbcast.sim.base.clock import NodeClock, SimClock
 from txvbcast.sim.base.cpu import Cpu
-from txvbcast.sim.machines.scarcity import Resources, Scarcity
-from txvbcast.sim.options import Options
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 
 
 class CpuTests(unittest.SynchronousTestCase):

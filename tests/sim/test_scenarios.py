@@ -10,7 +10,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.sim.workloads.scenario import play
+from tests.simulation.workloads.scenario import play
 
 SCENARIOS = Path(__file__).parent / "scenarios"
 

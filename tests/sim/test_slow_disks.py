@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.core.base import journal
-from txvbcast.sim.world import World
 from txvbcast.store import base
 
 #: The slowdown of a disk whose next write takes 20 s.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.queue.catchup import Transfer
 from txvbcast.core.queue.fetch_sources import SOURCE_PAUSE_S
 from txvbcast.sim.base.network import Conditions
-from txvbcast.sim.world import World
 
 #: The time within which ``docs/guarantees.md`` promises a new master.
 FAILOVER_S = 2.0

@@ -7,6 +7,7 @@ from typing import Any
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.sim.test_snapshots import SnapshotCase, small
+from tests.simulation.world import World
 from txvbcast.config import QueueConfig
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.kv import staging
@@ -17,7 +18,6 @@ from txvbcast.node.task_runner import TaskRunner
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
 from txvbcast.wire.kv_values import StoredValue

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tests.sim.test_snapshot_install import Stores
 from tests.sim.test_snapshots import SnapshotCase, small
+from tests.simulation.world import World
 from txvbcast.node.formats import row_sample
 from txvbcast.node.snapshots import snapshot_merge
-from txvbcast.sim.world import World
 from txvbcast.wire.kv_operations import Compact, GrantLease, PutOp, encode_command
 
 KEYS, VALUE = 50, bytes(10_000)

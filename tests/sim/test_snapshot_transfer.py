@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from tests.sim.test_snapshots import SnapshotCase, small
+from tests.simulation.world import World
 from txvbcast.config import QueueConfig
 from txvbcast.core.queue.catchup import RESEND_TIMEOUTS
 from txvbcast.errors import StoreError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import NEW_DISK

@@ -6,12 +6,12 @@ from collections import Counter
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
 from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.core.queue.catchup import SERVED_S
 from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Message, SnapshotChunk
 
 #: The amount of log between two snapshots, which is a few dozen entries.

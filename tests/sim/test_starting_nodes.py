@@ -6,9 +6,9 @@ from random import Random
 
 from twisted.trial import unittest
 
-from txvbcast.sim.machines.databases import Ledger, SimDatabase
+from tests.simulation.machines.databases import Ledger, SimDatabase
+from tests.simulation.world import World
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Standing
 
 

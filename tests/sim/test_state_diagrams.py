@@ -16,8 +16,8 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.patience import WAIT_S
-from txvbcast.sim.reports.state_diagrams import dot_source
-from txvbcast.sim.reports.state_tables import STATE_TABLES, StateTable, page
+from tests.simulation.reports.state_diagrams import dot_source
+from tests.simulation.reports.state_tables import STATE_TABLES, StateTable, page
 
 FOLDER = ROOT / "docs/images/state-machines"
 

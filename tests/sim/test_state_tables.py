@@ -14,7 +14,7 @@ from automat import NoTransition
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts
-from txvbcast.sim.reports.state_tables import FORBIDDEN, STATE_TABLES, Cell, Decision, StateTable, page
+from tests.simulation.reports.state_tables import FORBIDDEN, STATE_TABLES, Cell, Decision, StateTable, page
 
 PAGE = ROOT / "docs" / "design/state-machines.md"
 
@@ -87,7 +87,7 @@ class PageTests(unittest.TestCase):
         """Automat stores transitions in sets, whose order must not affect the page."""
         for seed in ("0", "1"):
             made = child_timeouts.run(
-                [sys.executable, "-c", "from txvbcast.sim.reports.state_tables import page; print(page(), end='')"],
+                [sys.executable, "-c", "from tests.simulation.reports.state_tables import page; print(page(), end='')"],
                 60,
                 env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONIOENCODING": "utf-8"},
                 cwd=ROOT,

@@ -6,16 +6,16 @@ import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.sim.mutants import MUTANTS, PROFILES
+from tests.simulation.checks.levels import LevelCheck
+from tests.simulation.faults.injection import UPGRADE_FAULTS
+from tests.simulation.machines.stored_logs import LEASE, LEASE_TTL_S, STORED_LEVELS, stored_log
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.core.disks import bootstrap
 from txvbcast.errors import NoQuorum
-from txvbcast.sim.base.stored_logs import LEASE, LEASE_TTL_S, STORED_LEVELS, stored_log
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.checks.levels import LevelCheck
-from txvbcast.sim.faults.injection import UPGRADE_FAULTS
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import LEVEL, LEVEL_MIN, NEW_DISK, ChangeMember, MemberChange, Mode

@@ -6,6 +6,7 @@ from collections import Counter
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
 from txvbcast.core.base.coverage import CoverageProbe
@@ -15,7 +16,6 @@ from txvbcast.core.queue.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
 from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Heartbeat, Message, Order, SnapshotChunk, Standing
 
 ROUND_TRIP_S = 0.03

@@ -2,9 +2,9 @@
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.terms.term_state import HandoverPlan
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import HandoverWhy
 
 

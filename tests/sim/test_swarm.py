@@ -16,17 +16,17 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.sim import reaching
+from tests.simulation.campaign import CampaignResult, Result, run
+from tests.simulation.faults.injection import FAULTS
+from tests.simulation.options import MEMBER_FAULTS, Options
+from tests.simulation.reports.coverage import CoverageReport
+from tests.simulation.world import World
 from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended, thorough
 from txvbcast.core.base import epochs
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import Send
 from txvbcast.core.base.inputs import PeerUp, Received
 from txvbcast.errors import NoQuorum
-from txvbcast.sim.campaign import CampaignResult, Result, run
-from txvbcast.sim.faults.injection import FAULTS
-from txvbcast.sim.options import MEMBER_FAULTS, Options
-from txvbcast.sim.reports.coverage import CoverageReport
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, FetchRefused, MemberChange, Refuse
 
 #: Numbers of seeds and soak runs in the thorough tier.
@@ -160,4 +160,4 @@ def say(text: str) -> None:
 
 def describe(result: Result) -> str:
     """Return a failing run's command line and violation."""
-    return f"python -m txvbcast.sim --seed {result.seed}{' --soak' if result.soak else ''}: {result.violation}"
+    return f"python -m tests.simulation --seed {result.seed}{' --soak' if result.soak else ''}: {result.violation}"

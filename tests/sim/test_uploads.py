@@ -12,17 +12,17 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 
+from tests.simulation.machines.loop_client import SimLoopClient
+from tests.simulation.world import World
 from txvbcast.builtin.external import upload_monitor
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.builtin.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
 from txvbcast.builtin.external.upload_monitor import UploadMonitor
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
+from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
-from txvbcast.sim.machines.loop_client import SimLoopClient
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
 PENDING_MAX, KEEP_BYTES, TIMEOUT_S = 5, 30_000, 5.0

@@ -6,14 +6,14 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS
+from tests.simulation.checks.verdict import Verdict
+from tests.simulation.machines.impairments import Cycle, Machines
+from tests.simulation.machines.scarcity import Scarcity
+from tests.simulation.options import Options
+from tests.simulation.swarm import Swarm
+from tests.simulation.world import World
 from txvbcast.config import LeasesConfig
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.checks.verdict import Verdict
-from txvbcast.sim.machines.impairments import Cycle, Machines
-from txvbcast.sim.machines.scarcity import Scarcity
-from txvbcast.sim.options import Options
-from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.world import World
 
 
 class VerdictTests(unittest.SynchronousTestCase):

@@ -9,15 +9,15 @@ from twisted.trial import unittest
 
 from tests.sim.revert_mutants import REVERT_PROFILES
 from tests.sim.test_snapshots import small
+from tests.simulation import campaign
+from tests.simulation.faults.reverts import Generations
+from tests.simulation.options import Options
+from tests.simulation.world import World
 from tests.tiers import cpu_bound, extended
 from txvbcast.config import QueueConfig
 from txvbcast.core.base.membership_table import recorded_traits
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import HOOK, OPERATOR
-from txvbcast.sim import campaign
-from txvbcast.sim.faults.reverts import Generations
-from txvbcast.sim.options import Options
-from txvbcast.sim.world import World
 from txvbcast.wire.levels import SNAPSHOT_TRAIT_LEVEL
 from txvbcast.wire.messages import AbsenceTraits, ChangeMember, MemberChange, Mode, Role
 

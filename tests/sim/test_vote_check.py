@@ -3,10 +3,10 @@
 from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.simulation.world import World
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.errors import Aborted
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode, Vote
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.config import ProtocolConfig, QuorumConfig
 from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
-from txvbcast.sim.world import World
 
 OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)
 

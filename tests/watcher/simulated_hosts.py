@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.python.failure import Failure
 from twisted.web.test.requesthelper import DummyRequest
 
+from tests.simulation.world import World
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.api.http.absences import AbsenceRequests
@@ -22,7 +23,6 @@ from txvbcast.api.http.problems import Problem, problem_from
 from txvbcast.errors import SubmissionError
 from txvbcast.security.access import AuthContext, Open, Trust
 from txvbcast.sim.base.clock import NodeClock
-from txvbcast.sim.world import World
 from txvbcast.watcher.cluster import TIMEOUT_S, WatchedCluster
 from txvbcast.watcher.guests import WatchedGuests
 from txvbcast.watcher.sink import GuestSink

@@ -11,9 +11,9 @@ from random import Random
 from twisted.logger import capturedLogs
 from twisted.trial import unittest
 
+from tests.simulation.world import World
 from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended
 from tests.watcher.simulated_hosts import HttpNetwork, SimulatedHost
-from txvbcast.sim.world import World
 
 OPERATIONS = ("suspend", "save", "snapshot", "migrate", "flicker", "shut_down")
 FAULTS = ("none", "old_nodes", "slow_http", "lossy_http", "watcher_restart", "platform_outage", "node_crash")

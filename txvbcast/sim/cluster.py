@@ -18,7 +18,6 @@ from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.events import Event
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
-from txvbcast.sim.base import stored_logs
 from txvbcast.sim.base.callbacks import Callbacks
 from txvbcast.sim.base.clock import SimClock
 from txvbcast.sim.base.network import Conditions, SimNetwork
@@ -36,9 +35,8 @@ class Cluster:
     :param watchers: the callbacks to notify of every event.
     :param disk_s: the minimum and maximum duration of a sync. A write takes as many syncs as in the real store.
     :param vote_delay: returns how long a resource manager takes to vote. None makes it vote immediately.
-    :param upgraded: the feature level of a log that an earlier release has left on all disks, or 0 for empty disks.
     :param witnesses: the IDs of the witness nodes.
-    :ivar stored_log: that log.
+    :ivar stored_log: the log that an earlier release has left on all disks, if any.
     :ivar make_recorder: creates the resource manager that records a node's applied transactions.
     :ivar further_managers: creates the resource managers that each node has in addition to the one that records applied
         transactions.
@@ -75,7 +73,6 @@ class Cluster:
         disk_s: tuple[float, float],
         config: ProtocolConfig | None,
         vote_delay: Callable[[], float] | None,
-        upgraded: int,
         witnesses: frozenset[int],
     ) -> None:
         self.clock = SimClock()
@@ -93,12 +90,12 @@ class Cluster:
         self.witness_managers: Callable[[], Sequence[Any]] = tuple
         self.make_recorder: Callable[[], Recorder] = Recorder
         self.refuse: Callable[[int, Tx], str] = lambda node_id, tx: ""
-        self.stored_log = stored_logs.stored_log(upgraded, members, witnesses) if upgraded else []
-        self.outcomes: list[Outcome] = stored_logs.outcomes_of(self.stored_log)
+        self.stored_log: list[Entry] = []
+        self.outcomes: list[Outcome] = []
         self.reads: list[ClientRead] = []
         self.events: list[tuple[float, int, Event]] = []
         self.applied: list[Entry] = []
-        self.disks = {member.id: stored_logs.disk_with(member.id, self.stored_log) for member in members}
+        self.disks = {member.id: Disk(f"{NEW_DISK}{member.id}") for member in members}
         self.disk_factor = dict.fromkeys(self.disks, 1.0)
         self.stalled_disks: set[int] = set()
         self.leases_config = LeasesConfig()

@@ -11,7 +11,7 @@ from txvbcast.config import ProtocolConfig
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.service import KeyValueService
 from txvbcast.node.managers.resource_managers import ResourceManagers
-from txvbcast.sim.machines.client_links import ClientConditions, ClientLinks
+from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.node import SimNode
 from txvbcast.testing.cluster import MemoryCluster
 from txvbcast.testing.memory_client import ClientProcess, MemoryClient

@@ -16,7 +16,7 @@ from txvbcast.client.reactor_client import Client, Lease
 from txvbcast.client.session import Session
 from txvbcast.runtime.randomness import GENERATED_LEASE_ID_MAX
 from txvbcast.sim.base.clock import NodeClock
-from txvbcast.sim.machines.client_links import ClientLinks
+from txvbcast.sim.client_links import ClientLinks
 from txvbcast.testing.process_clock import ProcessClock
 from txvbcast.wire.client_messages import ClientMessage, ToNode
 

@@ -139,7 +139,7 @@ class Simulation(Cluster):
     node_class = ApplicationNode
 
     def __init__(self, make_manager: Callable[[int], object], seed: int, nodes: int, config: ProtocolConfig) -> None:
-        super().__init__(Callbacks(Watcher), seed, nodes, Conditions(), _DISK_S, config, None, False, frozenset())
+        super().__init__(Callbacks(Watcher), seed, nodes, Conditions(), _DISK_S, config, None, frozenset())
         self.make_manager = make_manager
         self.halted: ApplicationNode | None = None
         self.mistakes = MistakeLog()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from txvbcast.sim.checks.history_check import check_prefixes
+from tests.simulation.checks.history_check import check_prefixes
 
 
 def check_order(

@@ -14,6 +14,7 @@ from tests.kv.model.http_client import HttpClient
 from tests.kv.model.native_client import NativeClient
 from tests.kv.model.nodes import TURN_S, Ports
 from tests.kv.model.reference import Mismatch, Reference
+from tests.simulation.world import World
 from txvbcast.api.etcd import watch as etcd_watch
 from txvbcast.api.http2 import streams
 from txvbcast.config import ProtocolConfig, QueueConfig
@@ -21,7 +22,6 @@ from txvbcast.kv import event_index, executor, history
 from txvbcast.kv.watches import cursor as watch_cursor
 from txvbcast.kv.watches import engine as watches
 from txvbcast.runtime import pacer
-from txvbcast.sim.world import World
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv_operations import (
     Compact,

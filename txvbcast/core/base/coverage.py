@@ -2,8 +2,8 @@
 
 A test proves nothing about a situation that it never reaches. The core calls
 :meth:`~txvbcast.core.base.context.ReplicaContext.reach` in branches where a bug could hide, and the simulator reports
-the probes that none of its runs has hit (:mod:`txvbcast.sim.reports.coverage`). The idea comes from FoundationDB's code
-probes and Antithesis' "sometimes" assertions. The core's behaviour must never depend on a probe.
+the probes that none of its runs has hit (``tests/simulation/reports/coverage.py``). The idea comes from FoundationDB's
+code probes and Antithesis' "sometimes" assertions. The core's behaviour must never depend on a probe.
 """
 
 from __future__ import annotations

@@ -9,12 +9,13 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from txvbcast.interfaces import IResourceManager, Refused, Tx
+from txvbcast.sim.base.managers import SimManager
 
 _SNAPSHOT_DECODER = msgspec.msgpack.Decoder(list[tuple[int, bytes]])
 
 
 @implementer(IResourceManager)
-class Recorder:
+class Recorder(SimManager):
     """A resource manager that records its calls and checks that they are legal.
 
     A payload of the form ``key=value`` also sets a register, which clients can read.

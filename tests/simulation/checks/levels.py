@@ -1,0 +1,38 @@
+"""Invariant 64: no transaction enters a log below the minimum feature level, and every bootstrap reaches that level."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from tests.simulation.checks.steps import Check, StepHandler
+from txvbcast.core.base.effects import Apply, Send
+from txvbcast.sim.base.violations import Violation
+from txvbcast.sim.node import SimNode
+from txvbcast.wire.messages import LEVEL_MIN, Forward, Propose
+
+
+class LevelCheck(Check):
+    """A check of the transactions that nodes send, and of the entries that commit after the stored log."""
+
+    _has_risen = False
+
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
+        return {Propose: self._on_sent, Forward: self._on_sent, Apply: self._on_apply}
+
+    def _on_sent(self, node: SimNode, effect: Send) -> None:
+        """Require that some log has risen. The sender's own may lag, because its peers report the level to it."""
+        self._has_risen = self._has_risen or any(view.members.level >= LEVEL_MIN for view in self.facts.views.values())
+        if not self._has_risen:
+            sends = f"node {node.node_id} sends a {type(effect.message).__name__}"
+            raise Violation(f"invariant 64: {sends}, although every log is below feature level {LEVEL_MIN}")
+
+    def _on_apply(self, node: SimNode, apply: Apply) -> None:
+        entry, members = apply.entry, self.facts.members
+        if entry.seq <= max(len(self.facts.log), len(self.world.stored_log)):
+            return
+        if entry.members and entry.members.founding:
+            members = members.after(entry)
+        elif entry.flight is None:
+            return
+        if members.level < LEVEL_MIN:
+            raise Violation(f"invariant 64: the log is at feature level {members.level} after {entry}")

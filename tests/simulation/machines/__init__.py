@@ -1,0 +1,1 @@
+"""The machines under a simulated cluster: their resources, databases, stored logs and impairments."""
