@@ -23,7 +23,7 @@ from tests.simulation.checks.history_check import (
 from tests.simulation.checks.linearizability import (
     NEVER,
     Linearizability,
-    Operation,
+    RegisterCall,
     RegisterRead,
     RegisterSwap,
     RegisterWrite,
@@ -190,10 +190,10 @@ class OperationsTests(unittest.TestCase):
         self.assertEqual(
             operations([FIRST, READ, refused, unknown, fresh]),
             [
-                Operation("first", "k", RegisterWrite(b"first"), 0, 1),
-                Operation("read", "k", RegisterRead(b"second"), 4, 5),
-                Operation("unknown", "k", RegisterSwap(b"second", b"u"), 6, NEVER),
-                Operation("fresh", "k", RegisterSwap(None, b"f", False), 6, 7),
+                RegisterCall("first", "k", RegisterWrite(b"first"), 0, 1),
+                RegisterCall("read", "k", RegisterRead(b"second"), 4, 5),
+                RegisterCall("unknown", "k", RegisterSwap(b"second", b"u"), 6, NEVER),
+                RegisterCall("fresh", "k", RegisterSwap(None, b"f", False), 6, 7),
             ],
         )
 

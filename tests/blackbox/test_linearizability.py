@@ -13,7 +13,7 @@ from tests.simulation.checks.linearizability import (
     NEVER,
     Action,
     Linearizability,
-    Operation,
+    RegisterCall,
     RegisterRead,
     RegisterSwap,
     RegisterWrite,
@@ -25,9 +25,9 @@ A, B, C = b"a", b"b", b"c"
 GOOD, BAD, OPEN = Linearizability.LINEARIZABLE, Linearizability.NOT_LINEARIZABLE, Linearizability.NOT_DECIDED
 
 
-def history(*lines: tuple[float, float, Action]) -> list[Operation]:
+def history(*lines: tuple[float, float, Action]) -> list[RegisterCall]:
     """Return operations on one key, from (call time, return time, action) tuples."""
-    return [Operation(f"op{number}", "k", action, *times) for number, (*times, action) in enumerate(lines)]
+    return [RegisterCall(f"op{number}", "k", action, *times) for number, (*times, action) in enumerate(lines)]
 
 
 class SmallHistoryTests(unittest.TestCase):
@@ -128,7 +128,7 @@ class SmallHistoryTests(unittest.TestCase):
         ]
         finding = check([*fine, *history((0, 1, RegisterWrite(A)), (2, 3, RegisterWrite(B)), (4, 5, RegisterRead(A)))])
         self.assertEqual(finding.key, "k")
-        self.assertEqual(finding.stuck, Operation("op2", "k", RegisterRead(A), 4, 5))
+        self.assertEqual(finding.stuck, RegisterCall("op2", "k", RegisterRead(A), 4, 5))
         self.assertIn("op2", str(finding))
 
     def test_keys_are_checked_independently(self) -> None:
@@ -136,7 +136,7 @@ class SmallHistoryTests(unittest.TestCase):
         self.assertIs(check([one, attrs.evolve(two, key="other")]).verdict, GOOD)
 
 
-def linearizable_history(seed: int, count: int, clients: int, keys: int, unknown: float = 0.0) -> list[Operation]:
+def linearizable_history(seed: int, count: int, clients: int, keys: int, unknown: float = 0.0) -> list[RegisterCall]:
     """Return a random linearizable history, in which each operation takes effect between its call and its return."""
     rng = random.Random(seed)
     values: dict[str, bytes | None] = {}
@@ -158,14 +158,14 @@ def linearizable_history(seed: int, count: int, clients: int, keys: int, unknown
         if kind == "swap":
             action = RegisterSwap(expected, new, expected == before)
         _, values[key] = apply(action, before)
-        made.append(Operation(f"op{number}", key, action, called, returned))
+        made.append(RegisterCall(f"op{number}", key, action, called, returned))
         if kind != "read" and rng.random() < unknown:
             unknown_action = attrs.evolve(action, happened=None) if isinstance(action, RegisterSwap) else action
             made[-1] = attrs.evolve(made[-1], action=unknown_action, returned=NEVER)
     return made
 
 
-def with_stale_read(operations: Iterable[Operation]) -> list[Operation]:
+def with_stale_read(operations: Iterable[RegisterCall]) -> list[RegisterCall]:
     """Make one read in the last tenth of a history return the first value written to its key."""
     operations = sorted(operations, key=lambda operation: operation.called)
     for index in range(len(operations) * 9 // 10, len(operations)):
@@ -177,7 +177,7 @@ def with_stale_read(operations: Iterable[Operation]) -> list[Operation]:
     raise AssertionError("no read")
 
 
-def arbitrary_history(rng: random.Random) -> list[Operation]:
+def arbitrary_history(rng: random.Random) -> list[RegisterCall]:
     """Return a few overlapping operations on one key, with arbitrary results."""
     made = []
     for number in range(rng.randint(1, 6)):
@@ -189,11 +189,11 @@ def arbitrary_history(rng: random.Random) -> list[Operation]:
         )
         if returned == NEVER and isinstance(action, RegisterSwap):
             action = attrs.evolve(action, happened=None)
-        made.append(Operation(f"op{number}", "k", action, called, returned))
+        made.append(RegisterCall(f"op{number}", "k", action, called, returned))
     return made
 
 
-def brute_force(operations: Sequence[Operation]) -> bool:
+def brute_force(operations: Sequence[RegisterCall]) -> bool:
     """Decide linearizability by brute force, over all orders and all subsets of the unknown operations."""
     answered = [operation for operation in operations if operation.returned != NEVER]
     unknown = [operation for operation in operations if operation.returned == NEVER]
@@ -205,7 +205,7 @@ def brute_force(operations: Sequence[Operation]) -> bool:
     )
 
 
-def is_legal(order: Sequence[Operation]) -> bool:
+def is_legal(order: Sequence[RegisterCall]) -> bool:
     """Return whether an order respects real time and the semantics of a register."""
     if any(later.returned < earlier.called for earlier, later in itertools.combinations(order, 2)):
         return False
@@ -255,8 +255,8 @@ class GeneratedHistoryTests(unittest.TestCase):
         self.assertLess(finding.steps, 40 * len(operations))
 
     def test_search_that_reaches_the_step_limit_is_undecided(self) -> None:
-        writes = [Operation(f"w{number}", "k", RegisterWrite(b"%d" % number), 0, NEVER) for number in range(30)]
-        finding = check([*writes, Operation("r", "k", RegisterRead(b"none of them"), 1, 2)], steps_max=10_000)
+        writes = [RegisterCall(f"w{number}", "k", RegisterWrite(b"%d" % number), 0, NEVER) for number in range(30)]
+        finding = check([*writes, RegisterCall("r", "k", RegisterRead(b"none of them"), 1, 2)], steps_max=10_000)
         self.assertIs(finding.verdict, OPEN)
         self.assertEqual(finding.steps, 10_000)
         self.assertIn("not decided", str(finding))

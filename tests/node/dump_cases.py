@@ -9,7 +9,7 @@ from twisted.logger import formatEvent, globalLogPublisher
 from tests.node.database import Database, Table
 from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
 from tests.node.test_database_snapshots import InitialRowsCase
-from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.sim.node import ObservedResourceManagers
 from txvbcast.wire.external_messages import state_manager
 
 
@@ -74,7 +74,7 @@ class TwoManagersCase(RulesCase):
                     managers.append(case.make_second(self.node_id))
                     managers[-1].name = state_manager("second")
                 removed = {"table", "second"} - {each.name for each in managers} if case.declares else ()
-                return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None, removed=removed)
+                return ObservedResourceManagers(managers, self.observe_apply, lambda seq: None, removed=removed)
 
         self.patch(WorldWithStores, "node_class", Node)
         super().setUp()

@@ -17,11 +17,11 @@ from txvbcast.core.base import apply_progress
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode, Standing
 
 
-class Stalls(Watcher):
+class Stalls(SimObserver):
     """Makes every node pause 2000 times, which takes two seconds, before each transaction while ``is_on`` is true."""
 
     is_on = False
@@ -33,7 +33,7 @@ class Stalls(Watcher):
 class ApplyBacklogTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.stalls = Stalls()
-        self.world = World(1, 3, watchers=[self.stalls])
+        self.world = World(1, 3, observers=[self.stalls])
         self.settle()
         self.master = self.world.master()
         self.driver = self.world.nodes[self.master].driver
@@ -109,7 +109,7 @@ class ApplyBacklogTests(unittest.SynchronousTestCase):
 
     def test_backlog_is_worked_off_before_a_snapshot_is_installed(self) -> None:
         config = attrs.evolve(self.world.config, state_bytes=5000, queue=QueueConfig(max_bytes=1000))
-        self.world = World(1, 3, config=config, watchers=[self.stalls])
+        self.world = World(1, 3, config=config, observers=[self.stalls])
         self.settle()
         self.master = self.world.master()
         lagging = self.world.nodes[self.master % 3 + 1]

@@ -21,7 +21,7 @@ from txvbcast.kv.watches import event_buffer
 from txvbcast.kv.watches.cursor import REVISION, Cursor
 from txvbcast.runtime import pacer
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import Compact
@@ -35,7 +35,7 @@ WRITES, WRITERS = 100, 4
 PROMPT_S = 0.1
 
 
-class ShortHistory(Watcher):
+class ShortHistory(SimObserver):
     def on_life(self, node: SimNode) -> None:
         node.kv_config = KvConfig(history_bytes=80 * len(VALUE))
 
@@ -48,7 +48,7 @@ class BusyWatchTests(SynchronousTestCase):
         self.patch(event_buffer, "BYTES_MAX", 0)
         for module, name in (pacer, "WORK_PER_TURN"), (watches, "EVENTS_PER_TURN"), (watches, "HURRY_WORK_MAX"):
             self.patch(module, name, 400)
-        self.world = World(1, 3, watchers=[ShortHistory()])
+        self.world = World(1, 3, observers=[ShortHistory()])
         self.until(self.world.quiet)
         self.master = self.world.master()
         self.follower, self.other = sorted(self.world.nodes.keys() - {self.master})

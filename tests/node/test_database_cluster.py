@@ -28,7 +28,7 @@ from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.snapshots.snapshotter import SNAPSHOT_RETRY_S
 from txvbcast.security.users import Users
-from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.sim.node import ObservedResourceManagers
 from txvbcast.store.memory import Disk
 from txvbcast.testing import MemoryCluster
 from txvbcast.testing.simulation import ApplicationNode, Simulation
@@ -44,7 +44,7 @@ class NodeWithStore(ApplicationNode):
         self.table: Any = self.world.make_manager(self.node_id)
         self.kv_managers.append(KeyValueManager())
         managers = [self.table, *self.kv_managers, UsersManager(Users())]
-        return WatchedResourceManagers(managers, self.watch_apply, lambda seq: None)
+        return ObservedResourceManagers(managers, self.observe_apply, lambda seq: None)
 
 
 class WorldWithStores(Simulation):

@@ -8,18 +8,18 @@ from tests.simulation.world import World
 from txvbcast.errors import Settlement
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Standing
 
 
-class SmallTables(Watcher):
+class SmallTables(SimObserver):
     def on_world(self, world: Cluster) -> None:
         world.dedup_limits = DedupLimits(results=4, sessions=2, fingerprints=4)
 
 
 class SmallTableTests(unittest.SynchronousTestCase):
     def test_all_nodes_use_the_limits_of_the_cluster(self) -> None:
-        world = World(watchers=[SmallTables()])
+        world = World(observers=[SmallTables()])
         for name in "abc":
             world.submit(1, name.encode(), request_id=name)
         drivers = [node.driver for node in world.nodes.values()]
@@ -27,7 +27,7 @@ class SmallTableTests(unittest.SynchronousTestCase):
         self.assertEqual([each.resource_managers.outcome("a") for each in drivers], [None] * 3)
 
     def test_forwarded_request_is_not_applied_again_after_its_session_was_forgotten(self) -> None:
-        world = World(watchers=[SmallTables()])
+        world = World(observers=[SmallTables()])
         world.run_until(world.quiet, 30.0, "the cluster is idle")
         master, absent = world.nodes[1].driver, world.nodes[3].driver
         absent.absences.begin("migrate_out", 600.0)
@@ -46,7 +46,7 @@ class SmallTableTests(unittest.SynchronousTestCase):
         self.assertIn("was applied earlier", str(outcome.answer))
 
     def test_settlement_without_since_reports_only_what_is_certain(self) -> None:
-        world = World(watchers=[SmallTables()])
+        world = World(observers=[SmallTables()])
         for name in "abcdefgh":
             outcome = world.submit(1, name.encode(), request_id=name)
             world.run_until(lambda outcome=outcome: outcome.kind != "waiting", 5.0, "the response")

@@ -14,7 +14,7 @@ from txvbcast.wire.messages import Mode
 
 class EmbeddedRequestsTests(unittest.SynchronousTestCase):
     def setUp(self):
-        self.world = World(watchers=[SmallTables()])
+        self.world = World(observers=[SmallTables()])
         self.world.run_until(self.world.quiet, 30.0, "the cluster is idle")
         self.requests, self.node = EmbeddedRequests(self.world.clock), self.world.nodes[2]
 

@@ -12,7 +12,7 @@ from txvbcast.core.base.effects import Send, SendDatagram
 from txvbcast.core.base.inputs import Received
 from txvbcast.core.node_states.liveness import LONG_STOP_S
 from txvbcast.node.heartbeat_queue import merged
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Lag, Probe, QuorumCheck, QuorumCheckReply, Standing
 
 
@@ -34,7 +34,7 @@ class MergeTests(SynchronousTestCase):
         self.assertEqual(merged(heartbeat(1, lags=(Lag(2, 7),)), heartbeat(2, lags=())).lags, ())
 
 
-class Steps(Watcher):
+class Steps(SimObserver):
     """Records what node 3 handles and sends."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Steps(Watcher):
 class LateNodeTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.steps = Steps()
-        self.world = World(1, 3, watchers=(self.steps,))
+        self.world = World(1, 3, observers=(self.steps,))
         self.world.run_until(self.world.quiet, 10.0, "the cluster has a master")
         self.driver = self.world.nodes[3].driver
 

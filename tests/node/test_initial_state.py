@@ -10,7 +10,7 @@ from tests.node.test_database_cluster import NodeWithStore
 from tests.node.test_database_snapshots import InitialRowsCase
 from tests.node.test_snapshotter import Sum, Unlisted
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
-from txvbcast.sim.node import WatchedResourceManagers
+from txvbcast.sim.node import ObservedResourceManagers
 
 
 class IncrementalSum(Unlisted):
@@ -118,7 +118,7 @@ class DatabaseBesideManagerWithoutSnapshotsTests(InitialRowsCase):
             second = Sum()
             second.name, second.snapshots = "second", lambda value: b""
             managers = [each.original for each in make(node, config)._managers.values()]
-            return WatchedResourceManagers([*managers, second], node.watch_apply, lambda seq: None)
+            return ObservedResourceManagers([*managers, second], node.observe_apply, lambda seq: None)
 
         self.patch(NodeWithStore, "make_resource_managers", with_second)
         super().setUp()

@@ -13,7 +13,7 @@ from txvbcast.wire.messages import NEW_DISK
 class NewDiskTests(unittest.SynchronousTestCase):
     def setUp(self):
         self.stalls = Stalls()
-        self.world = World(1, 3, watchers=[self.stalls])
+        self.world = World(1, 3, observers=[self.stalls])
         self.settle()
         for number in range(3):
             self.world.submit(1, b"k=%d" % number)

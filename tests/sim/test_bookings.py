@@ -28,7 +28,7 @@ class CheckTests(unittest.SynchronousTestCase):
     def setUp(self):
         self.ages, self.seq, self.violated = SessionAges(), 0, []
         self.check = BookingCheck(self.ages)
-        self.world = World(1, 1, watchers=[self.ages, self.check])
+        self.world = World(1, 1, observers=[self.ages, self.check])
         self.world.dedup_limits = DedupLimits(sessions=3, fingerprints=5)
         self.ages.on_step(self.world.nodes[1], None, [LevelReached(level=FINGERPRINTS_LEVEL, seq=0)])
         self.world.violated = lambda violation: self.violated.append(violation.invariant)

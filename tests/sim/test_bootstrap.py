@@ -159,16 +159,16 @@ class LaterMemberTests(BootstrapCase):
         self.assert_blocked("node 3 has a newer log", advice="resume node 3 .* members replace ID")
         return world
 
-    def test_frozen_holder_blocks_until_it_resumes(self):
+    def test_frozen_witness_blocks_until_it_resumes(self):
         self.freeze_the_witness().thaw(3)
         self.assert_kept()
 
-    def test_frozen_holder_can_be_declared_lost(self):
+    def test_frozen_witness_can_be_declared_lost(self):
         self.freeze_the_witness().nodes[2].driver.replace_member(3)
         self.assertIsNone(self.read())
         self.assertEqual(self.replica().journal.table.given_up, ("new-3",))
 
-    def test_holder_that_is_stopped_no_longer_blocks(self):
+    def test_witness_that_is_stopped_no_longer_blocks(self):
         world = self.grow(Role.WITNESS)
         self.restore(1, 2)
         world.run(0.2)

@@ -15,13 +15,13 @@ from txvbcast.core.queue import fetch_sources
 from txvbcast.core.replication import follower
 from txvbcast.core.replication.compaction import SERVED_TIMES
 from txvbcast.core.transactions import participant
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entries, Mode, Order, Propose, Standing
 
 SIZE = 8000
 
 
-class Arrivals(Watcher):
+class Arrivals(SimObserver):
     """Counts how often each payload reaches node 3, and the entries that it fetches from each member."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class ReturnCase(unittest.SynchronousTestCase):
         self.patch(fetch_sources, "SPARED_ENTRIES", 32)
         self.patch(follower, "SKIPPED_BYTES", 4 * SIZE)
         self.arrivals = Arrivals()
-        self.world = World(nodes=nodes, config=config(**settings), watchers=(self.arrivals,), witnesses=witnesses)
+        self.world = World(nodes=nodes, config=config(**settings), observers=(self.arrivals,), witnesses=witnesses)
         self.world.run_until(self.world.quiet, 10, "the cluster has a master")
         self.write()
         return self.world

@@ -17,7 +17,7 @@ from tests.simulation.machines.capacities import BATCHES, LIMITS, shrunk
 from tests.simulation.options import ROTATION, Options
 from tests.simulation.swarm import Swarm
 from txvbcast.core.replication import follower
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The endings of the names of durations and feature levels, which are no capacities.
 OTHER_ENDINGS = ("_S", "_MS", "_US", "_LEVEL", "_INTERVALS", "_POLLS", "_POLLS_MAX", "_TIMEOUTS", "_TIMEOUTS_MAX")
@@ -190,7 +190,7 @@ class ListTests(unittest.SynchronousTestCase):
         self.assertEqual(drawn, {*BATCHES, *LIMITS})
 
 
-class Seen(Watcher):
+class Seen(SimObserver):
     def __init__(self) -> None:
         self.values = set()
 

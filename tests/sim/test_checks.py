@@ -238,7 +238,7 @@ class AllChecksTests(unittest.SynchronousTestCase):
     def test_checks_are_enabled_and_a_quiet_run_passes(self) -> None:
         world = Swarm(0, QUIET).run()
         watching = {
-            type(hook.__self__) for name in ("on_step", "on_apply", "on_end") for hook in world.watchers.of(name)
+            type(hook.__self__) for name in ("on_step", "on_apply", "on_end") for hook in world.observers.of(name)
         }
         self.assertLessEqual(
             {"Steps", "Agreement", "ReadCheck", "EqualSnapshots"}, {kind.__name__ for kind in watching}

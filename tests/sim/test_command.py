@@ -50,7 +50,7 @@ def value_of(output: str, name: str) -> str:
 
 
 class Tripping(TraceCounters):
-    """A watcher that raises a violation at the fifth log entry."""
+    """An observer that raises a violation at the fifth log entry."""
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         if entry.seq == 5:
@@ -58,14 +58,14 @@ class Tripping(TraceCounters):
 
 
 class Failing(TraceCounters):
-    """A watcher with a bug: it raises an exception that is not a violation."""
+    """An observer with a bug: it raises an exception that is not a violation."""
 
     def on_fault(self, what: str) -> None:
         raise ValueError("injected: no violation")
 
 
 class LoggingFailure(TraceCounters):
-    """A watcher that logs a failure without raising it."""
+    """An observer that logs a failure without raising it."""
 
     def on_fault(self, what: str) -> None:
         if what == "peace":
@@ -136,7 +136,7 @@ class OneRunTests(CommandCase):
         self.assertFalse(any("Heartbeat" in text for _, text in events))
         self.assertTrue(output.endswith("to reproduce\n  python -m tests.simulation --seed 6\n"))
 
-    def test_exception_in_watcher_is_reported_with_traceback(self) -> None:
+    def test_exception_in_observer_is_reported_with_traceback(self) -> None:
         self.patch(campaign, "TraceCounters", Failing)
         output = self.call("--seed", "6", status=1).output
         self.assertIn("VIOLATION\n  the run failed:\n", output)
@@ -224,7 +224,7 @@ class UsageTests(CommandCase):
             with command.main.make_context("sim", words) as context:
                 command._check_usage(context)
 
-    def test_documented_watcher_runs_and_reports_violations(self) -> None:
+    def test_documented_observer_runs_and_reports_violations(self) -> None:
         (program,) = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
         ran = child_timeouts.run([sys.executable, "-c", program], 300, cwd=ROOT, text=True)
         lines = ran.stdout.splitlines()

@@ -46,7 +46,7 @@ class ScriptedCase(unittest.SynchronousTestCase):
         self.copies = CopyRun(1, CopyOptions())
         self.hosts = self.copies.hosts
         config = attrs.evolve(copies().config(), **config)
-        self.world = World(1, nodes, config=config, watchers=self.copies.watchers)
+        self.world = World(1, nodes, config=config, observers=self.copies.observers)
         self.hosts.stop_faults()
         self.settle()
         self.write(2)

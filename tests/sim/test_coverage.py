@@ -11,7 +11,7 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.simulation.reports.coverage import CoverageReport, CoverageWatcher
+from tests.simulation.reports.coverage import CoverageObserver, CoverageReport
 from tests.simulation.swarm import Swarm
 from tests.simulation.world import World
 from tests.tiers import extended
@@ -109,8 +109,8 @@ class CoverageReportTests(unittest.TestCase):
 @extended
 class RunTests(unittest.SynchronousTestCase):
     def test_probes_of_crashed_incarnations_are_kept(self) -> None:
-        watcher = CoverageWatcher()
-        world = World(nodes=3, watchers=(watcher,))
+        observer = CoverageObserver()
+        world = World(nodes=3, observers=(observer,))
         world.run_until(world.settled, 10.0, "the cluster has started")
         world.freeze(3)
         world.run(6.0)
@@ -121,13 +121,13 @@ class RunTests(unittest.SynchronousTestCase):
         world.run_until(world.settled, 10.0, "node 3 is back")
         living = {probe for node in world.nodes.values() for probe in node.driver.replica.context.reached}
         self.assertNotIn(CoverageProbe.RECHECK_WHILE_NORMAL, living)
-        self.assertIn(CoverageProbe.RECHECK_WHILE_NORMAL, watcher.reached)
-        self.assertLess(living, watcher.reached)
+        self.assertIn(CoverageProbe.RECHECK_WHILE_NORMAL, observer.reached)
+        self.assertLess(living, observer.reached)
 
     def test_missing_more_epochs_than_start_lists_hits_its_probe(self) -> None:
         """Random runs are unlikely to change the master this often while a node is away."""
-        watcher = CoverageWatcher()
-        world = World(nodes=3, watchers=(watcher,))
+        observer = CoverageObserver()
+        world = World(nodes=3, observers=(observer,))
         world.run_until(world.settled, 10.0, "the cluster has started")
         world.crash(3)
         for number in range(RUNS_MAX + 1):
@@ -141,15 +141,15 @@ class RunTests(unittest.SynchronousTestCase):
             world.run(0.05)
         world.restart(3)
         world.run_until(world.settled, 10.0, "node 3 is back")
-        self.assertIn(CoverageProbe.EARLIER_RUNS_LACKING, watcher.reached)
+        self.assertIn(CoverageProbe.EARLIER_RUNS_LACKING, observer.reached)
 
     def test_run_is_identical_without_probes(self) -> None:
         seed = 3
-        marked = CoverageWatcher()
-        with_marks = Swarm(seed, watchers=(marked,)).run().network.digest()
+        marked = CoverageObserver()
+        with_marks = Swarm(seed, observers=(marked,)).run().network.digest()
         self.assertNotEqual(marked.reached, frozenset())
         self.patch(ReplicaContext, "reach", lambda context, probe: None)
-        unmarked = CoverageWatcher()
-        without = Swarm(seed, watchers=(unmarked,)).run().network.digest()
+        unmarked = CoverageObserver()
+        without = Swarm(seed, observers=(unmarked,)).run().network.digest()
         self.assertEqual(unmarked.reached, frozenset())
         self.assertEqual(with_marks, without)

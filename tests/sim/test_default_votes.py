@@ -14,7 +14,7 @@ from txvbcast.core.transactions import coordinator
 from txvbcast.errors import Aborted, Committed, ConfigError, Vetoed
 from txvbcast.node.managers import resource_managers
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.testing import MemoryCluster
 from txvbcast.wire.messages import LEVEL, Mode
 
@@ -51,7 +51,7 @@ def external(**options):
     return [manager, manager.state]
 
 
-class Hosting(Watcher):
+class Hosting(SimObserver):
     def __init__(self, make_managers):
         self.make_managers = make_managers
 
@@ -63,7 +63,7 @@ class Hosting(Watcher):
 class ExternalTests(SynchronousTestCase):
     def create(self, make_managers=external):
         self.links = ClientLinks(Random(1), ClientConditions())
-        self.world = World(1, 3, watchers=[Hosting(make_managers), self.links])
+        self.world = World(1, 3, observers=[Hosting(make_managers), self.links])
 
     def start(self, make_managers=external):
         self.create(make_managers)

@@ -34,7 +34,7 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 def run_scenario(trace: Trace) -> World:
     """Run three nodes through a pause, a crash with restart, and a partition."""
-    world = World(1, 3, watchers=[trace])
+    world = World(1, 3, observers=[trace])
     world.run_until(world.settled, 10.0, "settled")
     world.run(1.0 - world.clock.seconds())
     world.submit(2, b"a<b>&\x00=1", m.Mode.TWO_PHASE)
@@ -78,7 +78,7 @@ class TraceTests(unittest.SynchronousTestCase):
     @thorough
     def test_tracing_does_not_change_the_run(self) -> None:
         trace = Trace()
-        self.assertEqual(campaign.run_seed(4, watchers=(trace,)).trace_hash, campaign.run_seed(4).trace_hash)
+        self.assertEqual(campaign.run_seed(4, observers=(trace,)).trace_hash, campaign.run_seed(4).trace_hash)
         self.assertGreater(len(trace.traced_messages), 100)
 
     def test_window_keeps_only_its_events_and_the_initial_phases(self) -> None:
@@ -155,7 +155,7 @@ class TraceTests(unittest.SynchronousTestCase):
 
     def test_duplicated_datagram_is_traced_twice(self) -> None:
         trace = Trace(heartbeats=True)
-        World(1, 2, Conditions(datagram_copy=1.0), watchers=[trace]).run(1.2)
+        World(1, 2, Conditions(datagram_copy=1.0), observers=[trace]).run(1.2)
         datagrams = [each for each in trace.traced_messages if not each.by_link and each.sent_s < 1.1]
         copies = Counter((each.sender, each.sent_s, each.message) for each in datagrams)
         self.assertGreater(len(copies), 5)
@@ -242,7 +242,7 @@ class DiagramTests(unittest.SynchronousTestCase):
     def test_two_and_nine_nodes_get_one_lane_each(self) -> None:
         for nodes in (2, 9):
             trace = Trace()
-            World(1, nodes, watchers=[trace]).run(1.0)
+            World(1, nodes, observers=[trace]).run(1.0)
             self.assertEqual(len(elements(self.draw(trace), "node")), nodes)
 
     def test_pauses_crashes_partitions_and_epochs_are_drawn(self) -> None:

@@ -24,14 +24,14 @@ from txvbcast.kv.history import STEP_PARTS, KeyHistory
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 SHORT = attrs.evolve(
     QUIET, seconds=2.0, rate=10.0, retries=1.0, disk_s=(0.0002, 0.002), state_bytes=10_000, final_restart=True
 )
 
 
-class AtPeace(Watcher):
+class AtPeace(SimObserver):
     """Calls a function with node 2 when the faults end."""
 
     def __init__(self, call) -> None:
@@ -60,7 +60,7 @@ class LeftForWrites(AtPeace):
 class LeakTests(unittest.SynchronousTestCase):
     def assert_found(self, leave, name: str) -> None:
         self.patch(swarm, "RELEASE_S", 3.0)
-        violation = run_seed(1, options=SHORT, watchers=[AtPeace(leave)]).violation
+        violation = run_seed(1, options=SHORT, observers=[AtPeace(leave)]).violation
         self.assertRegex(violation, f"^invariant 46: .* node 2 has {re.escape(name)}")
 
     def test_run_without_a_leftover_passes(self) -> None:
@@ -99,34 +99,34 @@ class LeakTests(unittest.SynchronousTestCase):
     def test_what_the_next_writes_release_is_no_leak(self) -> None:
         self.patch(swarm, "RELEASE_S", 3.0)
         left = LeftForWrites()
-        self.assertEqual(run_seed(1, options=SHORT, watchers=[left]).violation, "")
+        self.assertEqual(run_seed(1, options=SHORT, observers=[left]).violation, "")
         self.assertIn("release", left.world.nodes[2].kv_managers[0].store.values)
 
     def test_what_the_next_writes_should_release_is_found_if_they_do_not(self) -> None:
         self.patch(swarm, "RELEASE_S", 3.0)
         self.patch(swarm, "RELEASE_WRITES", 200)
         self.patch(KeyHistory, "free_some", lambda history: False)
-        violation = run_seed(1, options=SHORT, watchers=[LeftForWrites()]).violation
+        violation = run_seed(1, options=SHORT, observers=[LeftForWrites()]).violation
         self.assertRegex(violation, "^invariant 46: [^;]* node 2 has KeyHistory._garbage[^;]*$")
 
-    def test_timers_of_a_watcher_are_no_leak(self) -> None:
+    def test_timers_of_an_observer_are_no_leak(self) -> None:
         def poll(node) -> None:
             timer = LoopingCall(lambda: None)
             timer.clock = node.clock
             timer.start(0.5)
 
-        self.assertEqual(run_seed(1, options=SHORT, watchers=[AtPeace(poll)]).violation, "")
+        self.assertEqual(run_seed(1, options=SHORT, observers=[AtPeace(poll)]).violation, "")
 
     def test_custom_manager_without_snapshots_fails_no_run(self) -> None:
         class Unsaved(Ballast):
             pass
 
-        class Added(Watcher):
+        class Added(SimObserver):
             def on_world(self, world) -> None:
                 world.further_managers = lambda: [Unsaved(b"")]
 
         options = attrs.evolve(SHORT, seconds=8.0, faults=("crashed",), fault_every_s=1.0, bad_reads=True)
-        result = run_seed(1, options=options, watchers=[Added()])
+        result = run_seed(1, options=options, observers=[Added()])
         self.assertEqual((result.violation, result.checks_skipped["leaks"]), ("", 3))
 
     def test_each_listed_name_belongs_to_exactly_one_class(self) -> None:
@@ -140,7 +140,7 @@ class LeakTests(unittest.SynchronousTestCase):
 class RestartTests(unittest.SynchronousTestCase):
     def test_node_whose_tables_differ_is_found(self) -> None:
         forget = AtPeace(lambda node: node.driver.resource_managers._dedup._sessions.popitem())
-        violation = run_seed(1, options=SHORT, watchers=[forget]).violation
+        violation = run_seed(1, options=SHORT, observers=[forget]).violation
         self.assertRegex(violation, "^invariant 60: node 2 differs from node 1: row '0' of its requests")
 
     def test_table_that_a_restart_loses_is_found(self) -> None:

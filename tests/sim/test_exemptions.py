@@ -222,7 +222,7 @@ class MinorityRevertTests(unittest.SynchronousTestCase):
 class OvertakenReadTests(unittest.SynchronousTestCase):
     def overtake(self, resets_link):
         """Let writes overtake a read whose request was lost."""
-        world = start(watchers=[ReadsProgress()])
+        world = start(observers=[ReadsProgress()])
         with MUTANTS["lost_read_is_not_repeated"].patch():
             world.network.break_link(1, 2, "the connection was reset")
             world.read(2, b"k")
@@ -241,7 +241,7 @@ class OvertakenReadTests(unittest.SynchronousTestCase):
 class CongestedReadTests(unittest.SynchronousTestCase):
     def overtake(self, size_bytes):
         """Let the master's writes overtake its read, while the only follower sends it a write of this size."""
-        world = start(watchers=[ReadsProgress()])
+        world = start(observers=[ReadsProgress()])
         world.crash(3)
         world.run(2.0)
         world.network.inbound_bytes_per_s[1] = 100_000
@@ -328,7 +328,7 @@ class DroppedProposalTests(unittest.SynchronousTestCase):
         self.patch(participant, "LAGGING_FLIGHTS_MAX", flights_max)
         world = self.world = start()
         self.dropped = DroppedProposals(world)
-        world.watchers.add(self.dropped)
+        world.observers.add(self.dropped)
         machines = Machines(world)
         machines.change(3, disk_hangs=True)
         for number in range(3):
@@ -375,7 +375,7 @@ class SummaryTests(unittest.SynchronousTestCase):
         self.assertEqual(self.counts(world, "current read"), (1, 2))
 
     def test_log_size_is_counted_as_skipped_on_a_node_with_a_further_manager(self):
-        world = start(watchers=[LogSizes()])
+        world = start(observers=[LogSizes()])
         world.further_managers = lambda: [Ballast(b"x")]
         world.crash(3)
         world.restart(3)

@@ -22,8 +22,8 @@ PROMPT_S = 1.0
 
 
 class GraceCase(unittest.SynchronousTestCase):
-    def start(self, nodes=3, watchers=(), **settings):
-        world = self.world = World(1, nodes, config=ProtocolConfig(1, (), **settings), watchers=watchers)
+    def start(self, nodes=3, observers=(), **settings):
+        world = self.world = World(1, nodes, config=ProtocolConfig(1, (), **settings), observers=observers)
         world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "node 1 is master", 0.05)
         return world
 
@@ -65,7 +65,7 @@ class GraceTests(GraceCase):
     def test_member_that_resumes_after_the_end_is_not_failed_and_keeps_its_lease(self):
         for member in (1, 3):
             holders = Holders()
-            world = self.start(watchers=[holders])
+            world = self.start(observers=[holders])
             world.run(2.0)
             self.pause(member, TTL_S).end("done")
             world.run(3.0)

@@ -7,14 +7,14 @@ from twisted.trial import unittest
 from tests.simulation.world import World
 from tests.store.samples import absence
 from txvbcast.core.absences.restarts import BEGUN
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Handoff, Mode, Start
 
 #: HANDOFF arrives before the followers start an election only with the first of these.
 FAST_S, SLOW_S = 0.02, 0.15
 
 
-class FirstMessages(Watcher):
+class FirstMessages(SimObserver):
     def __init__(self):
         self.sent_s = {}
 
@@ -25,7 +25,7 @@ class FirstMessages(Watcher):
 class HandoverSyncTests(unittest.SynchronousTestCase):
     def start(self, sync_s=FAST_S, nodes=3):
         self.messages, self.sync_s = FirstMessages(), sync_s
-        self.world = world = World(1, nodes, disk_s=(0.001, 0.001), watchers=[self.messages])
+        self.world = world = World(1, nodes, disk_s=(0.001, 0.001), observers=[self.messages])
         world.run_until(lambda: world.settled() and world.master() == 1, 20, "the start", 0.05)
         world.run(0.2)
         world.disk_factor.update(dict.fromkeys(world.nodes, sync_s / 0.001))

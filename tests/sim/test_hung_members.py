@@ -7,7 +7,7 @@ from zope.interface import implementer
 from tests.simulation.world import World
 from txvbcast.errors import Committed, OutcomeUnknown
 from txvbcast.interfaces import IDatabaseResourceManager
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode
 
 
@@ -40,14 +40,14 @@ class Database:
         pass
 
 
-class WithDatabases(Watcher):
+class WithDatabases(SimObserver):
     def on_world(self, world):
         world.further_managers = lambda: [Database()]
 
 
 class HungMemberTests(SynchronousTestCase):
-    def start(self, *watchers):
-        world = self.world = World(1, 3, watchers=watchers, lossy=True)
+    def start(self, *observers):
+        world = self.world = World(1, 3, observers=observers, lossy=True)
         world.run_until(lambda: world.settled() and world.master() == 1, 30, "node 1 as master", 0.05)
         return world
 

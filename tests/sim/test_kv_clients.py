@@ -36,7 +36,7 @@ class KvClientTests(unittest.SynchronousTestCase):
 
     def test_revision_jump_discards_lease_checkpoints_in_the_model_too(self) -> None:
         check = KvCheck()
-        world = World(1, 3, watchers=[check, ShortTimers(5000, None)])
+        world = World(1, 3, observers=[check, ShortTimers(5000, None)])
         world.run_until(world.quiet, 30.0, "everything is settled")
         world.nodes[1].driver.submit("kv", encode_command(GrantLease(7, 600)))
         world.run_until(lambda: any(each.checkpoint for each in check.model.leases.values()), 30.0, "a checkpoint")

@@ -10,11 +10,11 @@ from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 
-class Publishers(Watcher):
-    """A watcher that gives each node a key-value store and a limits publisher with that node's settings."""
+class Publishers(SimObserver):
+    """An observer that gives each node a key-value store and a limits publisher with that node's settings."""
 
     def __init__(self, configs: dict[int, KvConfig]) -> None:
         self.configs = configs
@@ -31,8 +31,8 @@ class Publishers(Watcher):
 
 class PublisherTests(unittest.TestCase):
     def start(self, *quotas: int) -> None:
-        self.watcher = Publishers({node_id: KvConfig(quota) for node_id, quota in enumerate(quotas, 1)})
-        self.world = World(1, len(quotas), watchers=(self.watcher,))
+        self.observer = Publishers({node_id: KvConfig(quota) for node_id, quota in enumerate(quotas, 1)})
+        self.world = World(1, len(quotas), observers=(self.observer,))
 
     def wait_for_quota(self, quota: int) -> None:
         def is_used() -> bool:
@@ -47,7 +47,7 @@ class PublisherTests(unittest.TestCase):
         self.wait_for_quota(200)
         self.world.restart(1)
         self.wait_for_quota(100)
-        self.watcher.publishers[1].use(KvConfig())
+        self.observer.publishers[1].use(KvConfig())
         self.wait_for_quota(0)
 
     def test_limits_are_written_once_and_default_limits_never(self) -> None:

@@ -11,7 +11,7 @@ from txvbcast.config import KvConfig
 from txvbcast.kv import history
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watches.cursor import REVISION, Batch
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_operations import DeleteRangeOp, PutOp, TxnCommand, encode_command
 from txvbcast.wire.kv_values import KeyEvent
@@ -19,7 +19,7 @@ from txvbcast.wire.kv_values import KeyEvent
 CHANGES = 4
 
 
-class ShortHistory(Watcher):
+class ShortHistory(SimObserver):
     def on_life(self, node):
         node.kv_config = KvConfig(history_changes=CHANGES)
 
@@ -30,7 +30,7 @@ class OverwrittenWriteTests(unittest.SynchronousTestCase):
     def setUp(self):
         self.patch(history, "PART_CHANGES", 2)
         self.check = KvCheck(CHANGES)
-        self.world = World(1, 3, watchers=[ShortHistory(), self.check])
+        self.world = World(1, 3, observers=[ShortHistory(), self.check])
         self.world.run_until(lambda: self.world.quiet() and self.check.first_revision > 0, 30.0, "the start")
         self.violations = []
         self.world.violated = self.violations.append

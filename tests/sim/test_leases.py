@@ -45,7 +45,7 @@ class LeaseTests(unittest.TestCase):
     def test_handovers_do_not_keep_an_unrenewed_lease_alive(self) -> None:
         holders = Holders()
         self.patch(holders, "on_life", lambda node: None)
-        world = World(1, 3, watchers=(holders,))
+        world = World(1, 3, observers=(holders,))
         world.run(2)
         world.nodes[1].driver.submit("kv", encode_command(GrantLease(7, 6)))
         world.run(1)
@@ -92,7 +92,7 @@ class LeaseTests(unittest.TestCase):
     def away(self) -> int:
         """Return the number of leases that expire during an announced pause of node 2 and its lease holder."""
         holders = Holders()
-        world = World(1, 3, watchers=(holders,))
+        world = World(1, 3, observers=(holders,))
         world.run(3)
         node = world.nodes[2]
         go = node.driver.absences.hold(Notice("snapshot", {}, "test", True, 1.0, None, 2.5 * TTL_S, policy=OPERATOR)).go

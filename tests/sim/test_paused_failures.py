@@ -13,7 +13,7 @@ from txvbcast.core.base.inputs import Submitted
 from txvbcast.core.node_states.liveness import LONG_STOP_S
 from txvbcast.errors import Vetoed
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode
 from txvbcast.wire.problems import FailureCode
 
@@ -63,7 +63,7 @@ class CheckTests(RevertCase):
             world.run(0.00005)
 
         world, twin, check = self.start(before_snapshot=propose), self.replay(), RepeatedOutcomes()
-        world.watchers.add(check)
+        world.observers.add(check)
         check.on_world(world)
         world.run(2.0)
         check.note_image(twin.nodes[3], twin.outcomes)
@@ -82,7 +82,7 @@ class CheckTests(RevertCase):
         self.assertEqual(self.assertRaises(Violation, check.on_end).invariant, 4)
 
 
-class Tickets(Watcher):
+class Tickets(SimObserver):
     """Records the ticket of the latest submission."""
 
     latest = 0
@@ -95,7 +95,7 @@ class Tickets(Watcher):
 class PausedNodeTests(unittest.SynchronousTestCase):
     def setUp(self):
         self.tickets = Tickets()
-        self.world = world = World(1, 3, watchers=[self.tickets])
+        self.world = world = World(1, 3, observers=[self.tickets])
         world.run_until(lambda: world.settled() and world.master() == 1, 20, "the start", 0.05)
         self.pause_s = 0.75 * world.config.heartbeat.timeout_s
 

@@ -17,7 +17,7 @@ from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.node.absence import policy
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.base.network import Conditions
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode
 
 OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)
@@ -27,11 +27,11 @@ VMOTION = attrs.evolve(HOOK, source="vmware", policy=policy.VMOTION)
 
 
 class PlatformCase(unittest.SynchronousTestCase):
-    def start(self, nodes=3, seed=1, udp=True, witnesses=(), watchers=(), **settings):
+    def start(self, nodes=3, seed=1, udp=True, witnesses=(), observers=(), **settings):
         conditions = Conditions(datagram_loss=0.0 if udp else 1.0)
         config = ProtocolConfig(1, (), **settings)
         world = self.world = World(
-            seed, nodes, conditions, config=config, watchers=watchers, witnesses=frozenset(witnesses)
+            seed, nodes, conditions, config=config, observers=observers, witnesses=frozenset(witnesses)
         )
         world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "node 1 is master", 0.05)
         return world
@@ -115,7 +115,7 @@ class VoteTests(PlatformCase):
             self.assertIn("node_inactive", [event["kind"] for _, _, event in world.events])
 
 
-class DatagramSenders(Watcher):
+class DatagramSenders(SimObserver):
     def __init__(self):
         self.senders = []
 
@@ -161,7 +161,7 @@ class UnsafeAbsenceTests(PlatformCase):
     def test_resumed_member_sends_a_datagram_so_that_its_link_is_redialled_at_once(self):
         for pause_s in (1.5, 6.0):
             datagrams = DatagramSenders()
-            world = self.start(2, watchers=[datagrams])
+            world = self.start(2, observers=[datagrams])
             self.begin(OPERATOR, 1)
             world.freeze(1, loses_packets=True)
             world.run(pause_s)
@@ -183,7 +183,7 @@ class UnsafeAbsenceTests(PlatformCase):
 class LeaseTests(PlatformCase):
     def start_with_leases(self, **options):
         self.holders = Holders()
-        self.start(watchers=[self.holders], **options).run(2.0)
+        self.start(observers=[self.holders], **options).run(2.0)
         return self.world
 
     def test_dead_holder_loses_its_lease_on_time(self):

@@ -8,7 +8,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
-from tests.simulation.reports.coverage import CoverageWatcher
+from tests.simulation.reports.coverage import CoverageObserver
 from tests.simulation.swarm import Swarm
 from tests.simulation.world import World
 from tests.tiers import extended, thorough
@@ -21,7 +21,7 @@ from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (
     LEVEL,
@@ -53,8 +53,8 @@ def settled(seed: int, nodes: int, **quorum: int) -> World:
     return world
 
 
-class Resumes(Watcher):
-    """A watcher that counts delivered RESUMED messages."""
+class Resumes(SimObserver):
+    """An observer that counts delivered RESUMED messages."""
 
     count = 0
 
@@ -113,7 +113,7 @@ class RegressionTests(unittest.SynchronousTestCase):
 
     def test_returning_member_does_not_flood_blocked_master_with_resumed(self) -> None:
         resumes = Resumes()
-        world = World(8, 5, Conditions(datagram_copy=0.3), watchers=[resumes])
+        world = World(8, 5, Conditions(datagram_copy=0.3), observers=[resumes])
         world.run_until(world.quiet, 30.0, "everything is settled")
         for node_id in (2, 3, 4):
             world.freeze(node_id)
@@ -182,7 +182,7 @@ class RegressionTests(unittest.SynchronousTestCase):
         self.assertEqual(waiting.kind, "committed")
 
 
-class ClosedLoop(Watcher):
+class ClosedLoop(SimObserver):
     """A client of one node that always has exactly one transaction outstanding."""
 
     def __init__(self, node_id: int, mode: Mode) -> None:
@@ -215,7 +215,7 @@ class HandoverTests(unittest.SynchronousTestCase):
         for mode in Mode:
             for node_id in (1, 2, 3):
                 loop = ClosedLoop(node_id, mode)
-                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.00025, 0.0005), watchers=[loop])
+                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.00025, 0.0005), observers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
                 loop.submit()
                 for move in range(20):
@@ -234,7 +234,7 @@ class HandoverTests(unittest.SynchronousTestCase):
         for mode in Mode:
             for absent, node_id in ((1, 2), (1, 3), (3, 1), (3, 2)):
                 loop = ClosedLoop(node_id, mode)
-                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.00025, 0.0005), SOON_BACK, watchers=[loop])
+                world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.00025, 0.0005), SOON_BACK, observers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
                 loop.submit()
                 opened: list[Absence] = []
@@ -312,9 +312,9 @@ class LostDiskTests(unittest.SynchronousTestCase):
 
     def assert_reaches(self, seed: int, probe: CoverageProbe) -> None:
         """Check that a run violates no invariant, and still gets into the situation for which its seed was chosen."""
-        watcher = CoverageWatcher()
-        Swarm(seed, LOSSES, (watcher,)).run()
-        self.assertIn(probe, watcher.reached, f"seed {seed} no longer hits {probe.name}; choose one that does")
+        observer = CoverageObserver()
+        Swarm(seed, LOSSES, (observer,)).run()
+        self.assertIn(probe, observer.reached, f"seed {seed} no longer hits {probe.name}; choose one that does")
 
     def test_flight_proposed_from_previous_disk_is_not_aborted_and_then_committed(self) -> None:
         self.assert_reaches(30, CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK)

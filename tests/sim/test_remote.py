@@ -37,7 +37,7 @@ class ClientFixture:
 
     def __init__(self, at: int, conditions: ClientConditions | None = None, seed: int = 1) -> None:
         self.links = ClientLinks(Random(f"links {seed}"), conditions or ClientConditions(silent_death=0.0))
-        self.world = World(seed, 3, watchers=(self.links,))
+        self.world = World(seed, 3, observers=(self.links,))
         self.world.run_until(self.world.quiet, 10.0, "settled")
         first, *others = self.links.addresses[at - 1 :] + self.links.addresses[: at - 1]
         self.program = RemoteClient(1, self.links, [first, *others])

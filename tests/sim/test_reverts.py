@@ -27,7 +27,7 @@ class RevertCase(unittest.SynchronousTestCase):
         """Run a cluster up to the moment of the VM snapshots."""
 
         def replay():
-            world = World(1, nodes, lossy=True, watchers=[IntactDisks()])
+            world = World(1, nodes, lossy=True, observers=[IntactDisks()])
             world.run_until(lambda: world.settled() and world.master() == 1, 20, "the start", 0.05)
             before_snapshot(world)
             return world
@@ -158,7 +158,7 @@ class FalseAbortTests(RevertCase):
             world.run(0.00005)
 
         world, self.evidence = self.start(before_snapshot=propose), RevertEvidence()
-        world.watchers.add(self.evidence)
+        world.observers.add(self.evidence)
         self.evidence.on_world(world)
         world.run(3.0)
         world.revert(3, self.replay().nodes[3], 0.01)

@@ -10,7 +10,7 @@ from tests.simulation.world import World
 from txvbcast.core.base.inputs import WasBusy
 from txvbcast.sim.base.clock import NodeClock, SimClock
 from txvbcast.sim.base.cpu import Cpu
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 
 class CpuTests(unittest.SynchronousTestCase):
@@ -44,7 +44,7 @@ class CpuTests(unittest.SynchronousTestCase):
         self.assertEqual((self.ran_s, self.cpu.queued_s()), ([0, 7], 1))
 
 
-class BusyNodes(Watcher):
+class BusyNodes(SimObserver):
     def __init__(self):
         self.nodes = set()
 
@@ -56,7 +56,7 @@ class BusyNodes(Watcher):
 class ScarcityTests(unittest.SynchronousTestCase):
     def test_throttled_node_is_busy_and_reports_its_slowness(self):
         busy, resources = BusyNodes(), Resources(Scarcity((3,), cpu_quota=0.006, cpu_period_s=0.25))
-        world = World(1, 3, watchers=[busy, resources])
+        world = World(1, 3, observers=[busy, resources])
         world.run(7)
         slow = {k for k, node in world.nodes.items() if node.assembled.slowness.to_json()["late_ms"]}
         self.assertEqual((busy.nodes, slow), ({3}, {3}))

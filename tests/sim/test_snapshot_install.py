@@ -17,7 +17,7 @@ from txvbcast.node.snapshots.snapshot_merge import DeltaMerger
 from txvbcast.node.task_runner import TaskRunner
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
 from txvbcast.wire.kv_values import StoredValue
@@ -25,7 +25,7 @@ from txvbcast.wire.kv_values import StoredValue
 KEYS = 100
 
 
-class Stores(Watcher):
+class Stores(SimObserver):
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
         world.further_managers = lambda: (KeyValueManager(),)
@@ -36,7 +36,7 @@ class SharingTests(SnapshotCase):
 
     def setUp(self) -> None:
         self.patch(DeltaMerger, "start", lambda merger: None)
-        world = self.cluster = World(config=small(queue=QueueConfig(max_bytes=50_000)), watchers=(Stores(),))
+        world = self.cluster = World(config=small(queue=QueueConfig(max_bytes=50_000)), observers=(Stores(),))
         world.run_until(world.quiet, 10, "the cluster has a master")
         self.put(range(KEYS))
         self.put(range(10, KEYS))
@@ -110,7 +110,7 @@ class InstallTests(SnapshotCase):
         self.patch(TaskRunner, "pause", lambda tasks, pause_s=0.001: pause(tasks, pause_s or 0.02))
 
     def behind(self, **options: Any) -> World:
-        world = World(config=small(queue=QueueConfig(max_bytes=50_000)), watchers=(Stores(),), **options)
+        world = World(config=small(queue=QueueConfig(max_bytes=50_000)), observers=(Stores(),), **options)
         world.run_until(world.quiet, 10, "the cluster has a master")
         world.run(1)
         world.crash(2)

@@ -16,7 +16,7 @@ class ShrinkingTests(SnapshotCase):
     def test_expired_and_compacted_keys_leave_the_disks_of_an_idle_cluster(self) -> None:
         self.patch(snapshot_merge, "SLACK_BYTES", 20_000)
         self.patch(row_sample, "STRIDE_BYTES", 1000)
-        world = World(config=small(), watchers=(Stores(),))
+        world = World(config=small(), observers=(Stores(),))
         world.run_until(world.quiet, 10, "the cluster has a master")
         world.run(1)
         driver, store = world.nodes[1].driver, world.nodes[1].managers[0].store

@@ -115,8 +115,8 @@ class MissingManagerTests(SnapshotCase):
         return world
 
     def test_wiped_node_finds_the_member_that_has_the_manager(self) -> None:
-        for holder in (1, 2):
-            world = self.use_store_on(holder)
+        for node_id in (1, 2):
+            world = self.use_store_on(node_id)
             self.restart(world, 3, wiped=True)
             self.assertEqual(world.nodes[3].managers[1].get("key")[0], b"value")
 

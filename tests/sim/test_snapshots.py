@@ -11,7 +11,7 @@ from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
 from txvbcast.core.base.membership_table import next_disk_id
 from txvbcast.core.queue.catchup import SERVED_S
 from txvbcast.core.replication.compaction import ENTRY_BYTES
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entries, Message, SnapshotChunk
 
 #: The amount of log between two snapshots, which is a few dozen entries.
@@ -145,12 +145,12 @@ class CatchUpSourceTests(SnapshotCase):
     def test_member_far_behind_fetches_from_a_follower(self) -> None:
         sent: Counter[int] = Counter()
 
-        class Served(Watcher):
+        class Served(SimObserver):
             def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
                 sent[sender] += isinstance(message, (Entries, SnapshotChunk))
 
         world = self.world()
-        world.watchers.add(Served())
+        world.observers.add(Served())
         world.crash(3)
         self.write(world, 300)
         world.restart(3)

@@ -8,12 +8,12 @@ from twisted.trial import unittest
 
 from tests.simulation.machines.databases import Ledger, SimDatabase
 from tests.simulation.world import World
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Standing
 
 
-class Ledgers(Watcher):
-    """A watcher that gives each node a database, without a workload or random faults."""
+class Ledgers(SimObserver):
+    """An observer that gives each node a database, without a workload or random faults."""
 
     def on_world(self, world):
         super().on_world(world)
@@ -30,7 +30,7 @@ class AnnouncementTests(unittest.SynchronousTestCase):
 
     def setUp(self):
         self.ledgers = Ledgers()
-        self.world = world = World(1, 3, watchers=[self.ledgers])
+        self.world = world = World(1, 3, observers=[self.ledgers])
         world.run_until(world.settled, 10.0, "settled")
         world.crash(1)
         world.crash(3)

@@ -15,14 +15,14 @@ from txvbcast.core.queue.fetch_sources import SPARED_ENTRIES
 from txvbcast.core.queue.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
 from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.sim.base.network import Conditions
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entries, Heartbeat, Message, Order, SnapshotChunk, Standing
 
 ROUND_TRIP_S = 0.03
 MIB = 1 << 20
 
 
-class Transfers(Watcher):
+class Transfers(SimObserver):
     """Records the payload bytes of entries and snapshot chunks, and the longest delay of a heartbeat or an ORDER."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class StreamCase(unittest.SynchronousTestCase):
         config = ProtocolConfig(1, (MemberConfig(1, "node1", Address("127.0.0.1", 8401)),), **settings)
         conditions = Conditions(delay_min_s=ROUND_TRIP_S / 2, delay_max_s=ROUND_TRIP_S / 2)
         self.transfers = Transfers()
-        self.world = World(1, 3, conditions, (0.002, 0.002), config, watchers=(self.transfers,))
+        self.world = World(1, 3, conditions, (0.002, 0.002), config, observers=(self.transfers,))
         self.world.run_until(self.world.quiet, 10.0, "the cluster has a master")
         return self.world
 

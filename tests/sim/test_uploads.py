@@ -22,7 +22,7 @@ from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode
 
 PENDING_MAX, KEEP_BYTES, TIMEOUT_S = 5, 30_000, 5.0
@@ -53,7 +53,7 @@ class Tally:
         self.count = int(state)
 
 
-class Hosting(Watcher):
+class Hosting(SimObserver):
     """Gives each node the node's side of :class:`Tally`."""
 
     def on_world(self, world: Cluster) -> None:
@@ -73,7 +73,7 @@ class OverloadTests(unittest.SynchronousTestCase):
         self.patch(upload_monitor, "UPLOAD_CHECK_S", self.check_s)
         self.links, hosting = ClientLinks(Random(1), ClientConditions()), Hosting()
         config = attrs.evolve(ProtocolConfig(1, ()), limits=LimitsConfig(pending=PENDING_MAX))
-        self.world = World(1, 1, config=config, watchers=[hosting, self.links])
+        self.world = World(1, 1, config=config, observers=[hosting, self.links])
         self.state = hosting.manager.state
         UploadMonitor([self.state], self.world.nodes[1].clock)
         self.results: Counter[str] = Counter()

@@ -272,7 +272,7 @@ def last_events(result: Result, count: int) -> list[str]:
 
 def _traced(result: Result, trace: Trace) -> Trace:
     if result.copies:
-        again = campaign.run_seed(result.seed, watchers=(trace,), options=Options.draw_copies(result.seed))
+        again = campaign.run_seed(result.seed, observers=(trace,), options=Options.draw_copies(result.seed))
     else:
         again = campaign.run_seed(result.seed, result.soak, (trace,))
     if again.trace_hash != result.trace_hash:

@@ -22,12 +22,12 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, global
 from zope.interface import implementer
 
 from tests.simulation.options import Options
-from tests.simulation.reports.coverage import CoverageReport, CoverageWatcher
+from tests.simulation.reports.coverage import CoverageObserver, CoverageReport
 from tests.simulation.reports.trace import TraceCounters
 from tests.simulation.swarm import Swarm
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: Garbage collection threshold of a worker process, in newly allocated objects.
 GARBAGE_OBJECTS = 100_000
@@ -139,20 +139,22 @@ def skipped_checks(results: Iterable[Result]) -> str:
 Task = Callable[[int, bool], Result]
 
 
-def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = (), options: Options | None = None) -> Result:
+def run_seed(
+    seed: int, soak: bool = False, observers: Sequence[SimObserver] = (), options: Options | None = None
+) -> Result:
     """Simulate one seed in this process and return its result.
 
     A failure that is only logged also counts as a violation, so that no error goes unnoticed.
 
     :param soak: simulate about half an hour, with rarer faults and a lower load.
-    :param watchers: observers of the run, in addition to the invariant checks.
+    :param observers: further observers of the run, besides the invariant checks.
     :param options: replaces the options that the seed would draw.
     """
     began_s = time.process_time()
-    counters, reach, critical = TraceCounters(), CoverageWatcher(), _CriticalEvents()
+    counters, reach, critical = TraceCounters(), CoverageObserver(), _CriticalEvents()
     globalLogPublisher.addObserver(critical)
     try:
-        swarm = Swarm(seed, options or Options.draw(seed, soak), (counters, reach, *watchers))
+        swarm = Swarm(seed, options or Options.draw(seed, soak), (counters, reach, *observers))
         violation = _violation(swarm)
         gc.collect()  # log unhandled Deferred errors now, so that they count against this run
     finally:

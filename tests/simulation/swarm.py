@@ -55,7 +55,7 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 
@@ -92,8 +92,8 @@ IDLE_TIMERS = {
 }
 
 
-class _Windows(Watcher):
-    """A watcher that limits how many log entries each node transfers at a time during catch-up."""
+class _Windows(SimObserver):
+    """An observer that limits how many log entries each node transfers at a time during catch-up."""
 
     def __init__(self, entries: int) -> None:
         self._entries = entries
@@ -110,8 +110,8 @@ class _Windows(Watcher):
             node.driver.reconfigure(attrs.evolve(node.driver.config, queue=queue))
 
 
-class _KvLimits(Watcher):
-    """A watcher that sets ``leases.hold_max`` and ``kv.history_changes`` before the nodes start."""
+class _KvLimits(SimObserver):
+    """An observer that sets ``leases.hold_max`` and ``kv.history_changes`` before the nodes start."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -128,11 +128,11 @@ class Swarm:
 
     :param seed: determines the workload, the faults and all delays.
     :param options: the options to use instead of those drawn from the seed.
-    :param watchers: observers of the run, in addition to the invariant checks.
+    :param observers: further observers of the run, besides the invariant checks.
     :ivar is_excused: whether the run has ended early, at a violation that a limit of the product excuses.
     """
 
-    def __init__(self, seed: int, options: Options | None = None, watchers: Sequence[Watcher] = ()) -> None:
+    def __init__(self, seed: int, options: Options | None = None, observers: Sequence[SimObserver] = ()) -> None:
         self.seed = seed
         self.is_excused = False
         options = options or Options.draw(seed)
@@ -146,10 +146,10 @@ class Swarm:
         self._windows = _Windows(options.window)
         self._timers = ShortTimers(options.checkpoint_ms, options.pin_s)
         self.resources = Resources(options.scarcity) if options.scarcity.scarce_nodes or options.replayed else None
-        watchers = (*watchers, self.resources) if self.resources else watchers
+        observers = (*observers, self.resources) if self.resources else observers
         is_passing = options.has_passing_faults and not options.bookings
         self._further_faults: list[SlowApplies | Databases | FullDisks | BadReads] = []
-        if is_passing and options.apply_s and not any(isinstance(watcher, SlowApplies) for watcher in watchers):
+        if is_passing and options.apply_s and not any(isinstance(observer, SlowApplies) for observer in observers):
             self._further_faults.append(SlowApplies(seed, options.apply_s))
         self._databases = Databases(seed, options.databases) if is_passing and options.databases else None
         if self._databases:
@@ -161,39 +161,39 @@ class Swarm:
             self._further_faults.append(BadReads(Random(f"corrupt reads {seed}")))
         self._operators = Operators(Random(f"operators {seed}"))
         operators = (self._operators,) if is_passing and options.operators else ()
-        watchers = (*watchers, *self._further_faults, *operators)
+        observers = (*observers, *self._further_faults, *operators)
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
-        is_slowed = any(isinstance(watcher, SlowApplies) for watcher in watchers)  # that is a second fault
+        is_slowed = any(isinstance(observer, SlowApplies) for observer in observers)  # that is a second fault
         progress = (WritesCommit(),) if options.must_commit and not is_slowed else ()
-        has_holders = any(isinstance(watcher, Holders) for watcher in watchers)
+        has_holders = any(isinstance(observer, Holders) for observer in observers)
         holders = (Holders(hold_max_s=None),) if options.lasting and not has_holders else ()
         self.compactions = Compactions(Random(f"compactions {seed}"))
         loses_nothing = not (options.lossy or options.reverts)
         compactions = (self.compactions,) if options.compactions and loses_nothing else ()
         self._kv_clients = KvClients(options, Random(f"key-value requests {seed}"))
-        kv_clients = self._kv_clients.watchers if options.kv_clients and loses_nothing else ()
+        kv_clients = self._kv_clients.observers if options.kv_clients and loses_nothing else ()
         reads = (ReadsProgress(),) if loses_nothing else ()
         self.bookings = BookingRun(seed, options.bookings, CLIENT_CONDITIONS) if options.bookings else None
-        bookings = self.bookings.watchers if self.bookings else ()
+        bookings = self.bookings.observers if self.bookings else ()
         self.copies = CopyRun(seed, options.copies) if options.copies else None
-        watchers = (*watchers, *self.copies.watchers) if self.copies else watchers
+        observers = (*observers, *self.copies.observers) if self.copies else observers
         if self._databases or options.copies:
             may_differ = options.copies is not None and options.copies.difference is not Difference.NONE
-            watchers = (*watchers, Differences(may_differ))
+            observers = (*observers, Differences(may_differ))
         self._log_sizes = LogSizes()
         self._leaks = Leaks(self._kv_clients.services)
         clients = (self._log_sizes, self._clients, *remote, *compactions, *kv_clients, self._leaks, *bookings, *reads)
         with shrunk(options.small_capacities):
-            self.world = self._make_world((self._windows, self._timers, *clients, *progress, *holders, *watchers))
+            self.world = self._make_world((self._windows, self._timers, *clients, *progress, *holders, *observers))
         self.world.refuse = self._refuse
         self._injector = FaultInjector(
             self.world, Random(f"faults {seed}"), options.pauses_lose_packets, options.traits
         )
         self._faults_stopped = False
 
-    def _make_world(self, watchers: Sequence[Watcher] = ()) -> World:
+    def _make_world(self, observers: Sequence[SimObserver] = ()) -> World:
         options = self.options
         return World(
             self.seed,
@@ -201,7 +201,7 @@ class Swarm:
             options.conditions,
             options.disk_s,
             options.config(),
-            watchers=(_KvLimits(options), *watchers),
+            observers=(_KvLimits(options), *observers),
             vote_delay=self._vote_delay if options.vote_s else None,
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),
@@ -252,7 +252,7 @@ class Swarm:
         if options.aimed and not (options.must_commit or options.lossy):
             every_s = max(options.fault_every_s, AIMED_EVERY_S_MIN)
             aimed = AimedFaults(self._injector, Random(f"moments {self.seed}"), every_s, self._kv_clients)
-            world.watchers.add(aimed)
+            world.observers.add(aimed)
         world.run(options.seconds)
         if aimed and options.kv_clients and options.nodes <= AIMED_IN_TURN_NODES_MAX:
             self._faults_stopped = True
@@ -294,8 +294,8 @@ class Swarm:
         self._kv_clients.stop()
         self.compactions.stop()
         self._operators.stop()
-        for watcher in self._further_faults:
-            watcher.stop_faults()
+        for observer in self._further_faults:
+            observer.stop_faults()
         if self.copies:
             self.copies.stop_faults()
         self._injector.stop_faults()
@@ -407,7 +407,7 @@ class Swarm:
     def _check_restart(self) -> None:
         """Cut the power of all machines, and check that each node recovers its state."""
         world = self.world
-        world.watchers.add(Recovery(world))
+        world.observers.add(Recovery(world))
         for restart in (world.crash, world.restart):
             for node_id in world.present:
                 restart(node_id)
@@ -416,7 +416,7 @@ class Swarm:
     def _check_progress(self) -> None:
         """Check that every node can serve a read and commit a transaction in every mode."""
         world, dropped = self.world, DroppedProposals(self.world)
-        world.watchers.add(dropped)
+        world.observers.add(dropped)
         asked = [
             world.submit(node_id, b"%d %b" % (node_id, mode.value.encode()), mode)
             for node_id in world.serving

@@ -12,7 +12,7 @@ from txvbcast.sim.base.callbacks import Callbacks
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 
 class World(Cluster):
@@ -20,7 +20,7 @@ class World(Cluster):
 
     The attributes and the remaining parameters are those of ``txvbcast.sim.cluster.Cluster``.
 
-    :param watchers: observers of the cluster, in addition to the invariant checks.
+    :param observers: further observers of the cluster, besides the invariant checks.
     :param upgraded: the feature level of a log that an earlier release has left on all disks, or 0 for empty disks.
     :param lossy: whether disks may silently lose committed entries.
     :param strict: whether to add the checks of random runs, which assume that no test forges a message or a file.
@@ -33,7 +33,7 @@ class World(Cluster):
         conditions: Conditions | None = None,
         disk_s: tuple[float, float] = (0.0002, 0.002),
         config: ProtocolConfig | None = None,
-        watchers: Sequence[Watcher] = (),
+        observers: Sequence[SimObserver] = (),
         vote_delay: Callable[[], float] | None = None,
         upgraded: int = 0,
         witnesses: frozenset[int] = frozenset(),
@@ -41,15 +41,15 @@ class World(Cluster):
         strict: bool = False,
     ) -> None:
         conditions = conditions or Conditions()
-        super().__init__(Callbacks(Watcher), seed, nodes, conditions, disk_s, config, vote_delay, witnesses)
+        super().__init__(Callbacks(SimObserver), seed, nodes, conditions, disk_s, config, vote_delay, witnesses)
         if upgraded:
             self.stored_log = stored_logs.stored_log(upgraded, self.config.members, witnesses)
             self.outcomes = stored_logs.outcomes_of(self.stored_log)
             self.disks = {node_id: stored_logs.disk_with(node_id, self.stored_log) for node_id in self.disks}
         self.lossy = lossy
-        for watcher in (*all_checks(lossy, strict), *watchers):
-            self.watchers.add(watcher)
-            watcher.on_world(self)
+        for observer in (*all_checks(lossy, strict), *observers):
+            self.observers.add(observer)
+            observer.on_world(self)
         self.start()
 
     def check(self) -> None:
@@ -72,5 +72,5 @@ class World(Cluster):
                     f"aborted: {list(node.recorder.prepared)[:3]}"
                 )
             check_outcomes(self.outcomes, node.recorder.applied)
-        for hook in self.watchers.of("on_end"):
+        for hook in self.observers.of("on_end"):
             hook()

@@ -17,7 +17,7 @@ from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, PortI
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.sim.base.network import CLUSTER_ID
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.client_messages import AskWork, CastVotes, ClientMessage, NodeLine, Work
 from txvbcast.wire.codec import FrameDecoder, encode_frame
@@ -82,7 +82,7 @@ class SimConnection:
     to_client: FrameDecoder[ClientMessage] = attrs.field(factory=lambda: FrameDecoder(family=CLIENTS))
 
 
-class ClientLinks(Watcher):
+class ClientLinks(SimObserver):
     """The client ports of all simulated nodes, and the network between them and their clients."""
 
     def __init__(self, random: Random, conditions: ClientConditions) -> None:

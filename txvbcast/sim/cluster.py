@@ -32,7 +32,7 @@ from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, 
 class Cluster:
     """A simulated cluster with its network, disks and clients, determined by one seed. :meth:`start` starts it.
 
-    :param watchers: the callbacks to notify of every event.
+    :param observers: the callbacks to notify of every event.
     :param disk_s: the minimum and maximum duration of a sync. A write takes as many syncs as in the real store.
     :param vote_delay: returns how long a resource manager takes to vote. None makes it vote immediately.
     :param witnesses: the IDs of the witness nodes.
@@ -47,7 +47,7 @@ class Cluster:
     :ivar disk_factor: the current slowdown factor of each node's disk.
     :ivar stalled_disks: the nodes whose disk completes no operation.
     :ivar leases_config: the lease settings of the nodes that start from now on.
-    :ivar dedup_limits: the limits of the deduplication tables. Set them before any node starts, as in a watcher's
+    :ivar dedup_limits: the limits of the deduplication tables. Set them before any node starts, as in an observer's
         ``on_world``.
     :ivar exemptions: how often each limit of the product has excused the cluster in a verdict.
     :ivar checks_due: how often each check that can be skipped was due.
@@ -66,7 +66,7 @@ class Cluster:
 
     def __init__(
         self,
-        watchers: Callbacks,
+        observers: Callbacks,
         seed: int,
         nodes: int,
         conditions: Conditions,
@@ -77,8 +77,8 @@ class Cluster:
     ) -> None:
         self.clock = SimClock()
         self.witnesses = witnesses
-        self.watchers = watchers
-        self.network = SimNetwork(self.clock, Random(f"network {seed}"), conditions, watchers.of("on_delivery"))
+        self.observers = observers
+        self.network = SimNetwork(self.clock, Random(f"network {seed}"), conditions, observers.of("on_delivery"))
         self.vote_delay = vote_delay
         self._disk_random = Random(f"disk {seed}")
         self.entropy = Random(f"entropy {seed}")
@@ -128,7 +128,7 @@ class Cluster:
         self.disks[node_id].record = self.applied
         node = self.node_class(self, node_id, self.disks[node_id])
         self._add(node)
-        self.notify_watchers("on_life", node)
+        self.notify_observers("on_life", node)
         return node
 
     def _add(self, node: SimNode) -> None:
@@ -150,9 +150,9 @@ class Cluster:
         shortest_s, longest_s = self._disk_s
         return lambda: self._disk_random.uniform(shortest_s, longest_s) * self.disk_factor[node_id]
 
-    def notify_watchers(self, what: str, subject: object) -> None:
-        """Call the method named ``what`` on the watchers, with ``subject`` as its argument."""
-        for hook in self.watchers.of(what):
+    def notify_observers(self, what: str, subject: object) -> None:
+        """Call the method named ``what`` on the observers, with ``subject`` as its argument."""
+        for hook in self.observers.of(what):
             hook(subject)
 
     def violated(self, violation: Violation) -> None:
@@ -165,8 +165,8 @@ class Cluster:
         self.checks_skipped[name] += is_skipped
 
     def note(self, fault: str) -> None:
-        """Report an injected fault to the watchers, as one line of text."""
-        self.notify_watchers("on_fault", fault)
+        """Report an injected fault to the observers, as one line of text."""
+        self.notify_observers("on_fault", fault)
 
     # --- time ---------------------------------------------------------------------------
 
@@ -200,13 +200,13 @@ class Cluster:
         """Submit a transaction on node ``node_id``. The returned outcome is filled in when the node responds."""
         outcome = Outcome(payload, node_id, self.clock.seconds(), mode, request_id)
         self.outcomes.append(outcome)
-        self.notify_watchers("on_submitted", outcome)
+        self.notify_observers("on_submitted", outcome)
 
         def on_response(answer: Committed | Failure) -> None:
             outcome.answer = answer.value if isinstance(answer, Failure) else answer
             outcome.ended_s = self.clock.seconds()
             self.clock.post(
-                0.0, self.notify_watchers, "on_answer", outcome
+                0.0, self.notify_observers, "on_answer", outcome
             )  # so that the Deferred cannot swallow a violation
 
         deferred: Deferred[Committed] = self.nodes[node_id].driver.submit(
@@ -229,7 +229,7 @@ class Cluster:
 
         def ended(_: None) -> None:
             read.ended_s = self.clock.seconds()
-            self.clock.post(0.0, self.notify_watchers, "on_read", read)
+            self.clock.post(0.0, self.notify_observers, "on_read", read)
 
         node.driver.read_barrier(timeout_s).addCallbacks(answered, failed).addCallback(ended)
         return read
@@ -249,7 +249,7 @@ class Cluster:
         for other in self.nodes:
             if other != node_id:
                 self.network.break_link(node_id, other, "the peer is gone")
-        self.notify_watchers("on_death", node)
+        self.notify_observers("on_death", node)
 
     def change_disk(self, node_id: int, disk: Disk) -> None:
         """Replace the disk of a node that is down. The new disk may be one of its former disks."""
@@ -274,7 +274,7 @@ class Cluster:
             self._add(image)
             for peer in image.driver.replica.context.links:
                 self.network.reset_stale_link(image, peer, stale_links_s)
-        self.notify_watchers("on_revert", node_id)
+        self.notify_observers("on_revert", node_id)
 
     def forget_history(self, since_s: float) -> None:
         """Void the commits and responses that a revert of all machines to the time ``since_s`` or later has undone."""
@@ -286,7 +286,7 @@ class Cluster:
         for read in self.reads:
             if read.ended_s >= since_s:
                 read.seq, read.failed = None, "all machines were reverted"
-        for hook in self.watchers.of("on_history_lost"):
+        for hook in self.observers.of("on_history_lost"):
             hook()
 
     def change_member(self, asked: int, change: ChangeMember) -> Deferred[None]:
@@ -329,7 +329,7 @@ class Cluster:
     def stop(self, node_id: int) -> Deferred[None]:
         """Shut a node down cleanly. Return a Deferred that fires when its process may exit."""
         node = self.nodes[node_id]
-        self.notify_watchers("on_stop", node)
+        self.notify_observers("on_stop", node)
         return node.assembled.stop()
 
     def restart(self, node_id: int) -> None:

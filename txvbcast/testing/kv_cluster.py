@@ -51,7 +51,7 @@ class KeyValueCluster(MemoryCluster[KeyValueManager]):
 
     def _start(self) -> None:
         self.simulation.node_class = _StoreNode
-        self.simulation.watchers.add(self._ports)
+        self.simulation.observers.add(self._ports)
         self._ports.on_world(self.simulation)
         super()._start()
 

@@ -17,7 +17,7 @@ from txvbcast.sim.base.callbacks import Callbacks
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
 
 #: The minimum and maximum duration of a disk write.
@@ -43,7 +43,7 @@ class MistakeLog:
 class ObservedManager(ResourceManagers):
     """One instance of the application's resource manager, with a record of what it has done.
 
-    :param watch: called before an entry is applied.
+    :param observe: called before an entry is applied.
     :param failed: called with an exception from applying an entry. The driver would log it, which fails a trial test
         even if the test expects the exception.
     :ivar results: the payload and the result of each applied transaction, by seq.
@@ -56,7 +56,7 @@ class ObservedManager(ResourceManagers):
     def __init__(
         self,
         manager: Any,
-        watch: Callable[[Entry, bool], None],
+        observe: Callable[[Entry, bool], None],
         failed: Callable[[BaseException], None],
         log_observer: ILogObserver,
     ) -> None:
@@ -70,7 +70,7 @@ class ObservedManager(ResourceManagers):
         self.vetoes = False
         self.on_prepared: Callable[[], None] = lambda: None
         self._prepared: set[FlightId] = set()
-        self._watch = watch
+        self._observe = observe
         self._failed = failed
 
     @property
@@ -91,7 +91,7 @@ class ObservedManager(ResourceManagers):
         super().restore(loaded)
 
     def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
-        self._watch(entry, skipped)
+        self._observe(entry, skipped)
         if entry.flight is None or skipped:
             return super().apply(entry, skipped)
         return steps.begin(self._apply_flight(entry, entry.flight))
@@ -116,7 +116,7 @@ class ApplicationNode(SimNode):
 
     def make_resource_managers(self, config: ProtocolConfig) -> ResourceManagers:
         self.observed = ObservedManager(
-            self.world.make_manager(self.node_id), self.watch_apply, self.on_halt, self.world.mistakes
+            self.world.make_manager(self.node_id), self.observe_apply, self.on_halt, self.world.mistakes
         )
         return self.observed
 
@@ -139,7 +139,7 @@ class Simulation(Cluster):
     node_class = ApplicationNode
 
     def __init__(self, make_manager: Callable[[int], object], seed: int, nodes: int, config: ProtocolConfig) -> None:
-        super().__init__(Callbacks(Watcher), seed, nodes, Conditions(), _DISK_S, config, None, frozenset())
+        super().__init__(Callbacks(SimObserver), seed, nodes, Conditions(), _DISK_S, config, None, frozenset())
         self.make_manager = make_manager
         self.halted: ApplicationNode | None = None
         self.mistakes = MistakeLog()

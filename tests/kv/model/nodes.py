@@ -25,7 +25,7 @@ from txvbcast.kv.service import KeyValueService
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry
 
 #: The length of a reactor turn. If turns took no time, no client could act during work that takes several of them.
@@ -36,8 +36,8 @@ BUFFER_BYTES = 600
 KEEP_ALIVE_S = 0.2
 
 
-class Ports(Watcher):
-    """A watcher that gives each node a key-value service and its ports, and feeds the log to the reference model.
+class Ports(SimObserver):
+    """An observer that gives each node a key-value service and its ports, and feeds the log to the reference model.
 
     :ivar factories: the protocol factories of each node's current process, by node ID and port name.
     """

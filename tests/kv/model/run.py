@@ -77,7 +77,7 @@ class Run:
         ports = Ports(self.reference, self.counts)
         # With so little log, a node that misses a few dozen entries needs a snapshot.
         config = ProtocolConfig(1, (), state_bytes=10_000, queue=QueueConfig(max_bytes=1000))
-        world = self.world = World(seed, config=config, watchers=(ports,))
+        world = self.world = World(seed, config=config, observers=(ports,))
         store = world.nodes[1].managers[0].store
         world.run_until(lambda: store.has_kv_limits and world.quiet(), 10.0, "the cluster has started", 0.01)
         self.reference.revision = store.revision

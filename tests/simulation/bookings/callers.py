@@ -18,7 +18,7 @@ from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Settle
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.sim.client_links import ClientLinks
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 from txvbcast.wire.problems import FailureCode
@@ -40,7 +40,7 @@ def _name(via: SimLoopClient | int) -> str:
     return f"node {via}" if isinstance(via, int) else f"client {via.number}"
 
 
-class Callers(Watcher):
+class Callers(SimObserver):
     """Buys seats on demand, and makes payments at a steady rate.
 
     :ivar seat: the number of the latest seat.

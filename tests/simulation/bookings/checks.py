@@ -25,7 +25,7 @@ from txvbcast.errors import Aborted, Committed, OutcomeUnknown, Vetoed
 from txvbcast.interfaces import Tx
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.labels import Request, labels_of
 from txvbcast.wire.levels import FINGERPRINTS_LEVEL
 from txvbcast.wire.messages import INT64_MAX, Entry
@@ -37,7 +37,7 @@ _CAUSES_OF_ABORTS = ("has this seat", "that serve", "timed out", "never sent", "
 LATE_RETURN = "a return too late for a retry"
 
 
-class SessionAges(Watcher):
+class SessionAges(SimObserver):
     """A record of the seqs at which so many other sessions and IDs had been used that a request could be forgotten."""
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class SessionAges(Watcher):
         return len(others) >= self.world.dedup_limits.fingerprints
 
 
-class BookingCheck(Watcher):
+class BookingCheck(SimObserver):
     """Compares the responses of a booking run with its managers' calls.
 
     :ivar requests: all requests, by buyer.

@@ -13,7 +13,7 @@ from tests.simulation.bookings.strikes import Strikes
 from tests.simulation.faults.injection import FaultInjector
 from txvbcast.events import Event
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The events after which two nodes may disagree on who votes.
 TURNING_POINTS: Final = frozenset(
@@ -29,7 +29,7 @@ OPENING: Final = {"host_evacuated": 8, "instances_replaced": 3, "stand_in_change
 MASTER_PAUSES: Final = 3
 
 
-class Contests(Watcher):
+class Contests(SimObserver):
     """Runs rounds in which rivals ask different nodes for one seat, and faults strike before or at one of the votes."""
 
     def __init__(

@@ -24,7 +24,7 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.client_links import ADDRESS, ClientLinks
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode
 
 #: The client numbers below this one are left to the callers.
@@ -54,7 +54,7 @@ class Instance(SimLoopClient):
         return super().submit(rm, payload.replace(token.encode(), name.encode()), mode, timeout, f"{name}.{part}")
 
 
-class ManagerCopies(Watcher):
+class ManagerCopies(SimObserver):
     """Gives every node except the witnesses its copies of the managers."""
 
     def __init__(self, options: BookingOptions, random: Random, check: BookingCheck, links: ClientLinks) -> None:

@@ -20,7 +20,7 @@ from txvbcast.errors import Committed
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry, Forward, Mode, Propose, Standing
 
 
@@ -29,7 +29,7 @@ def _is_normal(node: SimNode) -> bool:
     return replica.own.is_normal and node.node_id in replica.journal.dispatched_table.normal
 
 
-class OwnResults(Watcher):
+class OwnResults(SimObserver):
     """Invariant 62: a node that was normal throughout an attempt reports the result of its own manager, if it has one.
 
     The copies return equal results, as invariant 60 demands. But only a node's own is the very same object.
@@ -85,7 +85,7 @@ class _Payments:
     forwarded: dict[bytes, _Forwarded] = attrs.field(factory=dict)
 
 
-class Pauses(Watcher):
+class Pauses(SimObserver):
     """Invariant 63: a normal node's payments wait only briefly for a master whose absence it has applied.
 
     The wait ends at the first tick that is a heartbeat interval later. Payments have no rivals, and leave their queue

@@ -15,13 +15,13 @@ from tests.simulation.bookings.options import BookingOptions, Hosting
 from tests.simulation.faults.injection import FaultInjector
 from txvbcast.builtin.external.grace import GRACE_S
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 
 class BookingRun:
     """The booking workload of one random run.
 
-    :ivar watchers: the parts that must be added to the cluster before its nodes start.
+    :ivar observers: the parts that must be added to the cluster before its nodes start.
     """
 
     def __init__(self, seed: int, options: BookingOptions, conditions: ClientConditions) -> None:
@@ -33,16 +33,16 @@ class BookingRun:
         self._callers = Callers(options, Random(f"booking callers {seed}"), self.check, self._links)
         self._unopposed: list[BookingRequest] = []
         self.own_results = OwnResults()
-        self.watchers: tuple[Watcher, ...] = (ages, self.check, self._links, self._copies, self._callers)
+        self.observers: tuple[SimObserver, ...] = (ages, self.check, self._links, self._copies, self._callers)
         if options.group_commit:
             self.check.has_rival_queues = True
             self.check.on_result = self.own_results.on_result
-            self.watchers += (self.own_results, Pauses())
+            self.observers += (self.own_results, Pauses())
 
     def run(self, injector: FaultInjector, until_s: float) -> None:
         """Sell seats under faults until the given virtual time. The open requests continue afterwards."""
         contests = Contests(self._options, injector, self._callers, self._copies)
-        injector.world.watchers.add(contests)
+        injector.world.observers.add(contests)
         self.check.on_vote = contests.voted
         self._callers.begin()
         contests.run(until_s)

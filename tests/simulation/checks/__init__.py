@@ -1,6 +1,6 @@
 """The simulator's invariant checks, which observe the nodes from outside.
 
-Each module covers one subject. The checks are watchers (see :mod:`txvbcast.sim.watch`). They raise :class:`Violation`
+Each module covers one subject. The checks are observers (:mod:`txvbcast.sim.observer`). They raise :class:`Violation`
 with the number of the invariant.
 
 Most checks are enabled in every simulated cluster. The *strict* ones of :func:`all_checks` are enabled in random runs
@@ -46,7 +46,7 @@ conditions for a skip are:
 * ``later promise`` (55): The disk of the member that reports the promise was replaced or reverted.
 * ``linearization search`` (16): The search reaches its limit of steps. The check against the log's order still applies.
 * ``log size`` (46): The node has further resource managers, as in a run with ``scarcity``.
-* ``leaks`` (46): A watcher has added a resource manager of its own, or the node omits one.
+* ``leaks`` (46): An observer has added a resource manager of its own, or the node omits one.
 * ``overtaken read`` (45): A confirmation waits for the master's bandwidth.
 * ``copied rows``, ``restored backup`` (59): A limit in ``tests/simulation/copies/limits.py`` excuses the copy.
 * ``lone master`` (40): The master adds half a heartbeat timeout or more to a round trip.
@@ -63,7 +63,6 @@ from tests.simulation.checks.choices import ChoiceCheck
 from tests.simulation.checks.confirmations import Confirmations
 from tests.simulation.checks.duties import Duties
 from tests.simulation.checks.ended_absences import EndedAbsences
-from tests.simulation.checks.entry_holders import EntryHolders
 from tests.simulation.checks.facts import Observations
 from tests.simulation.checks.histories import NoFalseAlarm, SingleHistory
 from tests.simulation.checks.levels import LevelCheck
@@ -75,12 +74,13 @@ from tests.simulation.checks.reverts import IntactDisks
 from tests.simulation.checks.standings import StandingCheck
 from tests.simulation.checks.starvation import StarvationCheck
 from tests.simulation.checks.steps import Steps
+from tests.simulation.checks.stored_entries import StoredEntries
 from tests.simulation.checks.terms import Terms
 from tests.simulation.checks.votes import Everywhere, Votes
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 
-def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]:
+def all_checks(lossy: bool = False, strict: bool = False) -> tuple[SimObserver, ...]:
     """Create a new set of all invariant checks for one simulated cluster.
 
     :param lossy: whether its disks may silently lose committed entries. The only invariant checked then is that nodes
@@ -102,8 +102,8 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[Watcher, ...]
         ChoiceCheck(facts),
         LevelCheck(facts),
         *((EndedAbsences(facts),) if strict else ()),
-        *((Confirmations(facts), EntryHolders(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
+        *((Confirmations(facts), StoredEntries(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
-    watchers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())
-    strict_watchers = (MergedSnapshots(), Positions()) if strict else ()
-    return (Steps(facts, checks), Agreement(), *checks, *watchers, *strict_watchers)
+    observers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())
+    strict_observers = (MergedSnapshots(), Positions()) if strict else ()
+    return (Steps(facts, checks), Agreement(), *checks, *observers, *strict_observers)

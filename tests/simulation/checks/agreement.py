@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry, FlightId
 
 
-class Agreement(Watcher):
+class Agreement(SimObserver):
     """A check that compares the entries that the nodes apply."""
 
     def __init__(self) -> None:

@@ -13,14 +13,14 @@ from txvbcast.core.base.inputs import Input, PeerDown, PeerUp, Received
 from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry, MembersEntry, ProbeReply, Role
 
 #: The log epoch and the length of each linked peer's log, according to its Hello.
 Hellos = dict[int, tuple[int, int]]
 
 
-class Bootstraps(Watcher):
+class Bootstraps(SimObserver):
     """A check of each bootstrap entry that a candidate writes, in a run in which no disk is declared lost.
 
     A member counts as known if its Hello has reached the candidate, or a node that then replied to the pre-vote.

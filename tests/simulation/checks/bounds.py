@@ -13,7 +13,7 @@ from txvbcast.core.transactions import queue_forwarding, rival_queues
 from txvbcast.core.transactions.participant import LAGGING_FLIGHTS_MAX
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Forward, Order, Propose
 
 
@@ -77,7 +77,7 @@ def _check(node: SimNode, what: str, length: int, limit: int) -> None:
         raise Violation(f"invariant 19: node {node.node_id} has {length} {what}, which exceeds the limit of {limit}")
 
 
-class EqualSnapshots(Watcher):
+class EqualSnapshots(SimObserver):
     """A final check that all nodes' resource managers applied the same transactions and have the same state."""
 
     def on_end(self) -> None:

@@ -14,7 +14,7 @@ from txvbcast.core.queue.fetch_sources import SOURCE_PAUSE_S
 from txvbcast.core.replication.compaction import SERVED_TIMES
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry, Message, SnapshotChunk, Standing
 
 #: The faults that a transfer must survive: a handover, and a pause of its receiver for 10 s or its source for 2 s.
@@ -23,7 +23,7 @@ INTERRUPTED = "interrupted"
 CONGESTED_TIMEOUTS = 10
 
 
-class NormalIsCurrent(Watcher):
+class NormalIsCurrent(SimObserver):
     """A check that a member which is marked normal lags by no more than the time that one request may take.
 
     The next absence may be confirmed at once, and each commit then waits for that member. An interval without commits
@@ -63,7 +63,7 @@ class NormalIsCurrent(Watcher):
             )
 
 
-class OneSnapshot(Watcher):
+class OneSnapshot(SimObserver):
     """A check that a member starts on a second snapshot only after a fault, or beyond the retained log."""
 
     def __init__(self, machines: Machines, allowances: Allowances) -> None:

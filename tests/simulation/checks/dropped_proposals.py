@@ -11,12 +11,12 @@ from txvbcast.errors import Aborted
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Propose
 
 
-class DroppedProposals(Watcher):
-    """A watcher that records which coordinators have lost a vote because a member had no space for the proposal."""
+class DroppedProposals(SimObserver):
+    """An observer that records which coordinators have lost a vote because a member had no space for the proposal."""
 
     def __init__(self, world: Cluster) -> None:
         self.world = world

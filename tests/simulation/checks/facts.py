@@ -250,7 +250,7 @@ class Observations:
         """Return whether a node's disk holds an entry."""
         return _holds(self.world.disks[node_id], entry)
 
-    def holders(self, entry: Entry, log_epoch: int) -> list[tuple[int, Disk]]:
+    def disks_with(self, entry: Entry, log_epoch: int) -> list[tuple[int, Disk]]:
         """Return the disks that hold ``entry`` and have adopted the log of epoch ``log_epoch`` or a later one.
 
         Disks that have since been replaced are included.

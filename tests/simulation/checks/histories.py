@@ -14,14 +14,14 @@ from txvbcast.core.base.inputs import Input, PeerUp
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import INT64_MAX, Entry, Flight
 
 #: Two nodes that can reach each other must detect that their logs have diverged within this many heartbeat timeouts.
 NOTICE_TIMEOUTS = 3
 
 
-class SingleHistory(Watcher):
+class SingleHistory(SimObserver):
     """A check that compares the transactions that the nodes' resource managers have applied."""
 
     def __init__(self) -> None:
@@ -89,7 +89,7 @@ class SingleHistory(Watcher):
         return self.world.network.cut.isdisjoint({(one.node_id, other.node_id), (other.node_id, one.node_id)})
 
 
-class NoFalseAlarm(Watcher):
+class NoFalseAlarm(SimObserver):
     """A check that no node reports diverged logs unless committed entries were lost."""
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:

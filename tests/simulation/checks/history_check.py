@@ -14,7 +14,14 @@ from typing import Final, Union
 
 import attrs
 
-from tests.simulation.checks.linearizability import NEVER, Action, Operation, RegisterRead, RegisterSwap, RegisterWrite
+from tests.simulation.checks.linearizability import (
+    NEVER,
+    Action,
+    RegisterCall,
+    RegisterRead,
+    RegisterSwap,
+    RegisterWrite,
+)
 
 #: A position in the log: the entry's seq, and the index within the entry.
 Place = tuple[int, int]
@@ -158,7 +165,7 @@ def check_prefixes(delivered: Mapping[str, Sequence[object]]) -> list[str]:
     return _summarize("two nodes applied different transactions", problems)
 
 
-def operations(history: Iterable[ClientCall]) -> list[Operation]:
+def operations(history: Iterable[ClientCall]) -> list[RegisterCall]:
     """Convert an operation history to the input of :func:`tests.simulation.checks.linearizability.check`.
 
     Log positions and rejected operations are dropped. Each expected version is replaced by the value that a client read
@@ -173,7 +180,7 @@ def operations(history: Iterable[ClientCall]) -> list[Operation]:
         if isinstance(asked.answer, GetResult)
     }
     return [
-        Operation(asked.name, asked.request.key, _action(asked, values), asked.called, asked.returned)
+        RegisterCall(asked.name, asked.request.key, _action(asked, values), asked.called, asked.returned)
         for asked in history
     ]
 

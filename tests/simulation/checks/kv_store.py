@@ -21,7 +21,7 @@ from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable, voted_si
 from txvbcast.node.managers.resource_managers import runs_of
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.labels import labels_of
@@ -41,7 +41,7 @@ class CommandRecord:
     results: list[ModelResult] = attrs.field(factory=list)
 
 
-class KvCheck(Watcher):
+class KvCheck(SimObserver):
     """Applies the committed log to a model, and compares the nodes' first stores and their responses with it.
 
     :param history_changes: the number of changes that the stores' key histories keep.
@@ -64,7 +64,7 @@ class KvCheck(Watcher):
 
     @cached_property
     def _dedup_tables(self) -> tuple[DedupTable, ...]:
-        limits = self.world.dedup_limits  # a later watcher may set them in on_world
+        limits = self.world.dedup_limits  # a later observer may set them in on_world
         return DedupTable(limits=limits), ForwardDedupTable(limits=limits)
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:

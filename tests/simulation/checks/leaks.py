@@ -17,7 +17,7 @@ import attrs
 from tests.simulation.checks.lasting_state import COUNTERS, LASTING, PERIODIC
 from txvbcast.sim.base.clock import Call
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The packages whose objects and timers are examined.
 PACKAGES: Final = tuple(f"txvbcast.{name}" for name in ("assembly", "core", "kv", "node", "runtime", "store"))
@@ -66,10 +66,10 @@ def _name_of(function: Any) -> str:
     return getattr(function, "__qualname__", type(function).__qualname__) if is_product else ""
 
 
-class Leaks(Watcher):
+class Leaks(SimObserver):
     """Finds what the nodes of an idle cluster still hold: in their fields, as timers, and on their disks.
 
-    :param services: a further object of each node, which an earlier watcher creates for its clients.
+    :param services: a further object of each node, which an earlier observer creates for its clients.
     """
 
     def __init__(self, services: Mapping[SimNode, object]) -> None:

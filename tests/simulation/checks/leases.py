@@ -15,7 +15,7 @@ from tests.simulation.checks.suspensions import Renewal, Suspensions
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.kv_operations import LeaseCheckpoint
 from txvbcast.wire.messages import Entry, KeepLeases, LeaseTime, Message
 
@@ -49,12 +49,12 @@ class Lifetime:
         return self.renewal.asked_s + self.lease.ttl_s
 
 
-class LeaseCheck(Watcher):
-    """Times the leases of a model. It must follow the watcher that updates the model.
+class LeaseCheck(SimObserver):
+    """Times the leases of a model. It must follow the observer that updates the model.
 
     :param ids: the leases to check. All requests to renew them must pass through :meth:`renewing`.
     :ivar live: those that exist.
-    :ivar suspensions: a watcher that the cluster needs too.
+    :ivar suspensions: an observer that the cluster needs too.
     """
 
     def __init__(self, model: KvModel, ids: Container[int]) -> None:

@@ -56,7 +56,7 @@ Action = Union[RegisterRead, RegisterWrite, RegisterSwap]
 
 
 @attrs.frozen
-class Operation:
+class RegisterCall:
     """An operation of one client on one register.
 
     :ivar name: identifies the operation in a verdict.
@@ -93,7 +93,7 @@ class HistoryVerdict:
     verdict: Linearizability
     steps: int
     key: str = ""
-    stuck: Operation | None = None
+    stuck: RegisterCall | None = None
 
     def __str__(self) -> str:
         if self.verdict is Linearizability.LINEARIZABLE:
@@ -103,14 +103,14 @@ class HistoryVerdict:
         return f"key {self.key!r}: not linearizable; no valid order includes {self.stuck}"
 
 
-def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> HistoryVerdict:
+def check(history: Iterable[RegisterCall], steps_max: int = STEPS_MAX) -> HistoryVerdict:
     """Search for an order of ``history`` that explains every response and respects real-time order.
 
     Reads without a response are ignored. All keys are initially absent.
 
     :param steps_max: the step limit for all keys together. If it is reached, the verdict is ``NOT_DECIDED``.
     """
-    of_key: dict[str, list[Operation]] = defaultdict(list)
+    of_key: dict[str, list[RegisterCall]] = defaultdict(list)
     for operation in history:
         if operation.returned != NEVER or not isinstance(operation.action, RegisterRead):
             of_key[operation.key].append(operation)
@@ -145,9 +145,9 @@ class _Search:
     reverse order.
     """
 
-    def __init__(self, operations: Sequence[Operation]) -> None:
+    def __init__(self, operations: Sequence[RegisterCall]) -> None:
         self.steps = 0
-        self.stuck: Operation | None = None
+        self.stuck: RegisterCall | None = None
         self._operations = operations
         self._unplaced = sum(operation.returned != NEVER for operation in operations)
         self._fewest_unplaced = self._unplaced + 1

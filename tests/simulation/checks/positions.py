@@ -8,15 +8,15 @@ from typing import cast
 from txvbcast.core.base.effects import Effect, SendDatagram
 from txvbcast.core.base.inputs import Input, Received
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.node import SimNode, WatchedResourceManagers
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.node import ObservedResourceManagers, SimNode
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply
 
 #: While a node has a backlog, its status is checked at one of this many heartbeats, because a status is costly.
 STATUS_BEATS = 5
 
 
-class Positions(Watcher):
+class Positions(SimObserver):
     """A check of heartbeat replies, which also fill the master's status, and of each node's own status."""
 
     def on_step(self, node: SimNode, event: Input, wanted: Sequence[Effect]) -> None:
@@ -37,7 +37,7 @@ class Positions(Watcher):
 
 
 def _check(node: SimNode, where: str, seq: int | None) -> None:
-    finished_seq = cast(WatchedResourceManagers, node.driver.resource_managers).finished_seq
+    finished_seq = cast(ObservedResourceManagers, node.driver.resource_managers).finished_seq
     if seq != finished_seq:
         raise Violation(
             f"invariant 58: the {where} of node {node.node_id} gives the applied seq {seq}, but its resource managers "

@@ -8,13 +8,13 @@ from txvbcast.errors import OutcomeUnknown
 from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: A transaction must commit within this many heartbeat timeouts. A leaving master may wait for two.
 COMMIT_TIMEOUTS = 3
 
 
-class WritesCommit(Watcher):
+class WritesCommit(SimObserver):
     """A check that every transaction commits in time, unless the node that received it is paused meanwhile.
 
     Reads must succeed as well, until a node is paused. The check is valid only in runs without other faults, vetoes or

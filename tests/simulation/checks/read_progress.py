@@ -15,7 +15,7 @@ from txvbcast.errors import Committed
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import QuorumCheckReply
 
 #: A read is lost once its node has served this many later requests, each sent half a heartbeat timeout after the
@@ -40,7 +40,7 @@ class WaitingRead:
     epoch: int = 0
 
 
-class ReadsProgress(Watcher):
+class ReadsProgress(SimObserver):
     """A check of all read barriers, including those of the key-value service and the lessor."""
 
     def __init__(self) -> None:

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 
 from tests.simulation.checks import history_check, linearizability
 from tests.simulation.checks.history_check import AFTER_ALL, ClientCall, Get, Logged, Set
-from tests.simulation.checks.linearizability import NEVER, Linearizability, Operation, RegisterWrite
+from tests.simulation.checks.linearizability import NEVER, Linearizability, RegisterCall, RegisterWrite
 from txvbcast.errors import Committed
 from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: Step limit for the linearizability search. It can be low, because the search only double-checks an operation history
 #: that has already been verified against the order of the log.
 STEPS_MAX = 50_000
 
 
-class ReadCheck(Watcher):
+class ReadCheck(SimObserver):
     """A check that no read is stale and, at the end, that the whole operation history is linearizable."""
 
     def __init__(self) -> None:
@@ -101,7 +101,7 @@ class ReadCheck(Watcher):
                 asked.append(ClientCall(f"read {number}", Get(repr(read.key)), read.began_s, read.ended_s, place=place))
         return asked
 
-    def _history(self, applied: Sequence[tuple[int, bytes]]) -> list[Operation]:
+    def _history(self, applied: Sequence[tuple[int, bytes]]) -> list[RegisterCall]:
         """Return the operation history without log positions, for the linearizability search."""
         found = iter([read.value for read in self.world.reads if read.seq is not None])
         history = []
@@ -111,7 +111,7 @@ class ReadCheck(Watcher):
                 if isinstance(asked.request, Set)
                 else linearizability.RegisterRead(next(found))
             )
-            history.append(Operation(asked.name, asked.request.key, action, asked.called, asked.returned))
+            history.append(RegisterCall(asked.name, asked.request.key, action, asked.called, asked.returned))
         return history
 
 

@@ -11,7 +11,7 @@ from txvbcast.interfaces import Row
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry
 
 #: The encoded rows of each table of a node, by the names of the table and the row.
@@ -48,7 +48,7 @@ def state_of(node: SimNode) -> State:
     return {(name, row[0]): msgspec.msgpack.encode(row[1]) for name, rows in tables.items() for row in rows if row}
 
 
-class Recovery(Watcher):
+class Recovery(SimObserver):
     """Compares the nodes of an idle cluster with each other, and later each restarted node with that state.
 
     :raises Violation: if two nodes differ.

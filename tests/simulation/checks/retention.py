@@ -14,7 +14,7 @@ from txvbcast.core.replication.compaction import ENTRY_BYTES, ROW_BYTES
 from txvbcast.node.formats.snapshot_format import PACKED_FRAMES, DeltaHeader, PackedRows, Unpacker
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: An idle node keeps the log since the snapshot before its latest one. One more interval allows for large entries.
 RETAINED_INTERVALS = 3
@@ -52,7 +52,7 @@ class RetainedForAbsent(Check):
             )
 
 
-class LogSizes(Watcher):
+class LogSizes(SimObserver):
     """Measures the log that each node has kept since it started, or installed a snapshot."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class LogSizes(Watcher):
                 yield f"node {node_id} keeps {len(entries)} entries that no member needs"
 
 
-class MergedSnapshots(Watcher):
+class MergedSnapshots(SimObserver):
     """A check that a node's snapshot has the same rows before and after its files are merged.
 
     Otherwise only a restart or a transfer from just that snapshot would show a difference.

@@ -23,7 +23,7 @@ from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Doubt, Entry, Message, Standing, Stored
 
@@ -41,7 +41,7 @@ _ACTIONS = (
 )
 
 
-class IntactDisks(Watcher):
+class IntactDisks(SimObserver):
     """A check that a disk becomes untrusted only if its node was reverted, or may have been.
 
     That is so if its platform reports a revert, or if it starts from a log that ends within a VM snapshot.
@@ -66,7 +66,7 @@ def _ends_within_vm_snapshot(node: SimNode) -> bool:
     return any(each.standing is Standing.INACTIVE and each.traits and each.traits.snapshot for each in standings[-1:])
 
 
-class RepeatedOutcomes(Watcher):
+class RepeatedOutcomes(SimObserver):
     """A check that a reverted node reports no definite failure for a committed transaction of its VM snapshot.
 
     It is skipped only if the node cannot have noticed the pause.
@@ -103,7 +103,7 @@ class RepeatedOutcomes(Watcher):
                 )
 
 
-class RevertEvidence(Watcher):
+class RevertEvidence(SimObserver):
     """A record of the evidence of each revert, and a check that the peers that have some use it.
 
     :ivar has_acted_unaware: whether a reverted node has acted before any evidence could reach it.

@@ -16,7 +16,7 @@ from tests.simulation.machines.impairments import Machines
 from tests.simulation.machines.scarcity import Resources
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The number of consecutive commits that show that a cluster without announcements makes progress.
 CONTROL_COMMITS = 10
@@ -46,11 +46,11 @@ class Round:
 class SilentReplay:
     """Records the changes of a cluster's machines, and repeats them on a cluster whose nodes announce nothing.
 
-    :param make_control: creates an identical cluster with the given watchers.
+    :param make_control: creates an identical cluster with the given observers.
     """
 
     def __init__(
-        self, world: Cluster, machines: Machines, make_control: Callable[[Sequence[Watcher]], Cluster]
+        self, world: Cluster, machines: Machines, make_control: Callable[[Sequence[SimObserver]], Cluster]
     ) -> None:
         self._world = world
         self._machines = machines
@@ -100,9 +100,9 @@ class SilentReplay:
             if self._world.clock.seconds() > began_s + verdict.recovery_s:
                 raise verdict.violation("invariant 32: nothing commits, but without the announcements everything does")
 
-    def _replay(self, until_s: float, watchers: Sequence[Watcher]) -> tuple[Cluster, Machines]:
+    def _replay(self, until_s: float, observers: Sequence[SimObserver]) -> tuple[Cluster, Machines]:
         self._world.note("replayed without announcements")
-        control = self._make_control(watchers)
+        control = self._make_control(observers)
         machines = Machines(control, self._machines.pauses_lose_packets)
         for at_s, change in self._machines.history:
             if at_s < until_s:

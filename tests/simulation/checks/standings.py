@@ -74,15 +74,15 @@ class StandingCheck(Check):
         began = len(self.facts.terms[view.log_epoch].epochs)
         if view.changes[-1].seq > began:
             return
-        holders = [
+        stored_by = [
             (node_id, disk)
             for node_id, disk in self.facts.disks
             if disk.log_epoch >= view.log_epoch and len(disk.entries) >= began
         ]
-        if not view.members.has_quorum(holders):
+        if not view.members.has_quorum(stored_by):
             raise Violation(
                 f"invariant 14: the master of epoch {epochs.text(view.log_epoch)} appended the membership change "
-                f"{entry} before a majority had stored its initial log (stored by {_nodes(holders)}; voters: "
+                f"{entry} before a majority had stored its initial log (stored by {_nodes(stored_by)}; voters: "
                 f"{sorted(view.members.voters)})"
             )
 

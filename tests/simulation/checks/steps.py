@@ -11,13 +11,13 @@ from txvbcast.core.base.effects import Apply, Effect, Persist, Send, SendDatagra
 from txvbcast.core.base.inputs import Input, Received
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: A function that inspects one input or effect of a node's step.
 StepHandler = Callable[[SimNode, Any], None]
 
 
-class Check(Watcher):
+class Check(SimObserver):
     """Base class for invariant checks that inspect the events that a replica processes and the effects that it
     returns.
     """
@@ -34,8 +34,8 @@ class Check(Watcher):
         return {}
 
 
-class Steps(Watcher):
-    """A watcher that passes each replica step to all invariant checks: first the input event, then each effect in
+class Steps(SimObserver):
+    """An observer that passes each replica step to all invariant checks: first the input event, then each effect in
     order.
     """
 

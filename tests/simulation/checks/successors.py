@@ -18,7 +18,7 @@ from txvbcast.core.terms.master_term import MasterTerm
 from txvbcast.core.terms.term_state import HandoverPlan
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Claim, Handoff, HandoverWhy, Standing
 
 #: A fault is reported after this long, and forgotten this long after its end.
@@ -43,7 +43,7 @@ class _Condition:
     written_s: float = -inf
 
 
-class SuccessorCheck(Watcher):
+class SuccessorCheck(SimObserver):
     """Judges each automatic handover when the master chooses its successor.
 
     :param scarce_nodes: the machines with scarce resources, which count as neither healthy nor faulty.

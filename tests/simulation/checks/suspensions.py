@@ -12,7 +12,7 @@ from txvbcast.core.base.effects import Effect, Send, SendDatagram
 from txvbcast.core.base.inputs import Input
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry, Inactive, Standing
 
 #: The documented kinds of absence that suspend no lease.
@@ -57,7 +57,7 @@ class _Member:
         return None if self.frozen_s is None else self.frozen_s + NOTICED_S
 
 
-class Suspensions(Watcher):
+class Suspensions(SimObserver):
     """Measures the least time for which leases must have been suspended, from the announcements and the committed log.
 
     The result holds on machines of any speed, because a late expiry only adds to a lease's age.

@@ -189,12 +189,12 @@ class Terms(Check):
         epoch = node.driver.replica.journal.log_epoch
         if epochs.master_of(epoch) != node.node_id:
             raise Violation(f"invariant 6: node {node.node_id} applied {entry}, which no master has committed")
-        holders = self.facts.holders(entry, epoch)
+        stored_by = self.facts.disks_with(entry, epoch)
         view = self.facts.views[node.node_id]
-        if not any(members.has_quorum(holders) for members in view.members_in(self.facts.step)):
+        if not any(members.has_quorum(stored_by) for members in view.members_in(self.facts.step)):
             raise Violation(
                 f"invariant 9: node {node.node_id}, master of epoch {epochs.text(epoch)}, committed {entry} without a "
-                f"quorum (stored in that epoch by {sorted(node_id for node_id, _ in holders)}; voters: "
+                f"quorum (stored in that epoch by {sorted(node_id for node_id, _ in stored_by)}; voters: "
                 f"{sorted(view.members.voters)})"
             )
         # A bootstrap entry also commits the entries before it, which are applied first.

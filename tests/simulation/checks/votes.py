@@ -205,8 +205,8 @@ class Everywhere(Check):
         facts = self.facts
         # A member that has returned since then may not have been waited for.
         changed = {node_id for later in facts.log[reply.seq :] for node_id in members_of(later)}
-        holders = {node_id for node_id, _ in facts.holders(entry, 0)}
-        lacking = {node_id for node_id in facts.members.standings if node_id not in changed | holders}
+        stored_by = {node_id for node_id, _ in facts.disks_with(entry, 0)}
+        lacking = {node_id for node_id in facts.members.standings if node_id not in changed | stored_by}
         present = (other.node_id for other in facts.world.alive if other.driver.replica.own.is_present)
         lacking.update(node_id for node_id in present if not facts.holds(node_id, entry))
         for node_id in sorted(filter(facts.members.normal, lacking)):

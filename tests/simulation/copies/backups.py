@@ -84,8 +84,8 @@ class Backups:
             is_removed = is_omitted if node.node_id in hosts.world.witnesses else node.driver.resource_managers.removed
             limit = CopyLimit.REMOVED if is_removed else None
         elif strays := strays_in(rows):
-            holders = [each for each in hosts.databases.values() if strays_in(each.rows) == strays]
-            if 2 * len(holders) <= len(hosts.databases):
+            agreeing = [each for each in hosts.databases.values() if strays_in(each.rows) == strays]
+            if 2 * len(agreeing) <= len(hosts.databases):
                 limit = CopyLimit.NOT_REPORTED
         hosts.world.count_check("restored backup", is_skipped=limit is not None)
         if limit is not None:

@@ -10,7 +10,7 @@ from txvbcast.core.base.effects import Effect
 from txvbcast.core.base.inputs import Input, NewDiskRefused, SnapshotUnreadable
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The words with which a reason may begin, and the faults of which one must then have happened.
 _CAUSES: Final = {
@@ -22,7 +22,7 @@ _CAUSES: Final = {
 }
 
 
-class Refusals(Watcher):
+class Refusals(SimObserver):
     """Matches the reason of each refusal with the faults of the run.
 
     :ivar planted: the kinds of fault so far. A database's reads fail at random, and every node has started once.

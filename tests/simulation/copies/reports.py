@@ -11,7 +11,7 @@ from txvbcast.core.base.effects import Effect
 from txvbcast.core.base.inputs import Input
 from txvbcast.core.replication.database_results import database_id
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import DatabaseDifference, Entry
@@ -27,7 +27,7 @@ class Report:
     disks: dict[int, Disk]
 
 
-class Reports(Watcher):
+class Reports(SimObserver):
     """Follows the differences that each node learns of, and the transactions that it ignores."""
 
     def __init__(self) -> None:

@@ -17,7 +17,7 @@ from txvbcast.sim.base.callbacks import Callbacks
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import NEW_DISK, Entry, MembersEntry
@@ -63,7 +63,7 @@ def _restored_disk(chunks: Sequence[bytes]) -> Disk:
     return disk
 
 
-class _EmptyDatabase(Watcher):
+class _EmptyDatabase(SimObserver):
     def __init__(self, disk: Disk) -> None:
         self.database = SimDatabase(disk, is_flaky=False)
 
@@ -76,9 +76,9 @@ def restored_rows(chunks: Sequence[bytes]) -> list[Row]:
 
     :raises Violation: if that node stops. Its error is the cause.
     """
-    disk, watchers = _restored_disk(chunks), Callbacks(Watcher)
-    watchers.add(host := _EmptyDatabase(disk))
-    cluster = Cluster(watchers, 0, 1, Conditions(), (0.0002, 0.002), None, None, frozenset())
+    disk, observers = _restored_disk(chunks), Callbacks(SimObserver)
+    observers.add(host := _EmptyDatabase(disk))
+    cluster = Cluster(observers, 0, 1, Conditions(), (0.0002, 0.002), None, None, frozenset())
     cluster.disks[1], cluster.further_managers = disk, lambda: [CopiedLedger()]
     cluster.start()
     cluster.run_until(cluster.quiet, RESTORE_S, "the restored cluster", every_s=0.05)

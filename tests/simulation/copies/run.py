@@ -35,12 +35,12 @@ REPAIR_S: Final = 60.0
 class CopyRun:
     """The workload of one copy run: a client that adds rows, and an operator who checks and backs up.
 
-    :ivar watchers: the parts that must be added to the cluster before its nodes start.
+    :ivar observers: the parts that must be added to the cluster before its nodes start.
     """
 
     def __init__(self, seed: int, options: CopyOptions) -> None:
         self.hosts = hosts = DatabaseHosts(options, Random(f"copied databases {seed}"))
-        self.watchers = (hosts, hosts.reports, hosts.transfers, hosts.refusals)
+        self.observers = (hosts, hosts.reports, hosts.transfers, hosts.refusals)
         self._seed = seed
         self._options = options
         self._random = Random(f"copy clients {seed}")

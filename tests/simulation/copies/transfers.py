@@ -12,10 +12,10 @@ from txvbcast.core.base.effects import Effect, ReadSnapshot
 from txvbcast.core.base.inputs import Input, SnapshotRead, SnapshotUnreadable
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 
-class Transfers(Watcher):
+class Transfers(SimObserver):
     """Judges each chunk of a snapshot by the reports that its sender had received before the request."""
 
     def __init__(self, reports: Reports) -> None:

@@ -205,12 +205,12 @@ class InvariantChecker:
             return  # as a candidate it has installed a snapshot of entries that were committed in an earlier epoch
         disks = [*((each.node_id, each.durable) for each in nodes), *lost]
         disks += [(node_id, former) for node_id, disk in disks for former in disk.former]  # they acknowledged it then
-        holders = [(node_id, disk) for node_id, disk in disks if _has_stored(disk, now.term, now.committed)]
+        stored_by = [(node_id, disk) for node_id, disk in disks if _has_stored(disk, now.term, now.committed)]
         # The step that commits may have ordered entries that change the voters, before or after.
-        if not any(_has_quorum(table, holders) for table in self._tables_meanwhile(was, now)):
+        if not any(_has_quorum(table, stored_by) for table in self._tables_meanwhile(was, now)):
             raise Violation(
                 f"invariant 9: entry {now.committed} was committed in epoch {epochs.text(now.term)} without a quorum "
-                f"(stored in that epoch by {sorted({node_id for node_id, _ in holders})}; voters: {now.voters})"
+                f"(stored in that epoch by {sorted({node_id for node_id, _ in stored_by})}; voters: {now.voters})"
             )
 
     def _tables_meanwhile(self, was: NodeSummary, now: NodeSummary) -> Iterator[MembershipTable]:
@@ -283,7 +283,7 @@ def _with(table: MembershipTable, entry: Entry) -> MembershipTable:
     return table if entry.standing is None else with_standing(table, entry.seq, entry.standing)
 
 
-def _has_quorum(table: MembershipTable, holders: Sequence[tuple[int, Durable]]) -> bool:
-    """Return whether ``holders`` includes the registered disks of a majority of the voters."""
-    named = [node_id for node_id, disk in holders if is_same_disk(table[node_id].disk_id, disk.disk_id)]
+def _has_quorum(table: MembershipTable, stored_by: Sequence[tuple[int, Durable]]) -> bool:
+    """Return whether ``stored_by`` includes the registered disks of a majority of the voters."""
+    named = [node_id for node_id, disk in stored_by if is_same_disk(table[node_id].disk_id, disk.disk_id)]
     return is_quorum(table.voters, named)

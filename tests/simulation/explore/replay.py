@@ -78,15 +78,15 @@ class Manager(SimManager):
         """Do nothing. Replays never compact the log."""
 
 
-class Watched(ResourceManagers):
+class ObservedManagers(ResourceManagers):
     """Resource managers that report each entry to the invariant checks before applying it."""
 
-    def __init__(self, manager: IResourceManager, watch: Callable[[Note], None]) -> None:
+    def __init__(self, manager: IResourceManager, observe: Callable[[Note], None]) -> None:
         super().__init__([manager])
-        self._watch = watch
+        self._observe = observe
 
     def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
-        self._watch(Applied(entry, skipped))
+        self._observe(Applied(entry, skipped))
         return super().apply(entry, skipped)
 
 
@@ -174,7 +174,7 @@ class ReplayNode:
             self.disk.durable.stored(),
             self.disk,
             self,
-            Watched(Manager(refused), self.notes.append),
+            ObservedManagers(Manager(refused), self.notes.append),
             self.clock,
             self._time.seconds,
             self._halted,

@@ -373,11 +373,11 @@ class RestorableReplica:
         return thing
 
 
-def _set_machine(holder: Any, at: _Machine) -> None:
-    """Set the Automat state machine of ``holder`` to the state encoded in ``at``."""
+def _set_machine(owner: Any, at: _Machine) -> None:
+    """Set the Automat state machine of ``owner`` to the state encoded in ``at``."""
     kind, state = at
     machine, states = _MACHINES[kind]
-    holder.machine = machine(holder.core, states[state])
+    owner.machine = machine(owner.core, states[state])
 
 
 # --- renumbering of tokens -------------------------------------------------------------------

@@ -7,15 +7,15 @@ from typing import Final
 
 from tests.simulation.machines.custom_managers import has_custom_managers
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.levels import SNAPSHOTS_LEVEL
 
 #: The mean time between two such faults.
 FAULT_EVERY_S: Final = 2.0
 
 
-class BadReads(Watcher):
-    """A watcher that injects these faults. The disks stay intact, so that every node can still restart.
+class BadReads(SimObserver):
+    """An observer that injects these faults. The disks stay intact, so that every node can still restart.
 
     A witness is spared, and so is a node with a database or a custom manager: if it cannot take a snapshot, it stops
     for a repair. For the same reason, a node's log is spared while the feature level does not permit snapshots.

@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import CAPACITY_BYTES
 
 #: The mean time between two fills, and the longest that one lasts.
@@ -23,8 +23,8 @@ RESERVE_BYTES: Final = (5000, 1 << 20, 1 << 20)
 POLL_INTERVAL_S: Final = 0.25
 
 
-class FullDisks(Watcher):
-    """A watcher that fills one disk or all, and whose operator often responds with a defragmentation.
+class FullDisks(SimObserver):
+    """An observer that fills one disk or all, and whose operator often responds with a defragmentation.
 
     :param fail_disk: makes a node's next write fail, and restarts the node later.
     """

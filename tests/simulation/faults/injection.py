@@ -20,7 +20,7 @@ from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import OPERATOR, requested_policy
 from txvbcast.sim.base.network import PACKET_BYTES, SimNetwork
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Role
 
@@ -57,8 +57,8 @@ def _log_of(node: SimNode) -> tuple[int, int]:
     return (node.disk.log_epoch, len(node.disk.entries))
 
 
-class AppliedWatermark(Watcher):
-    """A watcher that tracks the latest entry that any node has applied."""
+class AppliedWatermark(SimObserver):
+    """An observer that tracks the latest entry that any node has applied."""
 
     def __init__(self) -> None:
         self.last: Entry | None = None
@@ -85,7 +85,7 @@ class FaultInjector:
         self.watermark = AppliedWatermark()
         self.originals: dict[int, Disk] = {}
         self.disks = 0
-        world.watchers.add(self.watermark)
+        world.observers.add(self.watermark)
         self.stopping: set[SimNode] = set()
         self.held: list[Absence] = []
         self.restless = False

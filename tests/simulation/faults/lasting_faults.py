@@ -26,7 +26,7 @@ from txvbcast.config import QueueConfig
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The announced duration of an absence, which no run reaches.
 ABSENCE_S = 3000.0
@@ -48,7 +48,7 @@ KINDS = (*attrs.fields_dict(MachineFaults), "connections_dropped", "announced")
 class LastingFaults:
     """Begins and ends a few faults at a time on one, several or all machines, and judges the cluster after each round.
 
-    :param make_control: creates an identical cluster with the given watchers, on which the faults can be replayed
+    :param make_control: creates an identical cluster with the given observers, on which the faults can be replayed
         without announcements, or None to omit that comparison.
     :param kinds: the kinds of fault, from :data:`KINDS`. By default, a few are drawn.
     :param resources: the cluster's scarce resources and steady load, if it has any.
@@ -58,7 +58,7 @@ class LastingFaults:
     def __init__(
         self,
         injector: FaultInjector,
-        make_control: Callable[[Sequence[Watcher]], Cluster] | None,
+        make_control: Callable[[Sequence[SimObserver]], Cluster] | None,
         kinds: Sequence[str] = (),
         resources: Resources | None = None,
         is_replayed: bool = False,
@@ -78,8 +78,8 @@ class LastingFaults:
     def run(self, seconds: float) -> None:
         """Run rounds until the virtual time ``seconds``, and then end all faults."""
         world, allowances = self._world, self._verdict.allowances
-        self._watch(NormalIsCurrent(allowances), OneSnapshot(self._machines, allowances))
-        self._watch(SuccessorCheck(self._machines, self._scarcity.scarce_nodes))
+        self._add_observers(NormalIsCurrent(allowances), OneSnapshot(self._machines, allowances))
+        self._add_observers(SuccessorCheck(self._machines, self._scarcity.scarce_nodes))
         world.run_until(self._has_started, seconds, "the start of the cluster", every_s=0.05)
         if self._scarcity.bytes_per_s:
             self._run_round([self._migrate])
@@ -96,10 +96,10 @@ class LastingFaults:
         is_serving = all(view.is_normal and view.has_quorum for view in views)
         return is_serving if self._scarcity.scarce_nodes else self._world.settled()
 
-    def _watch(self, *watchers: Watcher) -> None:
-        for watcher in watchers:
-            self._world.watchers.add(watcher)
-            watcher.on_world(self._world)
+    def _add_observers(self, *observers: SimObserver) -> None:
+        for observer in observers:
+            self._world.observers.add(observer)
+            observer.on_world(self._world)
 
     def _run_round(self, steps: Sequence[Callable[[], None]]) -> Exemption | None:
         world, random, verdict = self._world, self._random, self._verdict

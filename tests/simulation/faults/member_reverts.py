@@ -46,7 +46,7 @@ class MemberReverts(Reverts):
         self._removed: dict[int, VmSnapshot] = {}
         self._has_later_changes = False
         self._later_members: list[int] = []
-        self._watch(self._bootstraps)
+        self._add_observers(self._bootstraps)
 
     def exemption(self, violation: Violation) -> Exemption | None:
         if violation.invariant not in SPLIT_INVARIANTS:

@@ -26,7 +26,7 @@ from txvbcast.core.base.effects import Effect
 from txvbcast.core.base.inputs import Input, TimerFired
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode
 
 #: Kinds of event that are false alarms in a healthy cluster.
@@ -89,8 +89,8 @@ class NoiseResult:
 STEPS_MS = (10, 50, 100, 200, 300, 400, 500, 600, 700, 800)
 
 
-class Silences(Watcher):
-    """A watcher that measures how close any node comes to timing out a peer."""
+class Silences(SimObserver):
+    """An observer that measures how close any node comes to timing out a peer."""
 
     def __init__(self) -> None:
         self.reset()
@@ -137,7 +137,7 @@ class NoisyCluster:
         self._ended = False
         self._silences = Silences()
         config = ProtocolConfig(1, (), heartbeat=heartbeat or HeartbeatConfig())
-        self.world = World(seed, nodes, config=config, watchers=(self._silences,))
+        self.world = World(seed, nodes, config=config, observers=(self._silences,))
 
     def run(self, seconds: float) -> NoiseResult:
         """Apply noise for ``seconds`` of virtual time, let the cluster settle, and return the result.

@@ -39,7 +39,7 @@ from txvbcast.core.base.inputs import ChangeBegan, Input
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import PutOp, encode_command
 
@@ -64,7 +64,7 @@ class VmSnapshot:
     digest: str | None
 
 
-class Generations(Watcher):
+class Generations(SimObserver):
     """Reports a new VM generation as the pause adapter does: again at each start, until the disk has a new ID."""
 
     def __init__(self) -> None:
@@ -80,8 +80,8 @@ class Generations(Watcher):
         node.sink.paused(0.0, "the VM generation has changed", loaded=True)
 
 
-class ForgottenAbsences(Watcher):
-    """Ends an absence that a reverted node has adopted from the log. It has no holder, and would outlast the run."""
+class ForgottenAbsences(SimObserver):
+    """Ends an absence that a reverted node has adopted from the log. Otherwise it would outlast the run."""
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         for effect in effects:
@@ -111,7 +111,7 @@ class Reverts(LastingFaults):
         self._has_lost_all_copies = False
         self._may_fork = False
         checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence, self._repeated)
-        self._watch(*checks, self._generations)
+        self._add_observers(*checks, self._generations)
 
     def run(self, seconds: float) -> None:
         """Revert the machines, continue with other faults until the virtual time ``seconds``, and end all faults."""
@@ -193,7 +193,7 @@ class Reverts(LastingFaults):
     def _take_snapshots(self) -> Iterator[int]:
         """Run the cluster up to each VM snapshot, and yield the node's ID at that moment."""
         world, random = self._world, self._random
-        self._watch(ForgottenAbsences())
+        self._add_observers(ForgottenAbsences())
         world.run_until(world.settled, 30.0, "the start of the cluster", every_s=0.05)
         victims = self._choose_victims()
         with_memory = random.random() < 0.7
@@ -217,7 +217,7 @@ class Reverts(LastingFaults):
     def _replay(self, node_id: int) -> Reverts | None:
         """Return a run that stands at a node's VM snapshot, or None if there is no image of its memory.
 
-        That includes a run whose course or resource managers a caller's watcher has changed.
+        That includes a run whose course or resource managers a caller's observer has changed.
         """
         digest = self._snapshots[node_id].digest
         if digest is None:

@@ -35,7 +35,7 @@ class StarvedMasters:
     def run(self) -> None:
         """Impose the situation, judge the cluster, and end the faults."""
         world, check = self._world, SuccessorCheck(self._machines)
-        world.watchers.add(check)
+        world.observers.add(check)
         check.on_world(world)
         world.run_until(lambda: world.settled() and world.master() == 1, 30.0, "the start of the cluster", 0.05)
         unfit = self._prepare()

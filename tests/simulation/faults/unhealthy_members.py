@@ -27,7 +27,7 @@ class UnhealthyMembers:
     def run(self) -> None:
         """Impose the fault and the occasion, and end both."""
         world, check = self._world, SuccessorCheck(self._machines)
-        world.watchers.add(check)
+        world.observers.add(check)
         check.on_world(world)
         world.run_until(lambda: world.settled() and world.master() == 1, 30.0, "the start of the cluster", 0.05)
         world.note(f"unhealthy at node {1 if self._occasion == 'handback' else 2}: {self._occasion}")

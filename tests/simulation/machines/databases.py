@@ -36,7 +36,7 @@ from txvbcast.sim.base.managers import SimManager
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.levels import SNAPSHOTS_LEVEL
 from txvbcast.wire.messages import Mode
@@ -261,8 +261,8 @@ def _can_send_rows(node: SimNode) -> bool:
     return is_saved and node.driver.replica.journal.committed_table.level >= SNAPSHOTS_LEVEL
 
 
-class Databases(Watcher):
-    """A watcher that gives each node a :class:`Ledger`, writes to it, and injects faults into the databases.
+class Databases(SimObserver):
+    """An observer that gives each node a :class:`Ledger`, writes to it, and injects faults into the databases.
 
     It checks invariant 59: a database has the committed rows up to its node's position, and all end with the same.
     A backup without a warning has a dump that began after its request.

@@ -11,14 +11,14 @@ from txvbcast.core.base.effects import Effect
 from txvbcast.core.base.inputs import Input, Received, Submitted
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply
 
 #: An outvoted node must stop within this many heartbeats or replies. It needs one, but ignores those that are outdated.
 MESSAGES_TO_STOP: Final = 20
 
 
-class Differences(Watcher):
+class Differences(SimObserver):
     """Checks how nodes react to what they know of their :class:`Ledger`, which checks its votes itself.
 
     :param may_differ: whether the run gives a database wrong rows.

@@ -18,7 +18,7 @@ from txvbcast.sim.base.managers import SimManager
 from txvbcast.sim.base.network import PACKET_BYTES
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The fraction of a machine's capacity up to which it must catch up.
 LOAD_MAX = 0.6
@@ -117,7 +117,7 @@ class Ballast(SimManager):
         assert state == self._state, "the snapshot was altered"
 
 
-class Resources(Watcher):
+class Resources(SimObserver):
     """Imposes a :class:`Scarcity` until the faults end.
 
     The steady load does not wait for results. Like a load balancer, it prefers the nodes that are normal.

@@ -7,10 +7,10 @@ from collections.abc import Set
 from txvbcast.core.queue.catchup import LogPin
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 
-class ShortTimers(Watcher):
+class ShortTimers(SimObserver):
     """Sets the timers of each node that starts. None leaves a timer as it is in production.
 
     :param checkpoint_ms: the interval between two checkpoints of a lease.

@@ -14,7 +14,7 @@ from txvbcast.runtime.steps import Steps
 from txvbcast.sim.base.recorder import Recorder
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The maximum number of pauses before one transaction.
 PAUSES_MAX = 10
@@ -89,8 +89,8 @@ class SlicedRecorder(Recorder):
             self.wrong(f"{what} while an entry is partly applied")
 
 
-class SlowApplies(Watcher):
-    """A watcher that gives every node a :class:`SlicedRecorder`. Each node pauses at different transactions.
+class SlowApplies(SimObserver):
+    """An observer that gives every node a :class:`SlicedRecorder`. Each node pauses at different transactions.
 
     :param longest_s: the longest time that one transaction takes. A node is slow for about a third of the time.
     :param bytes_max: the limit on each node's backlog, or None for the production value.

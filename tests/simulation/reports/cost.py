@@ -13,7 +13,7 @@ from txvbcast.core.base.effects import Effect
 from txvbcast.core.base.inputs import Input, Received, TimerFired
 from txvbcast.sim.base.network import CLUSTER_ID, Conditions
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Message, Mode
@@ -32,8 +32,8 @@ MASTER, OTHER = 1, 2
 _BEATS = (Heartbeat, HeartbeatReply)
 
 
-class Traffic(Watcher):
-    """A watcher that counts messages, bytes and replica steps, either for heartbeats or for all other traffic.
+class Traffic(SimObserver):
+    """An observer that counts messages, bytes and replica steps, either for heartbeats or for all other traffic.
 
     :ivar messages: the number of messages of each type.
     :ivar sent: the number of messages that each node sent.
@@ -104,7 +104,7 @@ class QuietCluster:
 
     def __init__(self, nodes: int, seed: int = 1) -> None:
         self._flights, self._beats = Traffic(beats=False), Traffic(beats=True)
-        self.world = World(seed, nodes, CONDITIONS, DISK_S, watchers=(self._flights, self._beats))
+        self.world = World(seed, nodes, CONDITIONS, DISK_S, observers=(self._flights, self._beats))
         self.world.run_until(self.world.quiet, 30.0, "settled", 0.05)
         self.world.run(self.world.config.heartbeat.interval_s / 5)  # counting begins and ends between two ticks
 

@@ -14,14 +14,14 @@ import attrs
 
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: Number of least frequently hit probes that a report lists.
 RAREST = 10
 
 
-class CoverageWatcher(Watcher):
-    """A watcher that collects the coverage probes hit in one run, across all incarnations of all nodes."""
+class CoverageObserver(SimObserver):
+    """An observer that collects the coverage probes hit in one run, across all incarnations of all nodes."""
 
     def __init__(self) -> None:
         self._probe_sets: list[Set[CoverageProbe]] = []

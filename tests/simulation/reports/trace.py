@@ -16,7 +16,7 @@ from txvbcast.core.base.effects import Effect, Notify, Send, SendDatagram
 from txvbcast.core.base.inputs import Input
 from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Entry, Heartbeat, HeartbeatReply, Message
 
 #: Kinds of event that report a change in a member's status.
@@ -27,8 +27,8 @@ KEPT_MAX = 100_000
 _HEARTBEATS = (Heartbeat, HeartbeatReply)
 
 
-class TraceCounters(Watcher):
-    """A watcher that counts the faults, transaction outcomes, member status changes and epochs of a run.
+class TraceCounters(SimObserver):
+    """An observer that counts the faults, transaction outcomes, member status changes and epochs of a run.
 
     :ivar faults: the number of injected faults of each kind.
     """
@@ -113,8 +113,8 @@ class Phase:
     epoch: int
 
 
-class Trace(Watcher):
-    """A watcher that records a run from ``from_s`` to ``to_s``. If there are too many events, it keeps the latest.
+class Trace(SimObserver):
+    """An observer that records a run from ``from_s`` to ``to_s``. If there are too many events, it keeps the latest.
 
     :param heartbeats: whether to record heartbeats.
     :ivar traced_messages: the messages, in the order in which they were sent.

@@ -18,7 +18,7 @@ from txvbcast.node.processes.command_process import CommandSpec, ProcessResult
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.actions import Attempts, HostReport, RunRequest, StartedCheck
 from txvbcast.wire.messages import Entry
@@ -128,8 +128,8 @@ class SimMachine:
         return written
 
 
-class SimActions(Watcher):
-    """A watcher that gives each node an action service.
+class SimActions(SimObserver):
+    """An observer that gives each node an action service.
 
     :ivar behave: returns the duration of a command and its problem, which is empty if the command succeeds.
     :ivar configs: the actions of the nodes that do not have :data:`ACTIONS`.

@@ -16,7 +16,7 @@ from txvbcast.core.base.inputs import Input, Submitted
 from txvbcast.errors import Committed
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.kv import decode_operations
 from txvbcast.wire.kv_operations import UpdateLeases
 from txvbcast.wire.messages import Fetch, Forward, Grant, Handoff, Order, QuorumCheck, Read, Start, Stored
@@ -62,7 +62,7 @@ READ_TIMEOUT_S: Final = 4.0
 STRANDED_WRITES: Final = 6
 
 
-class AimedFaults(Watcher):
+class AimedFaults(SimObserver):
     """Waits for a random kind of moment, strikes the node that has reached it or the master, and reads everywhere.
 
     Resumptions and new terms are followed by reads even without a fault.

@@ -8,7 +8,7 @@ from tests.simulation.options import Options
 from txvbcast.errors import Committed
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 
 #: The longest client timeout, in seconds.
 TIMEOUT_S = 4.0
@@ -16,7 +16,7 @@ TIMEOUT_S = 4.0
 ATTEMPTS_MAX = 4
 
 
-class Clients(Watcher):
+class Clients(SimObserver):
     """A random workload at the configured rate, which runs until :meth:`stop` is called.
 
     Each attempt at a request has its own payload, so that the log shows which attempt took effect.

@@ -14,15 +14,15 @@ from txvbcast.errors import StoreError, SubmissionError
 from txvbcast.kv.retention import ResultRetention
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, PutOp, decode_outcome, encode_command
 
 #: The mean time between two attempts of one node's client.
 INTERVAL_S: Final = 4.0
 
 
-class Compactions(Watcher):
-    """A watcher that runs such a client on each node, and checks the node's snapshot and key history.
+class Compactions(SimObserver):
+    """An observer that runs such a client on each node, and checks the node's snapshot and key history.
 
     :ivar erased: the number of secrets that were erased.
     """

@@ -25,7 +25,7 @@ from txvbcast.kv.watches.cursor import ENTRY, REVISION
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire import kv_operations as ops
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
@@ -51,14 +51,14 @@ WATCHES_PER_NODE: Final = 2
 Request = Callable[[SimNode], Coroutine[Any, Any, None]]
 
 
-class KvClients(Watcher):
+class KvClients(SimObserver):
     """A random workload on the first key-value store, which runs until :meth:`stop` is called.
 
     It needs disks that lose nothing, and a store without a quota.
 
     :ivar services: each node's key-value service.
     :ivar rate: the number of requests per second.
-    :ivar watchers: this watcher and its checks, in the order in which a cluster needs them.
+    :ivar observers: this observer and its checks, in the order in which a cluster needs them.
     :ivar on_acknowledged: called when a node has reported the result of a write.
     """
 
@@ -77,7 +77,7 @@ class KvClients(Watcher):
         self._acknowledged: list[tuple[bytes, str, Committed]] = []
         self._is_stopped = False
         self.rate = min(2 * options.rate, RATE_MAX)
-        self.watchers = (self._check, self._leases.suspensions, self._leases, self)
+        self.observers = (self._check, self._leases.suspensions, self._leases, self)
         self.on_acknowledged: Callable[[SimNode], None] = lambda node: None
         weights: dict[Request, float] = {
             self._get: 3,

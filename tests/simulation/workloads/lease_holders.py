@@ -21,7 +21,7 @@ from txvbcast.kv.lessor import Lessor
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.kv_operations import (
     ExpireLeases,
@@ -54,8 +54,8 @@ class Holder:
     expired_s: float = inf
 
 
-class Holders(Watcher):
-    """A watcher that runs a lease holder for each node, and checks every lease expiry.
+class Holders(SimObserver):
+    """An observer that runs a lease holder for each node, and checks every lease expiry.
 
     :param hold_max_s: the cluster's ``leases.hold_max``, or None to leave it as it is.
     """
@@ -70,7 +70,7 @@ class Holders(Watcher):
 
     def on_world(self, world: Cluster) -> None:
         super().on_world(world)
-        world.watchers.add(self._suspensions)
+        world.observers.add(self._suspensions)
         self._suspensions.on_world(world)
         if self._hold_max_s is not None:
             world.leases_config = LeasesConfig(hold_max_s=self._hold_max_s)

@@ -20,7 +20,7 @@ from txvbcast.node.formats.snapshot_format import DeltaHeader
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.labels import CHECK_MARKER, SCAN_DATABASES
 from txvbcast.wire.messages import Entry
@@ -33,7 +33,7 @@ COMMAND_S_MAX: Final = 2.0
 Command = Callable[[SimNode], Coroutine[Any, Any, None]]
 
 
-class Operators(Watcher):
+class Operators(SimObserver):
     """A workload of administrative commands, which runs until :meth:`stop` is called. It checks invariant 61."""
 
     def __init__(self, random: Random) -> None:

@@ -23,7 +23,7 @@ from txvbcast.sim.base.clock import Call
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
-from txvbcast.sim.watch import Watcher
+from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.client_messages import ClientMessage
 from txvbcast.wire.messages import Mode
 
@@ -75,7 +75,7 @@ class RemoteClient:
         self.outcomes[ticket] = outcomes
         for outcome in outcomes:
             world.outcomes.append(outcome)
-            world.notify_watchers("on_submitted", outcome)
+            world.notify_observers("on_submitted", outcome)
         self._do(self.session.submit(now_s, ticket, "recorder", payloads, mode, timeout_s, request_ids))
         return outcomes
 
@@ -155,7 +155,7 @@ class RemoteClient:
             )
         outcome.answer = answer
         outcome.ended_s = world.clock.seconds()
-        world.clock.post(0.0, world.notify_watchers, "on_answer", outcome)  # violations must be raised from the clock
+        world.clock.post(0.0, world.notify_observers, "on_answer", outcome)  # violations must be raised from the clock
 
 
 @attrs.frozen
@@ -173,7 +173,7 @@ class RemoteLoad:
     modes: tuple[Mode, ...]
 
 
-class RemoteClients(Watcher):
+class RemoteClients(SimObserver):
     """The simulated clients that connect over the network. :meth:`stop` ends their workload and connection faults."""
 
     def __init__(self, load: RemoteLoad, random: Random, conditions: ClientConditions) -> None:

@@ -16,11 +16,11 @@ class Callbacks:
         self._kind = kind
         self._hooks: dict[str, list[Callable[..., None]]] = {name: [] for name in vars(kind) if name.startswith("on_")}
 
-    def add(self, watcher: object) -> None:
-        """Register every callback that ``watcher`` overrides."""
+    def add(self, observer: object) -> None:
+        """Register every callback that ``observer`` overrides."""
         for name, hooks in self._hooks.items():
-            if getattr(type(watcher), name) is not getattr(self._kind, name):
-                hooks.append(getattr(watcher, name))
+            if getattr(type(observer), name) is not getattr(self._kind, name):
+                hooks.append(getattr(observer, name))
 
     def of(self, name: str) -> Sequence[Callable[..., Any]]:
         """Return the callbacks for the method ``name``. The list is live, so callers may cache it."""

@@ -390,7 +390,7 @@ class SimNetwork:
             flow.receiver.on_message(flow.sender, message)
 
     def probe_link(self, sender: int, to: int, size_bytes: int, answered: Callable[[], None]) -> None:
-        """Send a link probe, which the receiving process echoes. Watchers do not see it, and it draws no delay."""
+        """Send a link probe, which the receiving process echoes. Observers do not see it, and it draws no delay."""
 
         def send_on(flow: Flow, handle: Callable[..., None], *args: Any) -> None:
             pair = (flow.sender, flow.receiver.node_id)

@@ -15,7 +15,7 @@ from txvbcast.sim.node import SimNode
 from txvbcast.wire.messages import Confirmed, Heartbeat, HeartbeatReply, Standing, Stored
 
 
-class EntryHolders(Check):
+class StoredEntries(Check):
     """A check that the remaining voters have an absence's entry, and that a database has what its member has missed.
 
     A node may crash after its report, so the check keeps the highest seqs that each node has ever reached.
@@ -63,12 +63,12 @@ class EntryHolders(Check):
         journal = node.driver.replica.journal
         self._note(node, journal.applied)  # the step may have ended with that entry
         since = journal.committed_table[member].since
-        holders = {k for k in self._stored if k != member and max(self._stored[k], self._applied[k]) >= since}
+        stored_by = {k for k in self._stored if k != member and max(self._stored[k], self._applied[k]) >= since}
         views = [each for view in self.facts.views.values() for each in view.changes if each.seq >= since]
-        if views and not any(_is_majority(each.members, holders) for each in views):
+        if views and not any(_is_majority(each.members, stored_by) for each in views):
             raise Violation(
                 f"invariant 24: node {node.node_id} confirms the absence of node {member}, but only nodes "
-                f"{sorted(holders)} have stored or applied its entry {since}"
+                f"{sorted(stored_by)} have stored or applied its entry {since}"
             )
 
     # --- returns -----------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from txvbcast.sim.node import SimNode
 from txvbcast.wire.messages import Entry, Message
 
 
-class Watcher:
+class SimObserver:
     """Base class for observers of a simulated cluster.
 
     Override the callbacks that you need; the others cost nothing. A callback may raise ``Violation`` to fail the run.
@@ -23,7 +23,7 @@ class Watcher:
     world: Cluster
 
     def on_world(self, world: Cluster) -> None:
-        """Attach the watcher to a cluster. Called before any node starts."""
+        """Attach the observer to a cluster. Called before any node starts."""
         self.world = world
 
     def on_life(self, node: SimNode) -> None:
