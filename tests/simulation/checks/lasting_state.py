@@ -1,4 +1,7 @@
-"""The fields and timers that an idle node may keep, each with its reason. :mod:`.leaks` objects to all others."""
+"""The fields and timers that an idle node may keep, each with its reason. :mod:`.leaks` objects to all others.
+
+List a field in :data:`UNTIL_NEXT_WRITES` if only a later write releases it.
+"""
 
 from __future__ import annotations
 

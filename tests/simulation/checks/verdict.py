@@ -1,5 +1,8 @@
 """Invariants 25, 29 to 31, 38 and 40: judge a cluster by the injected faults and by what clients see.
 
+The output's ``exemptions`` line counts how often each limit has excused a round. Its ``none`` counts the rounds in
+which the cluster had to serve, including those that were excused only from ending a lease.
+
 A node must not be able to excuse itself. A cleared vote therefore counts only if an injected absence or fault explains
 it, and a backlog counts only up to what the clients have written.
 

@@ -8,5 +8,8 @@ These runs check five properties of invariant 59:
 * No node refuses a copy or stops without a planted fault (:mod:`.refusals`).
 * The documented repair ends every difference (:mod:`.repairs`).
 
-Only the limits in :mod:`.limits` excuse a violation.
+Each backup without a warning is started as a new cluster. The operator rebuilds outvoted nodes at once, and repairs
+undecided differences after the faults.
+
+Only the limits in :mod:`.limits` excuse a violation, and the output's ``exemptions`` line counts each.
 """

@@ -1,5 +1,8 @@
 """Runs in which machines are reverted to VM snapshots while other faults last, and invariant 35.
 
+Most VM snapshots are taken while the reverted nodes, the others, or all are absent. Some reverted nodes run before
+their network does.
+
 The image of a node's memory is the same node in an identical run, which is replayed up to the moment of the snapshot.
 
 These runs have only the verdict, the checks of agreement, outcomes, reads and leases, and invariants 23 and 33 to 35.

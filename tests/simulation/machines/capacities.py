@@ -1,7 +1,8 @@
 """Shrink the capacities of queues, tables and batches, so that a short run reaches the code at their limits.
 
 The idea is FoundationDB's randomized knobs. The capacities are constants, so all nodes of a run have the same ones.
-``tests/sim/test_capacities.py`` requires that each new constant is either listed here, or exempted there.
+``tests/sim/test_capacities.py`` requires that each new constant is either listed here, or exempted there. Read
+such a constant where it is used, and not as a default argument.
 """
 
 from __future__ import annotations

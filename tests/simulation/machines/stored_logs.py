@@ -1,4 +1,11 @@
-"""The logs that earlier releases have stored, on which simulated clusters start after an upgrade."""
+"""The logs that earlier releases have stored, on which simulated clusters start after an upgrade.
+
+The option ``upgraded`` is the log's feature level. Above level 1, the log has transactions, a request ID and a lease,
+encoded exactly as the release wrote them. It has no snapshot.
+
+Nodes take no transaction until all members are linked and the level has risen. The option ``upgrade_fault`` prolongs
+that wait: one member starts late, starts late with an empty disk, or stays down until it is removed.
+"""
 
 from __future__ import annotations
 
