@@ -7,8 +7,19 @@ from twisted.trial import unittest
 
 from tests.simulation.world import World
 from txvbcast.core.base.membership_table import NO_DISK, Member, MembershipTable, initial, with_members, with_standing
+from txvbcast.core.replication import follower
 from txvbcast.errors import NoQuorum, Unsafe
-from txvbcast.wire.messages import ChangeMember, MemberChange, MemberRow, MembersEntry, Role, Standing, StandingEntry
+from txvbcast.wire.messages import (
+    ChangeMember,
+    Entries,
+    MemberChange,
+    MemberRow,
+    MembersEntry,
+    Propose,
+    Role,
+    Standing,
+    StandingEntry,
+)
 
 ADD, REMOVE, PROMOTE, MOVE = (
     MemberChange.ADD,
@@ -176,6 +187,17 @@ class RemovalTests(MembersCase):
         world.run_until(lambda: 3 in world.removed, 10, "node 3 has learned of its removal")
         self.write(world, 2)
         world.check()
+
+    def test_member_removed_while_saturated_is_no_longer_listed_as_such(self) -> None:
+        self.patch(follower, "AHEAD_MAX", 1)
+        world = self.world(4)
+        behind, receive = world.nodes[4], world.nodes[4].on_message
+        behind.on_message = lambda peer, each: type(each) in (Propose, Entries) or receive(peer, each)
+        contexts = [world.nodes[k].driver.replica.context for k in (1, 2, 3)]
+        world.submit(2, b"k=1")
+        world.run_until(lambda: all(each.saturated == {4} for each in contexts), 10, "node 4 is saturated")
+        self.change(world, 2, ChangeMember(REMOVE, 4))
+        world.run_until(lambda: not any(each.saturated for each in contexts), 10, "no node lists node 4")
 
     def test_node_rejoins_after_all_members_it_knew_were_replaced(self) -> None:
         world = self.world()
