@@ -129,6 +129,17 @@ class Ordering:
         term = self.mastership.term
         return term.everywhere if term is not None else self.follower.everywhere
 
+    def is_stored_by_normal_voters(self, seq: int) -> bool:
+        """Return whether ``everywhere`` proves that the normal voters of this node's committed table have an entry.
+
+        That watermark covers only the members that were normal when it rose. It may omit one whose failure this node
+        has yet to commit, and one that has become normal since.
+        """
+        if self.mastership.term is None and self.journal.committed < self.follower.committed:
+            return False
+        table = self.journal.committed_table
+        return all(self.everywhere >= max(seq, table[k].since) for k in table.voters_of(Standing.NORMAL))
+
     @property
     def confirmable(self) -> int:
         """The seq up to which absences may be confirmed, as this master has counted it or as this follower knows it."""
