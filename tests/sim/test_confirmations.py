@@ -7,6 +7,7 @@ from twisted.trial import unittest
 from tests.node.test_database_cluster import DatabaseCase
 from tests.simulation.world import World
 from txvbcast.core.absences import proxy_announcements
+from txvbcast.core.master.member_monitor import MemberMonitor
 from txvbcast.wire.messages import Entries, Order
 
 #: The slowdown of a disk whose next write takes 20 s.
@@ -55,6 +56,20 @@ class RemainingVoterTests(unittest.SynchronousTestCase):
             responses = announce(world, node, member)
             world.run_until(lambda responses=responses: bool(responses), 5.0, "the response")
             self.assertEqual((responses[0].confirmed, len(world.disks[3].entries)), (True, stored), (node, member))
+
+    def test_check_counts_a_master_that_has_sent_no_heartbeat_since_it_stored_the_entry(self):
+        # The check would count a CONFIRMED too, but none is sent if the absence was unsafe for a moment.
+        self.patch(MemberMonitor, "answer", lambda *arguments: None)
+        for delay_s in (0.0, 0.01, 0.02, 0.03, 0.04):  # throughout a heartbeat interval
+            world = self.start()
+            world.run(delay_s)
+            responses = announce(world, 3, 2)
+            master = world.nodes[1].driver.replica
+            world.run_until(lambda each=master: each.journal.table[2].change_id > 0, 1.0, "the absence is ordered")
+            world.run_until(lambda each=master: each.term.everywhere == each.journal.tail, 1.0, "it is stored")
+            world.submit(1, b"k=1")  # its ORDER carries that watermark to the proxy
+            world.run_until(lambda responses=responses: bool(responses), 5.0, "the response")
+            self.assertTrue(responses[0].confirmed)
 
 
 class DatabaseTests(DatabaseCase):

@@ -12,13 +12,14 @@ from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import ChangeAnswered, Persist, Send, SendDatagram
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
-from txvbcast.wire.messages import Confirmed, Heartbeat, HeartbeatReply, Standing, Stored
+from txvbcast.wire.messages import Committed, Confirmed, Heartbeat, HeartbeatReply, Order, Standing, Stored
 
 
 class StoredEntries(Check):
     """A check that the remaining voters have an absence's entry, and that a database has what its member has missed.
 
     A node may crash after its report, so the check keeps the highest seqs that each node has ever reached.
+    A master reports its own disk through the watermarks of ORDER and COMMITTED too.
     """
 
     def __init__(self, facts: Observations) -> None:
@@ -29,6 +30,8 @@ class StoredEntries(Check):
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
+            Order: self._on_report,
+            Committed: self._on_report,
             Stored: self._on_report,
             Heartbeat: self._on_report,
             HeartbeatReply: self._on_report,
