@@ -98,11 +98,10 @@ class PageTests(unittest.TestCase):
     def test_page_renders_each_kind_of_cell(self) -> None:
         text = page()
         for words in (
-            "| `change_began` | **→ leaving** | ignored | ignored | **→ inactive** |",
-            "| `voted` | handled | ignored | ignored | never (4) |",
-            "\n4. A finished flight is removed from",
+            "| `change_began` | **leaving** | ignored | ignored | **inactive** |",
+            "| `voted` | handled | ignored | ignored |  | Count",
             "`OwnMachine` starts in `returning`.",
-            "| never (4) | Withdraw the flight, because all of its transactions were rejected. |",
+            "| **done** |  |  |  | Withdraw the flight, because all of its transactions were rejected. |",
         ):
             self.assertIn(words, text)
 

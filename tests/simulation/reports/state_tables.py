@@ -57,15 +57,12 @@ class Cell:
     """One cell of a transition table: the effect of ``input`` in ``state``.
 
     :ivar to: the next state, or an empty string if the input is forbidden.
-    :ivar never: for a forbidden input, the position of the explanation in ``StateTable.never``, starting at 1.
-        Otherwise 0.
     """
 
     state: str
     input: str
     decision: Decision = attrs.field(order=False)
     to: str = ""
-    never: int = 0
 
 
 @attrs.frozen
@@ -114,8 +111,8 @@ class StateTable:
     def cells(self) -> tuple[Cell, ...]:
         """All cells of the table, sorted: the transitions and the forbidden inputs."""
         forbidden = [
-            Cell(state, name, Decision.FORBIDDEN, never=number)
-            for number, never in enumerate(self.never, 1)
+            Cell(state, name, Decision.FORBIDDEN)
+            for never in self.never
             for state in never.states
             for name in never.inputs
         ]
@@ -419,11 +416,11 @@ thick border.
 
 Each table has a row for every input and a column for every state. A cell contains one of the following:
 
-- **→ state**: the machine handles the input and moves to that state.
+- a **state** in bold: the machine handles the input and moves to that state.
 - handled: the machine handles the input and stays in its state.
 - ignored: the input is expected in that state and deliberately has no effect.
-- never (n): the input cannot occur in that state, for reason n below the table. If it does occur, that is a bug and the
-  node stops.
+- nothing: the input cannot occur in that state. If it does occur, that is a bug and the node stops. `FORBIDDEN` in
+  `tests/simulation/reports/state_tables.py` gives the reason for each such cell.
 
 The machine sends inputs whose names begin with `_` to itself.
 """
@@ -442,29 +439,25 @@ def _section(table: StateTable) -> str:
         (f"`{name}`", *(_text(cells[state, name]) for state in table.states), meaning)
         for name, meaning in table.inputs.items()
     )
-    reasons = (_wrapped(f"{number}. {never.why}", "   ") for number, never in enumerate(table.never, 1))
     parts = [
         f"## {table.title}",
         _wrapped(f"`{table.name}` starts in `{table.first_state}`. {table.introduction}"),
         f"![The states and transitions of {table.name}](../images/state-machines/{table.name}.svg)",
         _table(heads, rows),
-        "\n".join(reasons),
     ]
-    return "\n\n".join(part for part in parts if part) + "\n"
+    return "\n\n".join(parts) + "\n"
 
 
-def _wrapped(text: str, indent: str = "") -> str:
-    return textwrap.fill(
-        text, _LINE_CHARS_MAX, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
-    )
+def _wrapped(text: str) -> str:
+    return textwrap.fill(text, _LINE_CHARS_MAX, break_long_words=False, break_on_hyphens=False)
 
 
 def _text(cell: Cell) -> str:
     if cell.decision is Decision.FORBIDDEN:
-        return f"never ({cell.never})"
+        return ""
     if cell.decision is Decision.IGNORED:
         return "ignored"
-    return "handled" if cell.to == cell.state else f"**→ {cell.to}**"
+    return "handled" if cell.to == cell.state else f"**{cell.to}**"
 
 
 def _table(heads: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
