@@ -100,5 +100,10 @@ class FormerDisks:
 
 
 def _is_elsewhere(member: Member, identity: Identity) -> bool:
+    """Return whether a process has another address: its ``peer`` is neither the listed nor the advertised one.
+
+    The same holds if the listed address does not resolve to the connection's IP address, and the member's last link had
+    another one.
+    """
     own = ("", member.peer, member.advertised.peer if member.advertised else "")
     return identity.is_other_host or identity.addresses.peer not in own
