@@ -38,9 +38,14 @@ def _server() -> ForkServer:
     return ForkServer.inherited or ForkServer.start(NODE_MODULES)
 
 
-def fork_node(config: Path, log: Path, network: str | None = None) -> ForkedProcess:
-    """Start a node, optionally in the network namespace whose file is ``network``."""
-    return fork(("-m", "twisted", "--log-format=text", "vbcast", "--config", str(config)), log, Path.cwd(), network)
+def fork_node(config: Path, log: Path, network: str | None = None, directory: Path | None = None) -> ForkedProcess:
+    """Start a node.
+
+    :param network: the file of the network namespace to enter.
+    :param directory: the working directory, in which the node also finds plugins.
+    """
+    arguments = "-m", "twisted", "--log-format=text", "vbcast", "--config", str(config)
+    return fork(arguments, log, directory or Path.cwd(), network)
 
 
 def can_fork() -> bool:
@@ -55,13 +60,16 @@ def fork(arguments: Sequence[str], log: Path, directory: Path, network: str | No
 
 @attrs.define(eq=False)
 class ForkedNode(LocalNode):
-    """A node that is forked, unless it runs another version or needs an interpreter with other variables."""
+    """A node that is forked, unless it runs another version or needs an interpreter with other variables.
+
+    Its ``program`` may also be a directory that has only plugins.
+    """
 
     def start(self) -> None:
-        if self.program or self.detached or not can_fork():
+        if self.detached or not can_fork() or self.program and (self.program / "txvbcast").exists():
             super().start()
             return
-        self.process = fork_node(self.config, self.log)
+        self.process = fork_node(self.config, self.log, directory=self.program)
 
     def freeze(self) -> None:
         if not isinstance(self.process, ForkedProcess):
@@ -70,6 +78,11 @@ class ForkedNode(LocalNode):
         self.signal(signal.SIGSTOP)
         if not _server().ask(is_stopped=self.process.pid):
             raise ChildProcessError(f"node {self.node_id} exited unexpectedly; its log is {self.log}")
+
+
+def as_forked(nodes: dict[int, LocalNode]) -> dict[int, LocalNode]:
+    """Return a :class:`ForkedNode` in place of each of these nodes, which have not started."""
+    return {k: ForkedNode(**attrs.asdict(node, recurse=False)) for k, node in nodes.items()}
 
 
 def is_settled_on_lowest(documents: Sequence[Any]) -> bool:
@@ -85,7 +98,7 @@ class ForkedCluster(LocalCluster):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.nodes = {k: ForkedNode(**attrs.asdict(node, recurse=False)) for k, node in self.nodes.items()}
+        self.nodes = as_forked(self.nodes)
 
     def start(self) -> None:
         """Start every node, and wait until all are normal and the lowest is master."""

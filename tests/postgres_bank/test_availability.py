@@ -19,7 +19,7 @@ from twisted.trial import unittest
 
 from examples.postgres_bank.sandbox.cluster import EXAMPLE, Node, start_all, temporary_nodes, wait_current
 from examples.postgres_bank.sandbox.waiting import wait_until
-from tests.cluster.forked import can_fork, fork
+from tests.cluster.forked import can_fork, fork_node
 from tests.postgres_bank.programs import postgres_programs
 from tests.tiers import THOROUGH, extended, sensitive, thorough
 from tests.torture.audit import audit
@@ -31,9 +31,7 @@ _log = Logger()
 
 def start_forked(node: Node) -> None:
     """Start a node without repeating its imports. It finds the bank's plugin in its working directory."""
-    node.process = fork(
-        ("-m", "twisted", "--log-format=text", "vbcast", "--config", str(node.config)), node.log, EXAMPLE
-    )
+    node.process = fork_node(node.config, node.log, directory=EXAMPLE)
 
 
 @extended

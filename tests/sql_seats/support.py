@@ -14,6 +14,7 @@ from twisted.trial import unittest
 from examples.sql_seats.sandbox.cluster import EXAMPLE, SCHEMA
 from examples.sql_seats.sandbox.databases import temporary_database
 from tests import ROOT
+from tests.cluster.forked import as_forked
 from tests.cluster.running import tolerate_stalls
 from tests.patience import WAIT_S
 from tests.postgres_bank.programs import postgres_programs
@@ -50,6 +51,7 @@ class SeatsCase(unittest.SynchronousTestCase):
         for database in databases:
             database.query(SCHEMA)
         cluster = self.enterContext(closing(SeatsCluster(Path(self.mktemp()).absolute(), databases)))
+        cluster.nodes = as_forked(cluster.nodes)
         cluster.timeout_s = WAIT_S
         tolerate_stalls(cluster)
         return cluster
