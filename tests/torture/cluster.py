@@ -22,6 +22,8 @@ from tests.sql.servers import Database, Server
 from tests.tiers import THOROUGH
 from tests.torture import databases
 from tests.torture.banks import Bank
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 
 #: Snapshots are frequent, but a killed node returns without one, which would hide a faulty recovery.
 SETTINGS = {"snapshot_every": "512KiB", "queue": {"max_bytes": "1MiB"}, "heartbeat": {"timeout": "1s"}}
@@ -80,6 +82,15 @@ class TrappedNode(Node):
         """Add or replace top-level keys of the configuration file."""
         self.config.write_text(re.sub(rf"(?m)^({'|'.join(settings)}):.*\n([ -].*\n)*", "", self.config.read_text()))
         super().configure(**settings)
+
+    def status(self) -> Any:
+        """Ask through the local socket, because a TLS handshake for each poll would cost as much as the load."""
+        if self.process is None or self.process.poll() is not None:
+            return super().status()  # it raises the error
+        try:
+            return Api(f"https://{self.http}").get("/v1/status", wait_s=TIMEOUT_S).to_json()
+        except CommandError:
+            return None
 
     def standings(self) -> list[str]:
         """Return the standing of every possible node ID, because removed members leave gaps."""
