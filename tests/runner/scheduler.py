@@ -23,6 +23,8 @@ _CLEANUP_S: Final = 5.0
 _LOAD_MAX: Final = 1.1
 #: The number of cores that a task is assumed to keep busy if it has no recorded times.
 _ASSUMED_CORES: Final = 0.5
+#: The assumed length of a task without recorded times. Most are short, but a new one may be long, and must not be last.
+_ASSUMED_S: Final = 30.0
 #: The interval at which tasks are checked for hangs and starvation.
 _PERIOD_S: Final = 5.0
 #: CPU-bound tasks are starved if they wait for a CPU during this share of a period. Beside one busy process of normal
@@ -129,7 +131,7 @@ class Scheduler:
     def _length_s(self, task: Task) -> float:
         times = self._recorded.get(task.name)
         if times is None:
-            return 0.0
+            return _ASSUMED_S
         # The wall-clock time of a CPU-bound task mostly shows what ran beside it.
         return times.cpu_s if task.priority is Priority.CPU_BOUND else times.wall_s
 

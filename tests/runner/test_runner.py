@@ -361,7 +361,7 @@ class RunnerTests(unittest.TestCase):
         recorded = self.root / "tests" / "runner" / "durations.txt"
         recorded.write_text("  20 1 tests.b\n 900 1 tests.c\n  30 1 tests.deleted\n")
         output = self.expect("3 passed, 0 failed", 0, "--jobs=1", "--slowest=9", "--record")
-        self.assertEqual(re.findall(r"tests\.(.): ok", output), ["c", "b", "a"])
+        self.assertEqual(re.findall(r"tests\.(.): ok", output), ["c", "a", "b"])
         cpu_s = {name: float(seconds) for seconds, name in re.findall(r"([\d.]+) s CPU  (.*)", output)}
         self.assertGreaterEqual(cpu_s["tests.a"], cpu_s["tests.a.test_job.T.test_computes"])
         self.assertGreaterEqual(cpu_s["tests.a.test_job.T.test_computes"], 0.2)
