@@ -16,7 +16,9 @@ from tests.tiers import is_marked
 #: Packages whose default tests are too slow for one process, so that each module is a job.
 _SPLIT_PACKAGES: Final = ("tests.cluster",)
 #: Packages whose tests only compute, on simulated time. They use the CPU time that tests with real nodes leave idle.
-_CPU_BOUND_PACKAGES: Final = ("tests.core.", "tests.kv.", "tests.sim.")
+_CPU_BOUND_PACKAGES: Final = ("tests.core.", "tests.kv.", "tests.node.", "tests.sim.")
+#: The modules of those packages that run real processes or nodes.
+_REAL_TIME_MODULES: Final = ("tests.node.test_hooks.", "tests.node.test_local_callers.", "tests.node.test_progress.")
 
 
 class Tier(enum.Enum):
@@ -114,6 +116,7 @@ def _priority(test: Any) -> Priority:
         return Priority.EXCLUSIVE
     if is_marked(test, "is_sensitive"):
         return Priority.SENSITIVE
-    if is_marked(test, "is_cpu_bound") or test.id().startswith(_CPU_BOUND_PACKAGES):
+    is_simulated = test.id().startswith(_CPU_BOUND_PACKAGES) and not test.id().startswith(_REAL_TIME_MODULES)
+    if is_marked(test, "is_cpu_bound") or is_simulated:
         return Priority.CPU_BOUND
     return Priority.NORMAL
