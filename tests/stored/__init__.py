@@ -2,4 +2,15 @@
 
 Each folder in ``data/`` is a fixture: the files of a stopped cluster, a backup, and the release's own responses about
 their contents. ``python -m tests.stored.write WHEEL`` adds one. Never rewrite a fixture to make a test pass.
+
+* From level 1, a fixture has keys, request IDs, and the configuration files of that release's ``vbcast init``.
+* From level 7, it has a backup, a snapshot and a compacted log, key history, leases, users, roles, tokens, a removed
+  member and TLS files.
+* From level 10, it has runs of an action.
+* From level 16, it has a settlement, and an SQL manager's database and dump.
+
+Keys, request IDs, leases, users, runs and SQL rows are both in the snapshot and in the entries after it. Node 2 was
+killed, and the others were shut down. The certificates were signed again, to be valid until 2200. Because the log
+records addresses, a fixture has fixed ports, from 17000 plus 100 times its level, and jobs that need the same ones take
+turns.
 """
