@@ -46,6 +46,12 @@ class RecognitionTests(unittest.SynchronousTestCase):
         self.assertEqual(kind(self.log.submit("order", self.log.seq)), NOT_APPLIED)
         self.assertEqual(kind(self.log.settle("order", self.since)), NOT_APPLIED)
 
+    def test_since_beyond_the_log_does_not_deny_a_request_whose_fingerprint_was_dropped(self):
+        self.log.submit("order")
+        for others in 20, 4:  # the first settlement leaves a record, and then a fingerprint
+            self.log.use_sessions(others)
+            self.assertEqual(kind(self.log.settle("order", 10**9)), FORGOTTEN)
+
     def test_id_that_is_reused_for_another_payload_is_aborted(self):
         self.log.submit("order", payload=b"seat 7")
         self.log.use_sessions(2)

@@ -113,3 +113,17 @@ class ForgottenSessionTests(unittest.SynchronousTestCase):
     def test_sessions_that_were_forgotten_before_since_do_not_matter(self):
         self.log.use_sessions(6)
         self.assertEqual(kind(self.log.settle("order", self.log.seq)), NOT_APPLIED)
+
+    def test_since_beyond_the_log_does_not_deny_a_forgotten_request(self):
+        self.log.submit("order#1")
+        self.log.use_sessions(2)
+        for since in self.log.seq + 1, 10**9:
+            response = self.log.settle("order#1", since)
+            self.assertEqual(kind(response), FORGOTTEN)
+            self.assertIn(f"since is {since}, which is beyond the log", response.reason)
+
+    def test_since_beyond_the_log_does_no_harm_if_the_answer_is_certain(self):
+        self.assertEqual(kind(self.log.settle("refused", 10**9)), NOT_APPLIED)
+        self.log.use_sessions(6)
+        self.log.submit("order")
+        self.assertIsInstance(self.log.settle("order", 10**9), Committed)
