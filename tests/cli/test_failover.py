@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet import reactor
+from twisted.internet.defer import fail
 from twisted.internet.threads import deferToThread
 
 from tests.api.fake_node import FakeNode
@@ -13,7 +14,7 @@ from tests.cli.cli_case import CliCase
 from tests.polling import until
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.connection import failover
-from txvbcast.errors import NoQuorum
+from txvbcast.errors import NoQuorum, OutcomeUnknown
 from txvbcast.node.user_admin import UserAdmin
 
 
@@ -63,6 +64,15 @@ class FailoverTests(CliCase):
             self.first.failure = NoQuorum("cut off")
             await self.text(*words)
             self.assertIsNone(self.first.failure, words)
+
+    async def test_membership_change_with_an_unknown_outcome_is_repeated_on_the_next_node(self) -> None:
+        self.patch(self.first, "change_member", lambda change: fail(OutcomeUnknown("timed out")))
+        changes = ("add", "4", "192.0.2.4:1"), ("promote", "3"), ("set-address", "3", "192.0.2.3:1"), ("remove", "3")
+        for words in changes:
+            await self.text("members", *words)
+        self.assertEqual([each[0] for each in self.second.asked].count("change"), len(changes))
+        self.patch(self.second, "change_member", lambda change: fail(NoQuorum("cut off")))
+        await self.fails(4, "members", "remove", "3", says="timed out")
 
     async def test_request_for_data_moves_on_from_a_witness(self) -> None:
         witness = FakeNode()

@@ -8,7 +8,7 @@ from twisted.trial import unittest
 from tests.simulation.world import World
 from txvbcast.core.base.membership_table import NO_DISK, Member, MembershipTable, initial, with_members, with_standing
 from txvbcast.core.replication import follower
-from txvbcast.errors import NoQuorum, Unsafe
+from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.wire.messages import (
     ChangeMember,
     Entries,
@@ -272,6 +272,16 @@ class RejectionTests(MembersCase):
         world.run(5)
         done = world.change_member(1, addition(4))
         self.assertEqual(str(self.failureResultOf(done, NoQuorum).value), "this node knows of no master")
+
+    def test_change_that_times_out_has_an_unknown_outcome_and_can_still_take_effect(self) -> None:
+        world = self.world()
+        world.freeze(2)
+        world.freeze(3)
+        done = world.change_member(1, addition(4))
+        world.run_until(lambda: done.called, 30.0, "the timeout")
+        self.failureResultOf(done, OutcomeUnknown)
+        world.thaw(2)
+        world.run_until(lambda: 4 in world.nodes[2].driver.view.member_ids, 30.0, "the change")
 
     def test_repeated_change_succeeds(self) -> None:
         world = self.world()

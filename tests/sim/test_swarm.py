@@ -26,7 +26,7 @@ from txvbcast.core.base import epochs
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import Send
 from txvbcast.core.base.inputs import PeerUp, Received
-from txvbcast.errors import NoQuorum
+from txvbcast.errors import OutcomeUnknown
 from txvbcast.wire.messages import ChangeMember, Claim, ClaimWhy, FetchRefused, MemberChange, Refuse
 
 #: Numbers of seeds and soak runs in the thorough tier.
@@ -89,7 +89,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         world.freeze(3)
         change = world.change_member(2, ChangeMember(MemberChange.REMOVE, 3))
         world.run_until(lambda: change.called, 30.0, "an answer")
-        self.assertIn("may still take effect", str(self.failureResultOf(change, NoQuorum).value))
+        self.assertIn("may still take effect", str(self.failureResultOf(change, OutcomeUnknown).value))
         return world.nodes[2].driver.replica.context.reached
 
     def test_membership_change_without_a_quorum_times_out(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 
 import click
@@ -83,7 +84,7 @@ def add(session: CommandSession, node_id: int, address: str, name: str | None, l
     No other node may be joining. The id of a removed node cannot be reused.
     """
     body = {"node_id": node_id, "peer": address, "role": "learner" if learner else "member"}
-    response = session.nodes.send("POST", "/v1/members", body=body | ({"name": name} if name else {}), wait_s=CHANGE_S)
+    response = _change(session, "POST", "/v1/members", body | ({"name": name} if name else {}))
     _print(session, response, f"node {node_id} is now a member; start it, and it will catch up")
 
 
@@ -97,7 +98,7 @@ def remove(session: CommandSession, node_id: int) -> None:
     rejected if the remaining members would have no quorum.
     """
     is_last_signer = _is_last_signer(session, node_id)
-    response = session.nodes.send("DELETE", f"/v1/members/{node_id}", wait_s=CHANGE_S)
+    response = _change(session, "DELETE", f"/v1/members/{node_id}")
     if is_last_signer:
         click.echo(
             f"Warning: node {node_id} was the only signer that responded. Keep its CA key, and give it to another "
@@ -126,7 +127,7 @@ def _is_last_signer(session: CommandSession, node_id: int) -> bool:
 @node_command
 def promote(session: CommandSession, node_id: int) -> None:
     """Promote a learner to a voter."""
-    response = session.nodes.send("POST", f"/v1/members/{node_id}/promote", wait_s=CHANGE_S)
+    response = _change(session, "POST", f"/v1/members/{node_id}/promote")
     _print(session, response, f"node {node_id} was promoted; it becomes a voter as soon as it has caught up")
 
 
@@ -145,10 +146,15 @@ def set_address(session: CommandSession, node_id: int, address: str) -> None:
     """
     from txvbcast.security.expiry import renewal_advice  # imported late: slow to load
 
-    response = session.nodes.send("PATCH", f"/v1/members/{node_id}", body={"peer": address}, wait_s=CHANGE_S)
+    response = _change(session, "PATCH", f"/v1/members/{node_id}", {"peer": address})
     advice = renewal_advice([parse_address(address).host], f"the host of node {node_id}")
     text = f"the peer address of node {node_id} is now {address}; if its certificate lacks that address, {advice}"
     _print(session, response, text)
+
+
+def _change(session: CommandSession, method: str, path: str, body: Mapping[str, object] | None = None) -> ApiResponse:
+    """Request a membership change. It is safe to repeat, so an unknown outcome also leads to the next node."""
+    return session.nodes.call(lambda api: api.send(method, path, body=body, wait_s=CHANGE_S))
 
 
 def _print(session: CommandSession, response: ApiResponse, text: str) -> None:

@@ -94,13 +94,13 @@ class Reconfiguration:
             if until_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME)
                 reason = "the membership change timed out, but may still take effect: see 'vbcast members list'"
-                self._answer(ticket, reason, no_quorum=True)
+                self._answer(ticket, reason, is_unknown=True)
             elif master:
                 self.context.send(master, change)
 
-    def _answer(self, ticket: int, refused: str, no_quorum: bool = False) -> None:
+    def _answer(self, ticket: int, refused: str, is_unknown: bool = False) -> None:
         del self.requests[ticket]
-        self.context.out.append(MoveAnswered(ticket, refused, no_quorum))
+        self.context.out.append(MoveAnswered(ticket, refused, is_unknown=is_unknown))
 
     # --- the master ------------------------------------------------------------------------
 
