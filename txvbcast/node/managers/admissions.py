@@ -87,6 +87,7 @@ class Admissions:
 
     :param held_at_start: the ``applied_seq`` of each manager. It is reset for a database that a dump must replace.
     :param jumps: returns the seqs of the applied revision jumps, from the given feature level on.
+    :ivar unchecked_seq: the highest position of a database that was kept in doubt, until a corruption check has begun.
     """
 
     def __init__(
@@ -102,6 +103,7 @@ class Admissions:
         self._record = Admitted({})
         self._save: Callable[[Admitted], None] = lambda record: None
         self._is_provisional = False
+        self.unchecked_seq = 0
 
     def start(self, record: Admitted | None, save: Callable[[Admitted], None]) -> None:
         """Admit the managers to a data directory. Call this after their databases have started, before the replay.
@@ -204,9 +206,10 @@ class Admissions:
         for name, recovery in doubtful.items():
             log.warn(
                 "keeping the rows of resource manager {rm}, although its position {position} may stem from before the "
-                "recovery at seq {recovery}; run 'vbcast check-corruption'",
+                "recovery at seq {recovery}; starting a corruption check once this node has caught up",
                 rm=name, position=self._positions[name], recovery=recovery,
             )  # fmt: skip
+            self.unchecked_seq = max(self.unchecked_seq, self._positions[name])
         record, latest = self._record, max(recoveries, default=0)
         led = {name: max(record.managers[name], latest) for name in self._positions if name not in excepted}
         self._update(replace(record, managers=record.managers | led))
