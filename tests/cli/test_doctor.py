@@ -241,7 +241,7 @@ class NodeTests(DoctorCase):
 
     async def test_unregistered_disk_is_a_warning_whatever_the_standing(self) -> None:
         self.change_status(members=[{"node_id": 3, "name": "n3", "standing": "normal", "has_named_disk": False}])
-        await self.expect(WARNING, "node 3", "n3 is not running on its registered disk", "the same version")
+        await self.expect(WARNING, "node 3", "n3 is not running on its registered disk", "re-admitted automatically")
 
 
 class FaultTests(DoctorCase):

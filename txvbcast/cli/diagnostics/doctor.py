@@ -307,7 +307,7 @@ def _clock(clocks: Clocks) -> Finding:
     slept_s = clocks.ahead_s()
     if slept_s < SLEPT_S_MIN:
         return Finding(OK, "clock", "this machine has not slept since boot")
-    advice = "configure the logind adapter to announce sleep, or the pause adapter to detect it"
+    advice = "unless the node has the logind adapter, add it, so that sleep is announced"
     return Finding(WARNING, "clock", f"this machine slept for {short_duration(slept_s * 1000)} since boot", advice)
 
 
