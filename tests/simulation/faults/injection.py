@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -11,6 +11,8 @@ from twisted.python.failure import Failure
 
 from tests.simulation.world import World
 from txvbcast.config import CHANGE_OUTCOMES
+from txvbcast.core.base.effects import Apply, Effect
+from txvbcast.core.base.inputs import Input
 from txvbcast.core.base.journal import RUNS_MAX
 from txvbcast.core.base.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
@@ -57,15 +59,16 @@ def _log_of(node: SimNode) -> tuple[int, int]:
     return (node.disk.log_epoch, len(node.disk.entries))
 
 
-class AppliedWatermark(SimObserver):
-    """An observer that tracks the latest entry that any node has applied."""
+class CommitWatermark(SimObserver):
+    """An observer that tracks the latest entry that any node has dispatched, even if its managers are far behind."""
 
     def __init__(self) -> None:
         self.last: Entry | None = None
 
-    def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
-        if self.last is None or entry.seq > self.last.seq:
-            self.last = entry
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if type(effect) is Apply and (self.last is None or effect.entry.seq > self.last.seq):
+                self.last = effect.entry
 
 
 class FaultInjector:
@@ -82,7 +85,7 @@ class FaultInjector:
         self.pauses_lose_packets = pauses_lose_packets
         self.world = world
         self.random = random
-        self.watermark = AppliedWatermark()
+        self.watermark = CommitWatermark()
         self.originals: dict[int, Disk] = {}
         self.disks = 0
         world.observers.add(self.watermark)
@@ -251,9 +254,9 @@ class FaultInjector:
             self.world.restart(node_id)
 
     def is_expendable(self, node_id: int) -> bool:
-        """Return whether a node's disk can be destroyed without losing an applied entry.
+        """Return whether a node's disk can be destroyed without losing a committed entry.
 
-        Another member's registered disk must hold every applied entry. A witness's disk does not count, since an
+        Another member's registered disk must hold every committed entry. A witness's disk does not count, since an
         operator would first have to make the witness a full member. A removed node always keeps its disk, because with
         an empty disk it might bootstrap a second cluster.
         """
