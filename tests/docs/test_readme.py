@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,21 @@ from tests.tiers import extended, sensitive
 README = (ROOT / "README.md").read_text()
 PERFORMANCE = (DOCS / "reference/performance.md").read_text()
 WORD_LIMIT = 850
+#: Sends the dashboard's login request to the address in its argument, and accepts the certificate.
+LOGIN = """\
+import base64, ssl, sys, urllib.request as http
+headers = {"Authorization": "Basic " + base64.b64encode(b"admin:correct horse").decode()}
+request = http.Request(sys.argv[1] + "page/session", headers=headers, method="POST")
+print("logged in:", http.urlopen(request, context=ssl._create_unverified_context()).status)
+"""
+
+
+def _with_login(block: str) -> str:
+    """Make the block that sets the password read one, and then log in at the README's address."""
+    if "user password" not in block:
+        return block
+    (address,) = re.findall(r"<(https://.*?)>", README)
+    return f"echo correct horse | {block}python -c {shlex.quote(LOGIN)} {address}\n"
 
 
 class TextTests(unittest.SynchronousTestCase):
@@ -29,6 +45,10 @@ class TextTests(unittest.SynchronousTestCase):
     def test_first_commands_are_the_demo_and_the_tests(self) -> None:
         scripts = [line.split()[0] for line in blocks(README)[0].splitlines()]
         self.assertEqual(scripts, ["scripts/demo", "scripts/test"])
+
+    def test_every_block_of_commands_is_tested(self) -> None:
+        """:class:`CommandTests` runs the blocks without a language, so a ``console`` block could fail unnoticed."""
+        self.assertEqual(set(re.findall(r"(?m)^```(\w+)$", README)), {"python", "text"})
 
     def test_table_matches_the_performance_page(self) -> None:
         quoted = [row[1:] for row in rows(README, "## What announcing gains")]
@@ -91,7 +111,10 @@ class CommandTests(unittest.TestCase):
         self.publish()
         self.execute("bash", "-ec", install)
         (self.folder / "embed.py").write_text(program)
+        commands = [_with_login(block) for block in commands]
         script = "".join(["ip link set lo up\n. .venv/bin/activate\ncommand -v vbcast\n", *commands])
         output = self.execute(*isolated("bash", "-ec", script))
         self.assertTrue(output.startswith(str(self.folder)), output)
-        self.assertRegex(output, r"(?s)\nhello.*confirmed.*\nworks.*committed as entry \d+.*\b[1-9]\d* passed")
+        self.assertRegex(
+            output, r"(?s)\nhello.*confirmed.*\nworks.*logged in: 200.*committed as entry \d+.*\b[1-9]\d* passed"
+        )
