@@ -332,7 +332,7 @@ class CommandTests(unittest.TestCase):
     def test_output_shows_the_start_commands(self) -> None:
         result = self.run_init("--nodes", "2", "--insecure")
         self.assertEqual(result.exit_code, 0, result.output)
-        self.assertIn(f"  twistd -n vbcast --config '{self.directory}/node2.yaml'\n", result.stdout)
+        self.assertIn(f"  twistd vbcast --config '{self.directory}/node2.yaml'\n", result.stdout)
         self.assertEqual(load(self.directory / "node2.yaml").cluster_name, "vbcast")
 
     def test_only_a_pair_is_told_its_choices(self) -> None:
@@ -357,7 +357,7 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(result.exit_code, 0, result.output)
         certs = f"'{self.directory}/certs'"
         for message in (
-            f"  twistd -n vbcast --config '{self.directory}/node2.yaml'\n",
+            f"  twistd vbcast --config '{self.directory}/node2.yaml'\n",
             "nodeK.yaml, nodeK/, certs/ca.pem, certs/nodeK.pem and certs/nodeK-key.pem there.\n",
             f"  vbcast --node a:8412 --cert {certs}/admin.pem status\n",
             f"Keep {certs}/ca-key.pem secret: ",

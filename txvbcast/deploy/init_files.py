@@ -397,7 +397,7 @@ def _text(name: str) -> str:
 _IN_TEMPLATE: Final = ("cluster", "node", "listen", "members", "data_dir", "security", "insecure")
 
 _TEMPLATE: Final = """\
-# Node {node.number} of a txvbcast cluster. Start it with: twistd -n vbcast --config {node.name}.yaml
+# Node {node.number} of a txvbcast cluster. Start it with: twistd vbcast --config {node.name}.yaml
 # Lines that begin with '#key: value' show the defaults.
 
 # The name and id are the same on every node. Nodes with a different id are rejected.
