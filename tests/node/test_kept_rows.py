@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from twisted.internet.defer import fail
+
 from tests.node.database import Database, StreamingTable, Table
 from tests.node.test_database_cluster import NodeWithStore
 from tests.node.test_differing_databases import DifferingCase
+from txvbcast.errors import Overloaded
+from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.sim.node import ObservedResourceManagers
 
 
@@ -63,6 +67,17 @@ class KeptRowsTests(DifferingCase):
         self.assertEqual(list(self.stops), [3])
         self.assertIn("its rows are unchanged", self.stops[3])
         self.write(1)
+
+    def test_check_that_cannot_be_started_is_tried_again(self):
+        def refuse_once(check, payload, timeout_s):
+            patch.restore()
+            return fail(Overloaded("the queue is full"))
+
+        patch = self.patch(CorruptionCheck, "_submit", refuse_once)
+        self.databases[3].position = self.databases[1].position
+        self.rebuild(3, keeps_database=True)
+        self.until(lambda: self.stops)
+        self.assertEqual(list(self.stops), [3])
 
     def test_copy_of_another_members_database_is_compared_once_and_keeps_running(self):
         source = self.databases[1]
