@@ -14,7 +14,7 @@ from tests.cli.cli_case import CliCase
 from tests.polling import until
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.connection import failover
-from txvbcast.errors import NoQuorum, OutcomeUnknown
+from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.node.user_admin import UserAdmin
 
 
@@ -73,6 +73,13 @@ class FailoverTests(CliCase):
         self.assertEqual([each[0] for each in self.second.asked].count("change"), len(changes))
         self.patch(self.second, "change_member", lambda change: fail(NoQuorum("cut off")))
         await self.fails(4, "members", "remove", "3", says="timed out")
+
+    async def test_membership_change_stays_unknown_if_the_next_node_rejects_its_repetition(self) -> None:
+        self.patch(self.second, "change_member", lambda change: fail(Unsafe("another change is in progress")))
+        self.patch(self.first, "change_member", lambda change: fail(OutcomeUnknown("timed out")))
+        await self.fails(4, "members", "remove", "3", says="another change is in progress")
+        self.patch(self.first, "change_member", lambda change: fail(NoQuorum("cut off")))
+        await self.fails(1, "members", "remove", "3", says="another change is in progress")
 
     async def test_request_for_data_moves_on_from_a_witness(self) -> None:
         witness = FakeNode()

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import click
 
-from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.admin_client.http_client import CHANGE_S, ApiResponse
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import CHANGE_S, Api, ApiResponse
 from txvbcast.admin_client.status_fields import complete, read_status
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.lazy_group import LazyCommand, LazyGroup
@@ -153,8 +153,24 @@ def set_address(session: CommandSession, node_id: int, address: str) -> None:
 
 
 def _change(session: CommandSession, method: str, path: str, body: Mapping[str, object] | None = None) -> ApiResponse:
-    """Request a membership change. It is safe to repeat, so an unknown outcome also leads to the next node."""
-    return session.nodes.call(lambda api: api.send(method, path, body=body, wait_s=CHANGE_S))
+    """Request a membership change. It is safe to repeat, so an unknown outcome also leads to the next node.
+
+    The outcome stays unknown if that node rejects the change, because the earlier attempt can still commit.
+    """
+    unknown: list[CommandError] = []
+
+    def attempt(api: Api) -> ApiResponse:
+        try:
+            return api.send(method, path, body=body, wait_s=CHANGE_S)
+        except CommandError as failed:
+            if failed.code is ExitCode.UNKNOWN:
+                unknown.append(failed)
+            elif unknown and failed.code is not ExitCode.UNREACHABLE:
+                detail = f"{unknown[0].message}; {api.url} then rejected the change: {failed.message}"
+                raise unknown[0].with_detail(detail) from failed
+            raise
+
+    return session.nodes.call(attempt)
 
 
 def _print(session: CommandSession, response: ApiResponse, text: str) -> None:
