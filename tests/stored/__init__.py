@@ -8,6 +8,9 @@ their contents. ``python -m tests.stored.write WHEEL`` adds one. Never rewrite a
   member and TLS files.
 * From level 10, it has runs of an action.
 * From level 16, it has a settlement, and an SQL manager's database and dump.
+* From level 17, it has the fingerprints of forgotten request IDs, a forgotten run, the hosts' ``missed`` settings, a
+  put that its own entry overwrote, a trimmed revision that changed one key twice, and an absence in which a longer VM
+  change overlaps a VM snapshot.
 
 Keys, request IDs, leases, users, runs and SQL rows are both in the snapshot and in the entries after it. Node 2 was
 killed, and the others were shut down. The certificates were signed again, to be valid until 2200. Because the log

@@ -30,8 +30,16 @@ LEASES: Final = {"early": 4711, "late": 4712}
 PASSWORD: Final = "correct horse battery"
 #: A request ID that was settled before any attempt was made.
 SETTLED_ID: Final = "never-sent"
+#: Names of which only hashes are left: the request ID of :func:`named_put`, a settled request ID, and a run's ID.
+FORGOTTEN_PUT: Final = "forgotten"
+FORGOTTEN_SETTLED_ID: Final = "never-sent-and-forgotten"
+FORGOTTEN_RUN: Final = "old-0"
 #: The key history is compacted up to this revision.
 COMPACTED_REVISION: Final = 10
+#: A fixture with rewrites keeps about this many changes. It has trimmed the puts of these keys, but not this revision.
+HISTORY_CHANGES: Final = 400
+REWRITTEN_KEY, WRITTEN_ONCE_KEY = "trimmed/twice", "trimmed/once"
+UNTRIMMED_REVISION: Final = 1000
 
 ACTIONS: Final = 'actions: {greet: {check: ["true"], apply: [echo, applied], args: {name: "[a-z]+"}}}\n'
 
@@ -72,6 +80,22 @@ class Ports:
         :param etcd: use the etcd port, as every path below ``/v3/`` does.
         :raises OSError: if the node is unreachable.
         """
+        with self._open(node_id, path, body, method, login, etcd) as response:
+            content = response.read()
+        try:
+            return response.status, json.loads(content)
+        except ValueError:
+            return response.status, content
+
+    def _open(
+        self,
+        node_id: int,
+        path: str,
+        body: Mapping[str, Any] | bytes | None,
+        method: str | None = None,
+        login: str | None = None,
+        etcd: bool = False,
+    ) -> Any:
         certs, context = self.directory / "certs", None
         if certs.exists():
             context = ssl.create_default_context(cafile=certs / "ca.pem")
@@ -90,15 +114,22 @@ class Ports:
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
         )
         try:
-            response = opener.open(urllib.request.Request(url, data, headers, method=method), timeout=WAIT_S)
+            return opener.open(urllib.request.Request(url, data, headers, method=method), timeout=WAIT_S)
         except urllib.error.HTTPError as error:
-            response = error
-        with response:
-            content = response.read()
-        try:
-            return response.status, json.loads(content)
-        except ValueError:
-            return response.status, content
+            return error
+
+    def resume_watch(self, node_id: int, key: str) -> str:
+        """Watch a key from the revision of its last put. Return "cancelled", or the value of the first event."""
+        (current,) = self.call(node_id, "/v3/kv/range", {"key": b64(key)})["kvs"]
+        request = {"create_request": {"key": b64(key), "start_revision": current["mod_revision"]}}
+        with self._open(node_id, "/v3/watch", request) as response:
+            for line in response:
+                result = json.loads(line)["result"]
+                if result.get("canceled"):
+                    return "cancelled"
+                if "events" in result:
+                    return base64.b64decode(result["events"][0]["kv"]["value"]).decode()
+        raise AssertionError(f"node {node_id} ended the watch on {key} without an event")
 
     def call(self, node_id: int, path: str, body: Any = None, method: str | None = None) -> Any:
         """Return the body of the response to a request that must succeed."""
@@ -113,6 +144,16 @@ def named_put(stage: str) -> dict[str, str]:
     key = f"order/{stage}".encode()
     payload = b"\x94\xa3put" + bytes([0xA0 + len(key)]) + key + b"\xc4\x04paid\xc0"  # MessagePack
     return {"rm": "kv", "payload_b64": b64(payload), "request_id": f"order-{stage}"}
+
+
+def overwrite_ids(stage: str) -> list[str]:
+    """Return the request IDs of a stage's two puts to one key, which share a log entry."""
+    return [f"overwritten-{stage}", f"overwriting-{stage}"]
+
+
+def run_request(run_id: str) -> dict[str, Any]:
+    """Return the body of a request that starts a run without input."""
+    return {"id": run_id, "args": {"name": "ann"}}
 
 
 def all_logins(tokens: Mapping[str, str]) -> dict[str, str]:
@@ -190,6 +231,24 @@ def read_contents(ports: Ports, node_id: int, features: Collection[str], logins:
     if "settlements" in features:
         attempt = {**named_put("settled"), "request_id": SETTLED_ID}
         contents["settled request"] = _only(ports.request(node_id, "/v1/tx", attempt)[1], "type", "code")
+    if "exact versions" in features:
+        contents["overwrites"] = [
+            [_only(get(f"/v1/tx/{each}"), "seq", "index", "result_b64") for each in overwrite_ids(stage)]
+            for stage in STAGES
+        ]
+    if "fingerprints" in features:
+        attempts = {
+            "same payload": named_put(FORGOTTEN_PUT),
+            "other payload": {**named_put("other"), "request_id": named_put(FORGOTTEN_PUT)["request_id"]},
+            "settled": {**named_put("settled"), "request_id": FORGOTTEN_SETTLED_ID},
+        }
+        contents["forgotten requests"] = {
+            name: _only(ports.request(node_id, "/v1/tx", attempt)[1], "type", "code")
+            for name, attempt in attempts.items()
+        }
+    if "forgotten runs" in features:
+        response = ports.request(node_id, "/v1/actions/greet/runs", run_request(FORGOTTEN_RUN))[1]
+        contents["forgotten run"] = _only(response, "type", "code")
     if "sql" in features:
         contents["seats"] = read_seats(ports.directory, node_id)
     return contents
@@ -200,11 +259,14 @@ def read_history(ports: Ports, node_id: int, features: Collection[str]) -> dict[
     history: dict[str, Any] = {}
     if "etcd" in features:
         keys = {"key": b64("app/"), "range_end": b64("app0")}
-        oldest = ports.call(node_id, "/v3/kv/range", {**keys, "revision": COMPACTED_REVISION})
+        revision = UNTRIMMED_REVISION if "rewrites" in features else COMPACTED_REVISION
+        oldest = ports.call(node_id, "/v3/kv/range", {**keys, "revision": revision})
         history["revision"] = oldest["header"]["revision"]
         history["oldest keys"] = oldest["kvs"]
         compacted = ports.request(node_id, "/v3/kv/range", {**keys, "revision": COMPACTED_REVISION - 1})[1]
         history["compacted revision"] = _only(compacted, "code")
+    if "rewrites" in features:
+        history["resumed watches"] = [ports.resume_watch(node_id, key) for key in (REWRITTEN_KEY, WRITTEN_ONCE_KEY)]
     if "members" in features:
         history["removed"] = ports.call(node_id, "/v1/status")["removed"]
     if "actions" in features:

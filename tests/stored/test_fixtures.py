@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import datetime
 from pathlib import Path
 
@@ -13,19 +14,31 @@ from tests.stored.contents import NODES, STAGES, read_history
 from tests.stored.stored_case import FIXTURES, Fixture, StoredCase
 from tests.tiers import extended
 from txvbcast.node.formats.backup_format import BackupHeader, unpack
+from txvbcast.store import recovery_mark
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.store.verify import verify
+from txvbcast.wire.actions import ACTIONS_MANAGER, DeclarePolicies, decode_command
+from txvbcast.wire.kv import decode_result
+from txvbcast.wire.levels import ACTION_POLICIES_LEVEL
 from txvbcast.wire.messages import LEVEL, Entry
 
 SQL_DUMP = b"txvbcast-sql"
 
 
+def declares_policies(entry: Entry) -> bool:
+    """Return whether a host declares the ``missed`` settings of its actions in an entry."""
+    if entry.flight is None or all(label.rm != ACTIONS_MANAGER for label in entry.flight.labels):
+        return False
+    return any(isinstance(decode_command(item), DeclarePolicies) for item in entry.flight.items)
+
+
 class CoverageTests(unittest.TestCase):
     def test_each_level_that_a_release_wrote_has_a_fixture(self) -> None:
-        self.assertLessEqual({1, 7, 10, 11, 12, 13, 14, 15, 16}, {fixture.level for fixture in FIXTURES})
+        self.assertLessEqual({1, 7, 10, 11, 12, 13, 14, 15, 16, 17}, {fixture.level for fixture in FIXTURES})
 
     def test_a_fixture_has_every_kind_of_data(self) -> None:
         kinds = {"actions", "backup", "etcd", "members", "settlements", "snapshot", "sql", "tls", "users"}
+        kinds |= {"exact versions", "fingerprints", "forgotten runs", "rewrites", "snapshot trait"}
         self.assertIn(kinds, [set(fixture.features) for fixture in FIXTURES])
 
 
@@ -47,6 +60,11 @@ class _DirectoryTests:
                 self.assertLess(found.state_seq, late)
             has_dump = any(SQL_DUMP in path.read_bytes() for path in data_dir.glob("states/*"))
             self.assertEqual(has_dump, "sql" in features)
+            absences = [entry.standing for entry in dump(data_dir) if entry.standing and entry.standing.traits]
+            kinds = {absence.kind for absence in absences if absence.traits.snapshot}
+            self.assertEqual("freeze" in kinds, "snapshot trait" in features)
+            if self.fixture.release >= (0, 13):
+                self.assertIn("seats", recovery_mark.read(data_dir).managers)
         certificates = [path for path in directory.glob("certs/*.pem") if not path.stem.endswith("-key")]
         self.assertEqual(len(certificates), 5 if "tls" in features else 0)
         for path in certificates:
@@ -70,9 +88,22 @@ class _DirectoryTests:
                 self.assertEqual([run["state"] for run in contents["runs"]], ["committed"] * 2)
             if "settlements" in features:
                 self.assertEqual(contents["settled request"]["code"], "settled")
+            if "exact versions" in features:
+                for first, second in contents["overwrites"]:
+                    versions = [decode_result(base64.b64decode(put["result_b64"])).version for put in (first, second)]
+                    self.assertEqual((first["seq"], versions), (second["seq"], [second["seq"] - 1, second["seq"]]))
+            if "fingerprints" in features:
+                responses = contents["forgotten requests"]
+                self.assertEqual(responses["same payload"]["code"], "already-applied")
+                self.assertEqual(responses["other payload"], {"type": "urn:txvbcast:error:aborted"})
+                self.assertEqual(responses["settled"]["code"], "settled")
+            if "forgotten runs" in features:
+                self.assertEqual(contents["forgotten run"]["code"], "result-dropped")
             if "sql" in features:
                 self.assertEqual([seat for seat, _ in contents["seats"]], list(STAGES))
         self.assertEqual(bool(self.fixture.history.get("oldest keys")), "etcd" in features)
+        if "rewrites" in features:
+            self.assertEqual(self.fixture.history["resumed watches"], ["cancelled", "only"])
         self.assertEqual(self.fixture.history.get("removed"), [9] if "members" in features else None)
 
     def test_restart_keeps_all_data_and_raises_the_level_without_a_bootstrap(self) -> None:
@@ -88,6 +119,9 @@ class _DirectoryTests:
         for node_id in NODES:
             self.assertEqual(read_history(self.ports, node_id, self.fixture.features), self.fixture.history)
         self.assert_writable(self.fixture.cluster)
+        if self.fixture.level >= ACTION_POLICIES_LEVEL:  # a host that misread its stored settings would declare them
+            added = [entry for entry in dump(self.cluster[1].data_dir) if entry.seq > self.last_seq]
+            self.assertEqual(list(filter(declares_policies, added)), [])
 
     def test_copy_bootstraps_with_all_data(self) -> None:
         self.unpack_copy()

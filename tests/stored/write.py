@@ -32,21 +32,37 @@ from tests.stored.contents import (
     COMPACTED_REVISION,
     DATA,
     DIRECTORY_MARK,
+    FORGOTTEN_PUT,
+    FORGOTTEN_RUN,
+    FORGOTTEN_SETTLED_ID,
+    HISTORY_CHANGES,
     LEASES,
     NODES,
     PASSWORD,
+    REWRITTEN_KEY,
     SETTLED_ID,
     STAGES,
+    UNTRIMMED_REVISION,
+    WRITTEN_ONCE_KEY,
     Ports,
     add_sql_manager,
     all_logins,
     b64,
     install_plugin,
     named_put,
+    overwrite_ids,
     read_contents,
     read_history,
+    run_request,
 )
+from txvbcast.actions.state import RUNS_KEPT
+from txvbcast.client.blocking import connect
+from txvbcast.errors import Committed
+from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.runtime.machine_id import IDENTIFIER_PATHS
+from txvbcast.security.client_credentials import ClientCredentials
+from txvbcast.wire.kv import delete_payload, put_payload
+from txvbcast.wire.kv_operations import PutOp, TxnCommand, encode_command
 
 #: The first feature level of a release that can store each kind of data.
 FEATURE_LEVELS: Final = {
@@ -58,11 +74,17 @@ FEATURE_LEVELS: Final = {
     "users": 7,
     "actions": 10,
     "settlements": 16,
+    "exact versions": 17,
+    "fingerprints": 17,
+    "forgotten runs": 17,
+    "rewrites": 17,
+    "snapshot trait": 17,
 }
 #: The log records the members' addresses, so a fixture keeps its ports. They are below those of other local clusters.
 FIRST_BASE_PORT: Final = 17_000
 LEASE_TTL_S: Final = 365 * 86_400
 
+_BATCH: Final = 1000
 _DESCRIBE: Final = """
 import importlib.metadata, importlib.util, json
 try:
@@ -128,10 +150,14 @@ class ReleasedCluster:
         self.vbcast("init", directory, "--nodes", len(NODES), "--base-port", self.ports.base_port, *insecure)
         if has_tls:
             extend_validity(directory / "certs")
+        # The late stage must fit between two snapshots, and has more entries at later levels.
+        state_every = "256KiB" if "fingerprints" in self.features else "64KiB"
         for path in directory.glob("node?.yaml"):
+            if "rewrites" in self.features:
+                path.write_text(path.read_text().replace("\nkv:\n", f"\nkv:\n  history_changes: {HISTORY_CHANGES}\n"))
             with path.open("a") as config:
                 config.write("\nheartbeat: {interval: 100ms, timeout: 3s}\n")
-                config.write("state_every: 64KiB\n" if "snapshot" in self.features else "")
+                config.write(f"state_every: {state_every}\n" if "snapshot" in self.features else "")
                 config.write(ACTIONS if "actions" in self.features else "")
         if "sql" in self.features:
             add_sql_manager(directory)
@@ -167,6 +193,31 @@ class ReleasedCluster:
     def put(self, node_id: int, key: str, value: bytes, mode: str = "broadcast") -> None:
         self.ports.call(node_id, f"/v1/kv/app/{key}?mode={mode}", value, "PUT")
 
+    def submit_batch(self, payloads: list[bytes], request_ids: list[str] | None = None) -> None:
+        """Commit key-value transactions in one batch, which only the native port can take."""
+        credentials = ClientCredentials(cert=self.ports.directory / "certs" / "admin.pem")
+        with connect(self.ports.address(1, 1), tls=credentials) as client:
+            outcomes = client.submit_many("kv", payloads, timeout=WAIT_S, request_ids=request_ids)
+        if failures := [each for each in outcomes if not isinstance(each, Committed)]:
+            raise AssertionError(f"{len(failures)} transactions failed; the first with {failures[0]!r}")
+
+    def run_action(self, request: dict[str, Any]) -> None:
+        self.ports.call(2, "/v1/actions/greet/runs", request)
+        path = f"/v1/runs/{request['id']}"
+        wait_until("the run is applied", lambda: self.ports.call(2, path)["outcome"] == "applied")
+
+    def write_forgotten(self) -> None:
+        """Use IDs, and then so many others that only hashes remain. This would evict all earlier IDs too."""
+        if "forgotten runs" in self.features:
+            for run_id in FORGOTTEN_RUN, *(f"later-{number}" for number in range(RUNS_KEPT)):
+                self.run_action(run_request(run_id))
+        if "fingerprints" in self.features:
+            self.ports.call(1, "/v1/tx", named_put(FORGOTTEN_PUT))
+            self.ports.call(1, "/v1/settlements", {"request_id": FORGOTTEN_SETTLED_ID, "since": 1})
+            for first in range(0, DEDUP_LIMITS.sessions, _BATCH):
+                request_ids = [f"{number:05}" for number in range(first, first + _BATCH)]
+                self.submit_batch([delete_payload("absent")] * _BATCH, request_ids)  # takes no revision
+
     def write_stage(self, stage: str) -> None:
         """Write each kind of data once."""
         call = self.ports.call
@@ -184,8 +235,21 @@ class ReleasedCluster:
             call(1, "/v1/users", {"name": stage, "roles": [stage], "password": PASSWORD})
             self.tokens[stage] = call(1, "/v1/tokens", {"user": stage})["token"]
         if "actions" in self.features:
-            call(2, "/v1/actions/greet/runs", {"id": stage, "input": "hello", "args": {"name": stage}})
-            wait_until("the run is applied", lambda: call(2, f"/v1/runs/{stage}")["outcome"] == "applied")
+            self.run_action({"id": stage, "input": "hello", "args": {"name": stage}})
+        if "exact versions" in self.features:
+            self.submit_batch(
+                [put_payload(f"app/{stage}/twice", value) for value in (b"1", b"2")], overwrite_ids(stage)
+            )
+        if "snapshot trait" in self.features:
+            # The entry has the kind of the longer VM change, so only the trait shows the VM snapshot.
+            changes = [
+                call(2, "/v1/inactive", {"kind": kind, "expected_ms": expected_ms})
+                for kind, expected_ms in (("freeze", 60_000), ("snapshot", 30_000))
+            ]
+            wait_until("the log has the trait", lambda: not call(2, "/v1/status")["vm_snapshot_pending"])
+            for change in reversed(changes):
+                call(2, f"/v1/inactive/{change['change_id']}", method="DELETE")
+            self.wait_settled()
         if "sql" in self.features:
             call(3, "/v1/tx", {"rm": "seats", "payload": f"{stage} ann"})
 
@@ -196,6 +260,11 @@ class ReleasedCluster:
             self.put(1 + number % 3, "counter", str(number).encode())
         if "etcd" in self.features:
             call(2, "/v3/kv/compaction", {"revision": COMPACTED_REVISION})
+        if "rewrites" in self.features:
+            twice = TxnCommand(tuple(PutOp(REWRITTEN_KEY.encode(), value) for value in (b"first", b"second")))
+            self.submit_batch([encode_command(twice), put_payload(WRITTEN_ONCE_KEY, b"only")])
+            for _ in range(0, UNTRIMMED_REVISION, 50):  # the history is trimmed by whole entries
+                self.submit_batch([put_payload("app/counter", b"x")] * 50)
         if "users" in self.features:
             revoked = call(1, "/v1/tokens", {"user": STAGES[0]})
             call(1, f"/v1/tokens/{revoked['id']}", method="DELETE")
@@ -212,14 +281,16 @@ class ReleasedCluster:
     def compact(self) -> None:
         """Write until every node has just taken a snapshot of all earlier data, and has compacted its log."""
         applied = self.ports.call(1, "/v1/status")["applied"]
+        early = self.ports.call(1, f"/v1/tx/order-{STAGES[0]}")["seq"]
 
         def is_compacted() -> bool:
-            return all(each["state_on_disk"]["seq"] > applied and each["log_begin"] for each in self.statuses())
+            return all(each["state_on_disk"]["seq"] > applied and each["log_begin"] > early for each in self.statuses())
 
         def write_unless_compacted() -> bool:
             if is_compacted():
                 return True
-            self.put(1, "filler", b"x")
+            for _ in range(4):
+                self.put(1, "filler", b"x")
             return False
 
         wait_until("the log is compacted", write_unless_compacted)
@@ -282,6 +353,7 @@ def write_fixture(programs: Path, scratch: Path) -> Path:
     cluster.configure()
     try:
         cluster.start()
+        cluster.write_forgotten()
         cluster.write_stage(STAGES[0])
         cluster.write_once()
         if "snapshot" in features:
