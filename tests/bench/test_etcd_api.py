@@ -21,7 +21,7 @@ from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2.frames import frame
-from txvbcast.bench import baselines, etcd_client, tools, watchers
+from txvbcast.bench import baselines, etcd_client, tools, watches
 from txvbcast.bench.clusters import LocalNodes
 from txvbcast.bench.etcd_api import BOUNDS, ETCD, EtcdApiResults, targets_of
 from txvbcast.bench.etcd_client import EtcdClient, connected
@@ -80,7 +80,7 @@ class ClientTests(unittest.TestCase):
         self.feed(lambda client: open_watches([client], [watch(b"k")] * 2), *chunks)
 
     def test_failed_or_silent_watch_fails_the_group(self) -> None:
-        self.patch(watchers, "RESPONSE_TIMEOUT_S", 0.01)
+        self.patch(watches, "RESPONSE_TIMEOUT_S", 0.01)
         opening = lambda client: open_watches([client], [watch(b"k")] * 2)  # noqa: E731
         with self.assertRaisesRegex(LoadFailed, "watchers: host:1: no space"):
             self.feed(opening, frame(0, 0, 1, with_prefix(b"")), frame(1, 5, 3, REFUSED))
