@@ -7,14 +7,17 @@ from typing import Final
 #: Precedes the output of a user's program in a message. Diagnostic bundles and limited users get nothing after it.
 OUTPUT_MARK: Final = "; output: "
 
-#: The longest error message that a client receives whole, and how much it receives of each end of a longer one.
+#: The longest error message that a client receives whole. It leaves room for the longest reason of a veto.
 MESSAGE_CHARS_MAX: Final = 1500
+#: The same for the refusal of a malformed request.
+REFUSAL_CHARS_MAX: Final = 600
+#: How much a client receives of each end of a longer message.
 _END_CHARS: Final = 250
 
 
-def abridged(message: str) -> str:
+def abridged(message: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
     """Omit the middle of an overlong error message, which is where it quotes the input."""
-    if len(message) <= MESSAGE_CHARS_MAX:
+    if len(message) <= chars_max:
         return message
     return f"{message[:_END_CHARS]}[{len(message) - 2 * _END_CHARS} characters omitted]{message[-_END_CHARS:]}"
 
