@@ -9,21 +9,24 @@ stamp="$root/.venv/installed"
 packages=${txvbcast_packages:-all}
 unset PYTHONDONTWRITEBYTECODE  # otherwise every node start recompiles the package, unlike an installed copy
 
-# Prefer the distribution's interpreter: production hosts run it, and it can be much faster than one compiled with
-# default options (docs/reference/performance.md).
+is_supported() {
+    "$1" -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
+}
+
+# Prefer the version in .python-version. It is the newest for which the fuzzer, atheris, has a build.
 find_python() {
-    local candidate candidates=(/usr/bin/python3 python3 python3.15 python3.14 python3.13 python3.12 python3.11)
+    local candidate candidates=("python$(cat "$root/.python-version")" python3 python3.15)
     if [ -n "${PYTHON:-}" ]; then
         candidates=("$PYTHON")
     fi
     for candidate in "${candidates[@]}"; do
-        if "$candidate" -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+        if is_supported "$candidate"; then
             printf '%s\n' "$candidate"
             return 0
         fi
     done
-    echo "Python 3.11 or newer with the venv module is required; tried: ${candidates[*]}." \
-        "Install it (Debian and Ubuntu: python3 and python3-venv), or select it with PYTHON=/path/to/python." >&2
+    echo "Python 3.14 or newer with the venv module is required; tried: ${candidates[*]}." \
+        "Install it, or select it with PYTHON=/path/to/python." >&2
     return 1
 }
 
@@ -99,7 +102,7 @@ prepare() {
     if up_to_date; then
         return 0
     fi
-    if moved || ! "$python" -c '' 2>/dev/null; then
+    if moved || ! is_supported "$python"; then
         make_venv || return 1
     fi
     if ! install; then
