@@ -15,7 +15,7 @@ class Markers:
     plugin, kinds = "markers", ("custom",)
 
     @classmethod
-    def make(cls, options: dict[str, str], surroundings: AdapterContext) -> "Markers":
+    def make(cls, options: dict[str, str], surroundings: AdapterContext) -> Markers:
         return cls(Path(options.get("folder", "/run/maintenance")), surroundings)
 
     def __init__(self, folder: Path, surroundings: AdapterContext) -> None:

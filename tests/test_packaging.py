@@ -112,7 +112,7 @@ class ArchiveTests(unittest.TestCase):
 def with_dependencies(wanted: Requirement) -> set[str]:
     """Return the names of an installed package and of all that it requires on the oldest supported Python."""
     names: set[str] = {canonicalize_name(wanted.name)}
-    oldest = {"python_version": "3.11", "python_full_version": "3.11.0"}
+    oldest = {"python_version": "3.14", "python_full_version": "3.14.0"}
     for each in map(Requirement, requires(wanted.name) or ()):
         if not each.marker or any(each.marker.evaluate({**oldest, "extra": extra}) for extra in {"", *wanted.extras}):
             names |= with_dependencies(each)

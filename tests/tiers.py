@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 #: True under ``scripts/test --thorough``: long searches run in full instead of in part.
 THOROUGH: Final = os.environ.get("TXVBCAST_THOROUGH") == "1"
@@ -12,10 +12,8 @@ THOROUGH: Final = os.environ.get("TXVBCAST_THOROUGH") == "1"
 #: The first seed of the random searches. It is fixed, except under ``--thorough`` or if ``TXVBCAST_SEED`` sets it.
 FIRST_SEED: Final = int(os.environ.get("TXVBCAST_SEED") or (random.randrange(1 << 12, 1 << 24) if THOROUGH else 0))
 
-_T = TypeVar("_T")
 
-
-def extended(test: _T) -> _T:
+def extended[T](test: T) -> T:
     """Move a test to ``scripts/test --extended``.
 
     A test belongs there if it is slow, or needs root or a system package.
@@ -24,7 +22,7 @@ def extended(test: _T) -> _T:
     return test
 
 
-def thorough(test: _T) -> _T:
+def thorough[T](test: T) -> T:
     """Move a test to ``scripts/test --thorough``, which CI does not run.
 
     A test belongs there if it is a long search, a slow test of the project's own tools, or a heavy variant of another
@@ -34,19 +32,19 @@ def thorough(test: _T) -> _T:
     return test
 
 
-def exclusive(test: _T) -> _T:
+def exclusive[T](test: T) -> T:
     """Run a test while no other test runs, because it measures time."""
     test.is_exclusive = True
     return test
 
 
-def sensitive(test: _T) -> _T:
+def sensitive[T](test: T) -> T:
     """Run a test beside ``cpu_bound`` tests only, because it has short timeouts or keeps all cores busy."""
     test.is_sensitive = True
     return test
 
 
-def cpu_bound(test: _T) -> _T:
+def cpu_bound[T](test: T) -> T:
     """Run a test at the lowest priority, so that it does not starve the nodes of other tests."""
     test.is_cpu_bound = True
     return test

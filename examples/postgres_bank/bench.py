@@ -81,7 +81,7 @@ def submit_voted(client: blocking.Client, mode: str, source: int, target: int) -
 def submit_sql(client: blocking.Client, reference: bytes, source: int, target: int) -> bool:
     try:
         read_result(client.submit("bank", b"%s %d %d 1" % (reference, source, target), "2pc").result)
-    except (SubmissionError, Veto):
+    except SubmissionError, Veto:
         return False
     return True
 

@@ -130,8 +130,8 @@ time.sleep(100)
             ("[]", "got `array`"),
             ("{", "truncated"),
             ("hello", "malformed"),
-            # Since Python 3.14, the size of the stack decides whether the parser reaches the end.
-            ('{"x":' + "[" * 50_000 + "!", "recursion" if sys.version_info < (3, 14) else '{"x":[[['),
+            # The size of the stack decides whether the parser reaches the end.
+            ('{"x":' + "[" * 50_000 + "!", '{"x":[[['),
             ('{"event": "end", "id": "\udcff"}', "can't decode byte 0xff"),
         ]
         lines = [line if isinstance(line, str) else json.dumps(line) for line, _ in refused for _ in range(2)]

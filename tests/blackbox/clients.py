@@ -273,7 +273,7 @@ class Client:
         try:
             async with asyncio.timeout(ANSWER_S):
                 status, headers, content = await connection.ask(method, target, body)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             connection.close()
             return UNKNOWN
         self._connections[self._node_id] = connection

@@ -57,7 +57,7 @@ def _is_traced(pid: int) -> bool:
     try:
         tasks = list(Path(f"/proc/{pid}/task").iterdir())
         return all("TracerPid:\t0\n" not in (task / "status").read_text() for task in tasks)
-    except (FileNotFoundError, ProcessLookupError):  # a thread or the node has just exited
+    except FileNotFoundError, ProcessLookupError:  # a thread or the node has just exited
         return False
 
 

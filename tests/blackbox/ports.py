@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 
@@ -30,8 +30,6 @@ _METHODS: Final = {
     path.rpartition("/")[2]: method for path, method in (UNARY | STREAMING).items() if "Health" not in path
 }
 
-_T = TypeVar("_T")
-
 
 def is_transient(error: BaseException) -> bool:
     """Return whether a fault can explain a request's error."""
@@ -42,7 +40,7 @@ def is_transient(error: BaseException) -> bool:
     return type(error) in (Aborted, LockNotFree, NoQuorum, OutcomeUnknown, Overloaded, Unreachable, Vetoed)
 
 
-def eventually(lab: Lab, what: str, attempt: Callable[[], _T]) -> _T:
+def eventually[T](lab: Lab, what: str, attempt: Callable[[], T]) -> T:
     """Repeat ``attempt`` while it fails with a transient error or returns False, and return its result."""
     results = []
 

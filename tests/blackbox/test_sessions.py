@@ -32,7 +32,7 @@ def matching_processes(*words: str) -> list[int]:
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             line = path.read_text(errors="replace")
-        except (FileNotFoundError, ProcessLookupError):  # the process has just exited
+        except FileNotFoundError, ProcessLookupError:  # the process has just exited
             continue
         if all(word in line for word in words):
             found.append(int(path.parent.name))

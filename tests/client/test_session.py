@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Iterable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import msgspec
@@ -23,8 +23,6 @@ from txvbcast.errors import OutcomeUnknown
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.client_messages import FailureKind, NodeLine
 from txvbcast.wire.messages import Mode
-
-E = TypeVar("E")
 
 NODES = tuple(NodeLine(k, f"node{k}", f"node{k}:84{k}1") for k in (1, 2, 3))
 #: The wall-clock time at which event subscriptions start.
@@ -113,11 +111,11 @@ class SessionCase(unittest.TestCase):
             assert self.timer_s is not None
             self.assertLessEqual(self.timer_s, max(min(times), self.now_s))
 
-    def of(self, kind: type[E], produced: Iterable[Effect] | None = None) -> list[E]:
+    def of[E](self, kind: type[E], produced: Iterable[Effect] | None = None) -> list[E]:
         """Return the effects of one class."""
         return [effect for effect in (self.log if produced is None else produced) if isinstance(effect, kind)]
 
-    def sent(self, kind: type[E], produced: Iterable[Effect] | None = None) -> list[tuple[int, E]]:
+    def sent[E](self, kind: type[E], produced: Iterable[Effect] | None = None) -> list[tuple[int, E]]:
         """Return the sent messages of one class, each with its link number."""
         return [(each.link, each.message) for each in self.of(Send, produced) if isinstance(each.message, kind)]
 

@@ -94,7 +94,7 @@ class Database:
         try:
             with urllib.request.urlopen(f"http://{self._rest}/{path}", timeout=_REQUEST_TIMEOUT_S) as answer:
                 found = json.load(answer)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         assert isinstance(found, dict)
         return found

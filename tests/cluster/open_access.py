@@ -96,7 +96,7 @@ class Http(OpenAccess):
             self._requests.request(*self.put, headers=self._headers)
             response = self._requests.getresponse()
             response.read()
-        except (ConnectionError, ssl.SSLError, http.client.HTTPException):
+        except ConnectionError, ssl.SSLError, http.client.HTTPException:
             return False
         return response.status == 200
 
@@ -108,7 +108,7 @@ class Http(OpenAccess):
                     return False
         except TimeoutError:
             return False
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             pass
         return True
 
@@ -177,7 +177,7 @@ class Native(OpenAccess):
             return False
         try:
             self._client.put(KEY, b"", timeout=self._timeout_s)
-        except (Forbidden, SubmissionError):
+        except Forbidden, SubmissionError:
             return False
         return True
 

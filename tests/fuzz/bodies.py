@@ -93,7 +93,7 @@ def changed(body: bytes, bytes_max: int, rng: Random, blind: Blind) -> bytes:
     try:
         value = msgspec.msgpack.decode(body)
         other = msgspec.msgpack.encode(_changed_value(value, rng))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, TypeError, OverflowError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, TypeError, OverflowError:
         return blind(body, bytes_max)
     return other if len(other) <= bytes_max else body
 

@@ -102,6 +102,6 @@ def mutate(data: bytes, bytes_max: int, seed: int, blind: Blind) -> bytes:
             fields[name] = pem[1] + base64.encodebytes(blind(base64.b64decode(pem[2]), 512)).decode() + pem[3]
         else:
             fields[name] = blind(text, 300).decode(errors="replace")
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         return blind(data, bytes_max)
     return json.dumps(fields).encode()[:bytes_max]

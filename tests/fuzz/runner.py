@@ -73,8 +73,8 @@ class Outcome:
 def unavailable_reason() -> str | None:
     """Return the reason why the fuzzer is unavailable on this platform, or None if it is supported."""
     machine = (platform.system(), platform.machine(), platform.python_implementation())
-    if machine != ("Linux", "x86_64", "CPython") or sys.version_info >= (3, 14):
-        return f"atheris 3.0.0 has no wheel for {' '.join(machine)} {platform.python_version()}"
+    if machine != ("Linux", "x86_64", "CPython") or sys.version_info >= (3, 15):
+        return f"atheris 3.1.0 has no wheel for {' '.join(machine)} {platform.python_version()}"
     return None
 
 

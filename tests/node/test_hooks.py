@@ -62,7 +62,7 @@ def is_gone(pid: int) -> bool:
     """Return whether a process has exited, counting a zombie as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

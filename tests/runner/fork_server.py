@@ -7,7 +7,6 @@ reads one JSON request per line from the socket, writes one JSON response per li
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import json
 import os
@@ -70,8 +69,7 @@ def reap(pid: int) -> tuple[int, float] | None:
 
 def enter_namespace(path: str) -> None:
     with open(path) as namespace:
-        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):  # os.setns needs Python 3.12
-            raise OSError(ctypes.get_errno(), "cannot enter the namespace", path)
+        os.setns(namespace)
 
 
 def enter(

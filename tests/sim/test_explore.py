@@ -128,7 +128,7 @@ class FidelityTests(TestCase):
         return self._compare_seeds()
 
     @inlineCallbacks
-    def _compare_seeds(self) -> Generator[Deferred[Any], Any, None]:
+    def _compare_seeds(self) -> Generator[Deferred[Any], Any]:
         runs = yield gatherResults([explored("two", 20_000 if THOROUGH else 1_000, seed) for seed in ("1", "2")])
         one, two = (re.sub(r"[\d,]+ states per second, [\d.]+ s", "", text) for text in runs)
         self.assertEqual(one, two)
@@ -179,7 +179,7 @@ class ScopeTests(TestCase):
 
     @thorough
     @inlineCallbacks
-    def test_no_violation_in_a_million_states(self) -> Generator[Deferred[Any], Any, None]:
+    def test_no_violation_in_a_million_states(self) -> Generator[Deferred[Any], Any]:
         states = yield self._search_all({**dict.fromkeys((*LARGE, *SMALL), STATES_MAX), **FAR})
         self.assertGreaterEqual(states, 1_000_000)
 

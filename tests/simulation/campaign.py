@@ -347,7 +347,7 @@ class _Campaign:
     def _receive_result(self, worker: _Worker) -> None:
         try:
             result = worker.pipe.recv()
-        except (EOFError, OSError):  # the worker died, possibly while sending a result
+        except EOFError, OSError:  # the worker died, possibly while sending a result
             worker.process.join()
             why = f"the worker died with exit status {worker.process.exitcode}"
             worker.end()

@@ -129,7 +129,7 @@ class Txvbcast(System):
         def submit(*arguments: int) -> bool:
             try:
                 read_result(client.submit("bank", b"%d %d %d" % arguments, "2pc").result)
-            except (SubmissionError, Veto):
+            except SubmissionError, Veto:
                 return False
             return True
 

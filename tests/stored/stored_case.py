@@ -82,8 +82,7 @@ class Fixture:
     def unpack(self, directory: Path) -> None:
         """Put the configuration files, certificates and data directories into ``directory``."""
         with tarfile.open(self.folder / "cluster.tar.xz", "r|xz") as tar:
-            tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python has filters from 3.11.4 on
-            tar.extractall(directory, map(_owned, tar))
+            tar.extractall(directory, map(_owned, tar), filter="tar")
         for config in directory.glob("node?.yaml"):
             config.write_text(config.read_text().replace(DIRECTORY_MARK, str(directory)))
 

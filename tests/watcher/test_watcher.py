@@ -45,7 +45,7 @@ class Hung(Exception):
 class ScriptedApi:
     """The client of one node, which records the requests in its test."""
 
-    test: "WatcherCase"
+    test: WatcherCase
     url: str
 
     def persistent(self):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 import msgspec
@@ -25,8 +25,6 @@ _REPORT: Final = ".report"
 _LOCK: Final = ".lock"
 _ATTEMPTS: Final = ".attempts"
 _CHECK: Final = ".check"
-
-Record = TypeVar("Record")
 
 
 class LocalMachine:
@@ -86,12 +84,12 @@ class LocalMachine:
         saved = deferToThreadPool(self._reactor, pool, _replace, self._directory / name, content)
         return saved.addErrback(lambda failure: log.warn(warning, run=run, error=failure.getErrorMessage()))
 
-    def _load(self, suffix: str, kind: type[Record]) -> dict[str, Record]:
+    def _load[Record](self, suffix: str, kind: type[Record]) -> dict[str, Record]:
         records = {}
         for path in self._directory.glob(f"*{suffix}"):
             try:
                 records[path.stem] = msgspec.msgpack.decode(path.read_bytes(), type=kind)
-            except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+            except OSError, msgspec.MsgspecError, UnicodeDecodeError:
                 log.warn("ignoring {path}, which is unreadable or corrupt", path=str(path))
         return records
 

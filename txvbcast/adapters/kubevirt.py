@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -14,8 +14,6 @@ from txvbcast.adapters.management_api import ManagementApi
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import AdapterContext, IChangeAdapter
-
-Document = TypeVar("Document")
 
 #: Number of instances per page of a search, which keeps a response well below the size limit.
 PAGE_ITEMS: Final = 20
@@ -135,5 +133,5 @@ class KubeVirt:
         return [PlatformOperation(state.migration_uid, "migrate_out", state.outcome or unfinished)]
 
 
-async def _get(api: ManagementApi, path: str, schema: type[Document], **query: str) -> Document:
+async def _get[Document](api: ManagementApi, path: str, schema: type[Document], **query: str) -> Document:
     return await api.get_json(path, schema, f"Bearer {api.secret.strip()}", **query)

@@ -9,7 +9,7 @@ import re
 import ssl
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import attrs
@@ -23,8 +23,6 @@ from zope.interface import implementer
 from txvbcast.adapters.cloud_metadata import MetadataClient, MetadataResponse
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
-
-Document = TypeVar("Document")
 
 _SECRET_BYTES_MAX: Final = 16 << 10
 _CA_BYTES_MAX: Final = 4 << 20
@@ -192,7 +190,7 @@ class ManagementApi:
             raise _ERRORS.get(response.status, PlatformUnreachable)(problem, response.status_error().retry_after_s)
         return response
 
-    async def get_json(self, path: str, schema: type[Document], authorization: str, **query: str) -> Document:
+    async def get_json[Document](self, path: str, schema: type[Document], authorization: str, **query: str) -> Document:
         """Fetch a JSON document of the type ``schema``, with the given ``Authorization`` header."""
         response = await self.request(path, {"Authorization": authorization, "Accept": "application/json"}, query)
         try:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from txvbcast.config.units import parse_duration
-
-Wanted = TypeVar("Wanted")
 
 _TEXT = "a string"
 
@@ -98,7 +96,7 @@ class AdapterOptions:
                 known = ", ".join(dict.fromkeys(self._known)) or "none"
                 raise ValueError(f"{name}: unknown option; expected one of: {known}")
 
-    def _take(self, name: str, kind: type[Wanted], default: Wanted | None, wanted: str) -> Wanted:
+    def _take[Wanted](self, name: str, kind: type[Wanted], default: Wanted | None, wanted: str) -> Wanted:
         self._known.append(name)
         value: Any = self._given.get(name, default)
         if value is None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -18,15 +18,13 @@ from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.interfaces import AdapterContext, IChangeAdapter
 
-Data = TypeVar("Data")
-
 #: The kind of VM change for each lock.
 _KINDS: Final = {"migrate": "migrate_out", "snapshot": "snapshot"}
 #: The states of a guest that is off or stopped by a fault. Apart from the first, they are QEMU's run states.
 _FAULTS: Final = ("stopped", "io-error", "internal-error", "guest-panicked", "watchdog")
 
 
-class _Reply(msgspec.Struct, Generic[Data]):
+class _Reply[Data](msgspec.Struct):
     data: Data
 
 
@@ -143,7 +141,7 @@ async def _guests(api: ManagementApi) -> list[_Guest]:
     return await _get(api, "/cluster/resources", _Reply[list[_Guest]], type="vm")
 
 
-async def _get(api: ManagementApi, path: str, schema: type[_Reply[Data]], **query: str) -> Data:
+async def _get[Data](api: ManagementApi, path: str, schema: type[_Reply[Data]], **query: str) -> Data:
     token = api.secret.strip()
     if "!" not in token or "=" not in token:
         raise SetupError("the token file must contain an API token in the form USER@REALM!ID=SECRET")

@@ -220,5 +220,5 @@ def _parse(body: bytes) -> Element | None:
         text = body.decode()
         # SOAP forbids a DTD, whose entities could expand far beyond the size limit. NUL would select UTF-16.
         return None if "<!DOCTYPE" in text or "\0" in text else fromstring(text).find("{*}Body/*")
-    except (ValueError, ParseError):
+    except ValueError, ParseError:
         return None

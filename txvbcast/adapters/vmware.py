@@ -308,7 +308,7 @@ def _left_s(reply: _Reply) -> float:
 def _decode(text: bytes) -> _Reply | None:
     try:
         return msgspec.json.decode(text, type=_Reply)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None
 
 

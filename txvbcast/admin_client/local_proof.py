@@ -97,7 +97,7 @@ def _from_directory(directory: str, name: str, timeout_s: float) -> bytes:
         return call_in_thread(lambda: _read(os.path.join(directory, SECRET_NAME), name)).result(timeout_s)
     except TimeoutError:
         raise TimeoutError(f"reading {SECRET_NAME} in {directory!r} timed out") from None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

@@ -87,7 +87,7 @@ def _etcd_connections(wanted: int, other_files: int) -> int:
     """Return how many of the ``wanted`` etcd connections fit beside ``other_files`` descriptors."""
     try:
         allowed = allow_open_files(other_files + wanted)
-    except (ValueError, OSError):  # the kernel has a limit of its own
+    except ValueError, OSError:  # the kernel has a limit of its own
         allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if allowed < other_files + wanted:
         log.info(

@@ -168,7 +168,7 @@ def _etcd_leader(addresses: Sequence[str], tls: ssl.SSLContext | None) -> str | 
     try:
         statuses = {address: _etcd_call(address, "status", {}, tls) for address in addresses}
         leaders = {status["leader"] for status in statuses.values()}
-    except (OSError, http.client.HTTPException, ValueError, KeyError):
+    except OSError, http.client.HTTPException, ValueError, KeyError:
         return None  # still starting
     by_member = {status["header"]["member_id"]: address for address, status in statuses.items()}
     return by_member.get(leaders.pop()) if len(leaders) == 1 else None
@@ -240,7 +240,7 @@ def _nats_leader(addresses: Sequence[str]) -> str | None:
         found = _nats_request(addresses[0], f"$JS.API.STREAM.INFO.{STREAM}", {})
         if "error" in found:
             found = _nats_request(addresses[0], f"$JS.API.STREAM.CREATE.{STREAM}", stream)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None  # still starting
     cluster = found.get("cluster", {})
     leader = cluster.get("leader", "")

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import click
@@ -62,7 +62,6 @@ HELD_HEADINGS = ("held by one node", "system", ">extra MB", ">KB each", ">% of a
 READ_HEADINGS = ("read", "system", ">ms")
 
 System = LocalNodes | Baseline
-Result = TypeVar("Result")
 
 
 @attrs.frozen
@@ -178,7 +177,7 @@ def _baseline(name: str, program: str, versions: dict[str, str]) -> Iterator[Bas
         yield Baseline(running)
 
 
-def _run(work: Coroutine[Any, Any, Result]) -> Result:
+def _run[Result](work: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine in a new asyncio event loop.
 
     :raises CommandError: if the coroutine raises :class:`LoadFailed`.

@@ -45,7 +45,7 @@ def cpu_s(pid: int) -> float | None:
     """Return a process's total CPU time (user and system) in seconds, or None if it is unavailable."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):  # the latter if the process exits during the read
+    except FileNotFoundError, ProcessLookupError:  # the latter if the process exits during the read
         return None
     fields = stat.rpartition(")")[2].split()  # skip the PID and the name, which may contain any character
     user, system = int(fields[11]), int(fields[12])
@@ -56,7 +56,7 @@ def memory_bytes(pid: int) -> int | None:
     """Return a process's resident memory in bytes, or None if it is unavailable."""
     try:
         pages = Path(f"/proc/{pid}/statm").read_text().split()[1]
-    except (FileNotFoundError, ProcessLookupError):  # the latter if the process exits during the read
+    except FileNotFoundError, ProcessLookupError:  # the latter if the process exits during the read
         return None
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
@@ -65,7 +65,7 @@ def peak_memory_bytes(pid: int) -> int | None:
     """Return the highest resident memory that a process has had, in bytes, or None if it is unavailable."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except (FileNotFoundError, ProcessLookupError):  # the latter if the process exits during the read
+    except FileNotFoundError, ProcessLookupError:  # the latter if the process exits during the read
         return None
     return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), None)
 

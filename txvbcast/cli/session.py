@@ -8,7 +8,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import click
 
@@ -21,8 +21,6 @@ from txvbcast.config.units import format_duration, parse_duration
 
 #: More than the largest request body that a node accepts with the highest possible ``limits.payload``.
 INPUT_BYTES_MAX = 33 << 20
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class CommandSession:
@@ -66,7 +64,7 @@ def failing_in_json(as_json: bool) -> Iterator[None]:
         raise
 
 
-def json_command(command: Command) -> Command:
+def json_command[Command: Callable[..., Any]](command: Command) -> Command:
     """Add ``--json`` to a command. Its ``as_json`` argument is also true if the option precedes the command's name."""
 
     @functools.wraps(command)
@@ -79,7 +77,7 @@ def json_command(command: Command) -> Command:
     return json_option(with_json)  # type: ignore[return-value]
 
 
-def node_command(command: Command) -> Command:
+def node_command[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the shared options to a command and give it a :class:`CommandSession` as its first argument.
 
     Of several nodes, the session selects the first that has a quorum.
@@ -87,12 +85,12 @@ def node_command(command: Command) -> Command:
     return _with_session(command, first_ready)
 
 
-def single_node_command(command: Command) -> Command:
+def single_node_command[Command: Callable[..., Any]](command: Command) -> Command:
     """Like :func:`node_command`, for a command about a particular node: it selects the first that responds."""
     return _with_session(command, first_responsive)
 
 
-def patient_node_command(command: Command) -> Command:
+def patient_node_command[Command: Callable[..., Any]](command: Command) -> Command:
     """Like :func:`node_command`, for a command that retries: it also runs if no node responds."""
 
     def select(nodes: Sequence[Api]) -> Api:
@@ -103,12 +101,12 @@ def patient_node_command(command: Command) -> Command:
     return _with_session(command, select)
 
 
-def first_node_command(command: Command) -> Command:
+def first_node_command[Command: Callable[..., Any]](command: Command) -> Command:
     """Like :func:`node_command`, for a command that never fails over: it selects the first node, and asks none."""
     return _with_session(command, lambda nodes: nodes[0])
 
 
-def _with_session(command: Command, select: Callable[[Sequence[Api]], Api]) -> Command:
+def _with_session[Command: Callable[..., Any]](command: Command, select: Callable[[Sequence[Api]], Api]) -> Command:
     @functools.wraps(command)
     @click.pass_context
     def with_session(context: click.Context, /, *args: Any, node: str | None, as_json: bool, **kwargs: Any) -> Any:

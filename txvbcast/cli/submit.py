@@ -15,7 +15,6 @@ from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.cli.connection.resends import write_once
 from txvbcast.cli.session import (
     TIMEOUT,
-    Command,
     CommandSession,
     Number,
     node_command,
@@ -40,7 +39,7 @@ mode_option = click.option(
 timeout_option = click.option("--timeout", type=TIMEOUT, default="5s", show_default=True, help="Request timeout.")
 
 
-def request_id_option(command: Command) -> Command:
+def request_id_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options ``--request-id`` and ``--since``, for :func:`send_write`."""
     command = click.option(
         "--since",
@@ -108,7 +107,7 @@ def _refusal(document: Mapping[str, Any]) -> str:
 
     try:
         result = decode_result(base64.b64decode(document["result_b64"]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return ""  # not from a key-value store, whose results are always binary
     return result.reason
 

@@ -24,7 +24,7 @@ class _Wait:
     until_s: float | None = None
 
 
-_Task = Generator[_Wait, None, None]
+_Task = Generator[_Wait]
 
 
 class BlockingExternalManager:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from txvbcast.client import recipes, results
 from txvbcast.client.async_base import LoopClient
@@ -14,8 +14,6 @@ from txvbcast.client.lead_rules import RM, TIMEOUT_S, OnEvent
 from txvbcast.client.session_driver import CLOSED
 from txvbcast.wire.client_messages import AskStatus
 from txvbcast.wire.kv_operations import RevokeLease, encode_command
-
-T = TypeVar("T")
 
 
 class LeadRequests(Protocol):
@@ -65,7 +63,7 @@ class NativeRequests:
         self._client = client
         self._cancellation = cancellation
 
-    def with_lock(self, work: Callable[[Lock], Awaitable[T]], held: recipes.HeldLock, lease: Lease) -> Awaitable[T]:
+    def with_lock[T](self, work: Callable[[Lock], Awaitable[T]], held: recipes.HeldLock, lease: Lease) -> Awaitable[T]:
         """Call an application's ``work`` with the :class:`Lock` for a claim that has acquired it."""
         lock = self._client.lock(held.claim.name, lease.ttl)
         lock._on_acquired(lease, held.claim, held.token)

@@ -5,18 +5,16 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from txvbcast.client.recipes import Flow, RecipeStep
 from txvbcast.errors import SubmissionError
-
-T = TypeVar("T")
 
 
 class RecipeRunner(ABC):
     """The part of a client that a lease needs to renew itself: an event loop, a clock, and a way to execute steps."""
 
-    async def _run(self, flow: Flow[T]) -> T:
+    async def _run[T](self, flow: Flow[T]) -> T:
         """Run a multi-step operation from :mod:`txvbcast.client.recipes`, and return its result.
 
         The operation is a generator that yields the requests to execute.

@@ -182,7 +182,7 @@ def settling(request_id: str, since: int | None) -> Iterator[None]:
     """Convert the failure of the block's settlement to OutcomeUnknown, unless it is the application's mistake."""
     try:
         yield
-    except (BadRequest, ClientClosed):
+    except BadRequest, ClientClosed:
         raise
     except SubmissionError as error:
         raise unsettled(error, request_id, since) from None

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import attrs
 
-from txvbcast.config.value_types import T_co, ValueType
-
-T = TypeVar("T")
+from txvbcast.config.value_types import ValueType
 
 #: The default of a setting that every file must contain.
 REQUIRED: Final[Any] = object()
@@ -61,13 +59,13 @@ class Setting:
     range_error: str = attrs.field(default="", kw_only=True)
 
 
-def setting(key: str, type: ValueType[T], default: T, doc: str, **options: Any) -> T:
+def setting[T](key: str, type: ValueType[T], default: T, doc: str, **options: Any) -> T:
     """Return an attrs field that is declared as a :class:`Setting`, with the same default in Python as in a file."""
     in_python = attrs.Factory(default.copy) if isinstance(default, dict) else default
     return cast(T, attrs.field(default=in_python, metadata=declared(key, type, default, doc, **options)))
 
 
-def section(key: str, default: T) -> T:
+def section[T](key: str, default: T) -> T:
     """Return an attrs field for the section ``key``, whose keys are declared on the class of ``default``."""
     return setting(key, Section(type(default)), default, "")
 
@@ -101,14 +99,14 @@ class Entry:
 
 
 @attrs.frozen(eq=False)
-class Section(ValueType[T_co]):
+class Section[T](ValueType[T]):
     """A mapping with fixed keys, which is an instance of a settings class in Python.
 
     :ivar extra: settings that are not declared on the fields of ``cls``, by Python name.
     :ivar order: keys or sections in the order in which they are listed. Others follow in the order of their fields.
     """
 
-    cls: type[T_co]
+    cls: type[T]
     extra: Mapping[str, Setting] = attrs.field(factory=dict)
     order: tuple[str, ...] = ()
 

@@ -9,17 +9,15 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import attrs
 
 from txvbcast.config.units import DURATION_S_MAX, format_duration, format_size
 
-T_co = TypeVar("T_co", covariant=True)
 
-
-class ValueType(Generic[T_co]):
-    """The type of a setting whose Python value is a ``T_co``."""
+class ValueType[T]:
+    """The type of a setting whose Python value is a ``T``."""
 
     def describe(self) -> str:
         """Return the type's name in the configuration reference."""
@@ -31,7 +29,7 @@ class ValueType(Generic[T_co]):
 
 
 @attrs.frozen(eq=False)
-class Scalar(ValueType[T_co]):
+class Scalar[T](ValueType[T]):
     """A single value.
 
     :ivar minimum: the lower limit of a setting that declares none.
@@ -70,10 +68,10 @@ class Choice(ValueType[str]):
 
 
 @attrs.frozen(eq=False)
-class ListOf(ValueType[tuple[T_co, ...]]):
+class ListOf[T](ValueType[tuple[T, ...]]):
     """A list, which is a tuple in Python."""
 
-    item: ValueType[T_co]
+    item: ValueType[T]
 
     def describe(self) -> str:
         return f"list of {self.item.describe()}s" if isinstance(self.item, Scalar) else "list"
@@ -97,10 +95,10 @@ class OneOrMore(ValueType[tuple[str, ...]]):
 
 
 @attrs.frozen(eq=False)
-class OneOrList(ValueType[T_co | tuple[T_co, ...]]):
+class OneOrList[T](ValueType[T | tuple[T, ...]]):
     """One value, or a list of at least one. Only several values are a tuple in Python."""
 
-    item: Scalar[T_co]
+    item: Scalar[T]
 
     def describe(self) -> str:
         return f"{self.item.describe()}, or a list of them"
@@ -110,7 +108,7 @@ class OneOrList(ValueType[T_co | tuple[T_co, ...]]):
 
 
 @attrs.frozen(eq=False)
-class MapOf(ValueType[Mapping[str, T_co]]):
+class MapOf[T](ValueType[Mapping[str, T]]):
     """A mapping with keys that the user chooses.
 
     :ivar noun: the word for a key in error messages.
@@ -118,7 +116,7 @@ class MapOf(ValueType[Mapping[str, T_co]]):
     :ivar form: the pattern that each key must match, and its description for error messages.
     """
 
-    item: ValueType[T_co]
+    item: ValueType[T]
     noun: str
     names: tuple[str, ...] | None = None
     form: tuple[re.Pattern[str], str] | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypedDict, TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 from unittest import SkipTest
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -14,8 +14,6 @@ from txvbcast.conformance.requirements import load_requirements
 from txvbcast.conformance.results import Evidence
 from txvbcast.conformance.startup import check_startup
 from txvbcast.conformance.target import Target
-
-C = TypeVar("C", bound="ConformanceCase")
 
 #: The targets whose failure to start has been reported, so that the remaining cases are skipped.
 _reported: set[Target] = set()
@@ -38,7 +36,7 @@ def skip_reason(requirement_ids: Iterable[str], profile: str) -> str:
     return ""
 
 
-def checks(*requirement_ids: str) -> Callable[[Callable[[C], None]], Callable[[C], None]]:
+def checks[C: ConformanceCase](*requirement_ids: str) -> Callable[[Callable[[C], None]], Callable[[C], None]]:
     """Declare the requirements that a case checks.
 
     The case is skipped unless all of them apply to the node's profile. If it fails, the message includes their text and

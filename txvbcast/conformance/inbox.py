@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import attrs
 import msgspec
@@ -13,7 +13,6 @@ import msgspec
 from txvbcast.conformance.loop import Loop, Violation
 from txvbcast.conformance.transcript import describe
 
-M = TypeVar("M", bound=msgspec.Struct)
 #: How a message arrived: over TCP, as a plaintext datagram, or as a sealed datagram.
 Via = Literal["link", "datagram", "sealed"]
 
@@ -50,7 +49,7 @@ class Received:
     data: bytes = b""
 
 
-class _Pattern(Generic[M]):
+class _Pattern[M: msgspec.Struct]:
     def __init__(self, kind: type[M] | tuple[type[M], ...], conditions: Mapping[str, Any]) -> None:
         self._kinds = kind if isinstance(kind, tuple) else (kind,)
         self._conditions = conditions
@@ -100,7 +99,9 @@ class Inbox:
         self._loop = loop
         self._messages: deque[Received] = deque(maxlen=MESSAGES_MAX)
 
-    def expect(self, kind: type[M] | tuple[type[M], ...], /, timeout_s: float | None = None, **conditions: Any) -> M:
+    def expect[M: msgspec.Struct](
+        self, kind: type[M] | tuple[type[M], ...], /, timeout_s: float | None = None, **conditions: Any
+    ) -> M:
         """Wait for a matching message, and consume and return the oldest one. Other messages stay in the inbox.
 
         :raises Violation: if none arrives in time.
@@ -119,7 +120,9 @@ class Inbox:
         message: M = self.last.message
         return message
 
-    def expect_none(self, kind: type[M] | tuple[type[M], ...], /, quiet_s: float = QUIET_S, **conditions: Any) -> None:
+    def expect_none[M: msgspec.Struct](
+        self, kind: type[M] | tuple[type[M], ...], /, quiet_s: float = QUIET_S, **conditions: Any
+    ) -> None:
         """Check that no matching message is in the inbox or arrives within ``quiet_s``.
 
         :raises Violation: if there is one.
@@ -129,7 +132,7 @@ class Inbox:
         for received in filter(pattern.matches, self._messages):
             raise Violation(f"expected no {pattern} at {self.name}, but received {describe(received.message)}")
 
-    def received(self, kind: type[M] | tuple[type[M], ...], /, **conditions: Any) -> list[M]:
+    def received[M: msgspec.Struct](self, kind: type[M] | tuple[type[M], ...], /, **conditions: Any) -> list[M]:
         """Return the matching messages in the inbox in order of arrival, without waiting or consuming them."""
         return [each.message for each in filter(_Pattern(kind, conditions).matches, self._messages)]
 

@@ -10,11 +10,9 @@ import selectors
 import socket
 import time
 from collections.abc import Callable
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 from txvbcast.conformance.transcript import Transcript
-
-T = TypeVar("T")
 
 #: The interval at which periodic callbacks run while the sockets are idle.
 TICK_S: Final = 0.01
@@ -57,7 +55,7 @@ class Loop:
         for ticker in tuple(self.tickers):
             ticker()
 
-    def wait_until(self, what: str, condition: Callable[[], T | None], timeout_s: float | None = None) -> T:
+    def wait_until[T](self, what: str, condition: Callable[[], T | None], timeout_s: float | None = None) -> T:
         """Run until ``condition`` returns a true value, and return that value.
 
         :param what: the expectation, phrased to follow the word "expected".

@@ -305,7 +305,7 @@ class Peer(Inbox, abc.ABC):
     def _read_datagram(self) -> None:
         try:
             data = self._udp.recv(1 << 16)
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         is_sealed = data.startswith(sealing.MAGIC)
         plaintext = next(filter(None, (keys.open(data) for keys in self._recent_keys)), None) if is_sealed else data

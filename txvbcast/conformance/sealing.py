@@ -46,5 +46,5 @@ class DatagramKeys:
             return None
         try:
             return self._node_cipher.decrypt(header[4:], sealed[16:], header)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise Violation("the node sent a sealed datagram that fails authentication") from None

@@ -79,7 +79,7 @@ def is_journal(stream: Any, environment: Mapping[str, str] = os.environ) -> bool
     """Return whether ``stream`` goes to the systemd journal, according to ``$JOURNAL_STREAM`` (see systemd.exec(5))."""
     try:
         found = os.fstat(stream.fileno())
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
     return environment.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
 

@@ -85,7 +85,7 @@ class DaemonThreadResolver:
         self._pending += 1
         try:
             return await deferToThreadPool(self._reactor, self.pool, socket.getaddrinfo, host, port, family, kind)
-        except (OSError, UnicodeError, RuntimeError):  # the last means that the process is at its limit of threads
+        except OSError, UnicodeError, RuntimeError:  # the last means that the process is at its limit of threads
             return ()
         finally:
             self._pending -= 1

@@ -43,9 +43,6 @@ log = Logger()
 _START_FAILED: Final = b"1 the node did not start, for the reason above"
 #: The interval at which a node with a full disk checks for free space.
 FREE_SPACE_POLL_S: Final = 5.0
-#: The threshold of the youngest garbage collector generation, which is the default from Python 3.13 on. With the
-#: earlier default of 700, short-lived objects under load trigger collections that traverse the whole key history.
-YOUNG_OBJECTS: Final = 2000
 
 #: Moving the heap to huge pages waits this long, so that it does not compete with joining the cluster.
 HUGE_PAGES_DELAY_S: Final = 5.0
@@ -169,7 +166,6 @@ def freeze_heap() -> None:
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
 
 

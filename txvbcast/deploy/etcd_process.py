@@ -64,7 +64,7 @@ def read_source(source: Path) -> EtcdFlags:
             groups = os.fsdecode((process / "cgroup").read_bytes())
             flags = attrs.evolve(flags, unit=unit_of(groups, environment.get("SYSTEMD_EXEC_PID") == str(source)))
         return attrs.evolve(flags, values={"listen-client-urls": CLIENT_URL, **flags.values})
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         advice = "once etcd has stopped, specify the file that --save-settings has written"
         raise ConfigError(f"{source} is neither a file nor a running process; {advice}") from None
     except OSError as error:

@@ -5,17 +5,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from txvbcast.wire.key_range import KeyRange
-
-T = TypeVar("T")
 
 #: A search can be paused after this many lookups of a key, or comparisons with a range.
 STEP_LOOKUPS: Final = 256
 
 
-class RangeIndex(Generic[T]):
+class RangeIndex[T]:
     """Subscribers indexed by key range. Those of one range form a group, in the order in which they were added."""
 
     def __init__(self) -> None:

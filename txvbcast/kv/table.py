@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
 
-Row = TypeVar("Row")
-
 
 @implementer(ITable, IScannableRows)
-class Table(Generic[Row]):
+class Table[Row]:
     """A table of immutable rows by name, which tracks its changes for the next snapshot.
 
     :ivar now: the current rows.

@@ -111,7 +111,7 @@ class ConnectProber:
                     return False
             except ConnectionRefusedError:
                 return True
-            except (ConnectError, OSError):
+            except ConnectError, OSError:
                 pass  # a connection reset can also appear as one of these errors
             await deferLater(self._reactor, PAUSE_S)
         return False

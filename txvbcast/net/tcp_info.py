@@ -44,6 +44,6 @@ def tcp_info(connection: socket.socket | None) -> TcpInfo | None:
         return None
     try:
         info = TcpInfo._make(_FIELDS.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _FIELDS.size)))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return info if info.data_segs_in else None  # sandboxes that imitate Linux may leave the counters at zero

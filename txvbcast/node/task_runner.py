@@ -5,14 +5,12 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Coroutine
 from time import thread_time
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from txvbcast.runtime.clock import Clock
-
-T = TypeVar("T")
 
 #: Default pause between two steps.
 PAUSE_S: Final = 0.001
@@ -50,7 +48,7 @@ class TaskRunner:
         self._clock.callLater(pause_s, over.callback, None)
         await self.wait(over)
 
-    async def wait(self, what: Deferred[T]) -> T:
+    async def wait[T](self, what: Deferred[T]) -> T:
         """End the current step, and begin the next when ``what`` fires."""
         collections, resumed_s = self._resumed
         took_s = thread_time() - resumed_s

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
@@ -11,8 +11,6 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 log = Logger()
-
-T = TypeVar("T")
 
 
 def call_all(calls: Iterable[Callable[[], object]]) -> None:
@@ -65,7 +63,7 @@ def periodic(clock: Any, call: Callable[..., object], *args: object) -> LoopingC
     return loop
 
 
-def raise_if_failed(deferred: Deferred[T]) -> Deferred[T]:
+def raise_if_failed[T](deferred: Deferred[T]) -> Deferred[T]:
     """Raise the error of a Deferred that has already failed, and otherwise return that Deferred."""
     failures: list[Failure] = []
     has_returned = False

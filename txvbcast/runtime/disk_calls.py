@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.defer import Deferred, DeferredLock, execute
 from twisted.internet.interfaces import IReactorFromThreads
 
 from txvbcast.runtime.threads import call_in_thread
-
-Result = TypeVar("Result")
 
 
 class DiskCalls:
@@ -33,13 +31,13 @@ class DiskCalls:
         """The number of calls that wait for an earlier one."""
         return len(self._lock.waiting)
 
-    def run(self, call: Callable[[], Result]) -> Deferred[Result]:
+    def run[Result](self, call: Callable[[], Result]) -> Deferred[Result]:
         """Return a Deferred for the result of ``call``. Cancelling it drops the call, unless that has started."""
         if not IReactorFromThreads.providedBy(self._reactor):
             return execute(call)
         return self._lock.acquire().addCallback(lambda _: self._start(call))
 
-    def _start(self, call: Callable[[], Result]) -> Deferred[Result]:
+    def _start[Result](self, call: Callable[[], Result]) -> Deferred[Result]:
         done: Deferred[Result] = Deferred()
 
         def finish(outcome: Future[Result]) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from twisted.logger import Logger
 
@@ -15,7 +15,6 @@ from txvbcast.runtime.clock import Clock
 
 log = Logger()
 
-T = TypeVar("T")
 
 #: The work after which a pacer yields to the reactor.
 WORK_PER_TURN: Final = 10_000
@@ -53,7 +52,7 @@ class Pacer:
         self._jobs.append(job)
         self._work()
 
-    def for_each(self, items: Iterable[T], call: Callable[[T], object], work: int = SEND_WORK) -> None:
+    def for_each[T](self, items: Iterable[T], call: Callable[[T], object], work: int = SEND_WORK) -> None:
         """Call ``call`` with each of the current ``items``, even if some calls raise."""
 
         def job(remaining: list[T]) -> Job:

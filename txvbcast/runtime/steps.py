@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any, Final, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, Final, cast
 
 #: The number of rows, which may be large, that one step frees.
 FREED_ROWS: Final = 256
 
 #: A computation that yields after each short step, and returns a ``T``.
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 
-def begin(steps: Steps[T]) -> T | Steps[T]:
+def begin[T](steps: Steps[T]) -> T | Steps[T]:
     """Run the first step. Return the result if that was the only step, and otherwise the remaining steps."""
     try:
         next(steps)
@@ -23,7 +21,7 @@ def begin(steps: Steps[T]) -> T | Steps[T]:
     return steps
 
 
-def finish(steps: Steps[T]) -> T:
+def finish[T](steps: Steps[T]) -> T:
     """Run all remaining steps without pausing, and return the result."""
     try:
         while True:
@@ -41,7 +39,7 @@ def emptied(rows: dict[Any, Any]) -> Steps[None]:
     rows.clear()
 
 
-async def run(steps: Steps[T], clock: Any) -> T:
+async def run[T](steps: Steps[T], clock: Any) -> T:
     """Run the next step now and each further one in a reactor turn of its own, and return the result."""
     from twisted.internet.task import deferLater  # imported late: commands read the file formats without Twisted
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
-
-Result = TypeVar("Result")
 
 
 def start_thread(thread: threading.Thread) -> None:
@@ -27,7 +25,7 @@ def start_thread(thread: threading.Thread) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-def call_in_thread(call: Callable[[], Result], name: str | None = None) -> Future[Result]:
+def call_in_thread[Result](call: Callable[[], Result], name: str | None = None) -> Future[Result]:
     """Run ``call`` in a daemon thread of its own, and return the future of its result, which cannot be cancelled.
 
     A call that hangs in a pool would delay the other calls, and the exit of the process.

@@ -36,7 +36,7 @@ def run_queue_s() -> float:
     try:
         file = _opened(SCHEDSTAT, get_native_id())
         return int(os.pread(file.fd, 128, 0).split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         _opened.cache_clear()
         return nan
 

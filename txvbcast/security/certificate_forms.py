@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
@@ -18,10 +18,10 @@ WEAK_DIGEST: Final = "is signed with a weak digest, such as SHA-1"
 _NETSCAPE_TYPE: Final = x509.ObjectIdentifier("2.16.840.1.113730.1.1")
 _RSA_BITS_MIN: Final = 2048
 
-_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
-
-def extension_of(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def extension_of[Extension: x509.ExtensionType](
+    certificate: x509.Certificate, kind: type[Extension]
+) -> Extension | None:
     """Return a certificate's extension of this class, or None."""
     return next((each.value for each in certificate.extensions if isinstance(each.value, kind)), None)
 

@@ -43,7 +43,7 @@ class KeyRangeSet:
             self._ends[-1] = end
 
     def __iter__(self) -> Iterator[KeyRange]:
-        return map(KeyRange, self._begins, self._ends)
+        return map(KeyRange, self._begins, self._ends, strict=False)
 
     def __bool__(self) -> bool:
         return bool(self._begins)

@@ -102,7 +102,7 @@ class SignedSessions:
         try:
             data = urlsafe_b64decode(token + "==")  # a WebSocket subprotocol cannot contain the padding
             claims, until_s = self._used.get(data) or self._verify(data)
-        except (ValueError, msgspec.MsgspecError, InvalidSignature):
+        except ValueError, msgspec.MsgspecError, InvalidSignature:
             return None
         now_s = self._wall_s()
         if (

@@ -36,7 +36,7 @@ def requested_key(text: str) -> CertificatePublicKeyTypes:
     try:
         request = x509.load_pem_x509_csr(text.encode())
         key, is_signed = request.public_key(), request.is_signature_valid
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise ValueError("expected a certificate signing request in PEM format") from None
     if not is_signed:
         raise ValueError("the signing request is not signed with its own key")

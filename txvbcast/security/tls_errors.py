@@ -113,7 +113,7 @@ def form_behind(error_number: int, depth: int, certificate: crypto.X509) -> str:
 def _is_self_signed(certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(certificate)
-    except (InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError):
+    except InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError:
         return False
     return True
 

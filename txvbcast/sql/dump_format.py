@@ -57,7 +57,7 @@ class Header(msgspec.Struct, frozen=True):
     types: dict[str, dict[str, str]] = {}
 
 
-def write(session: Session, position: Position, tables: Sequence[Table]) -> Generator[bytes, None, None]:
+def write(session: Session, position: Position, tables: Sequence[Table]) -> Generator[bytes]:
     """Yield the dump of a session's view in chunks."""
     types = {table.name: {column.name: column.type for column in table.columns} for table in tables}
     header = Header(session.dialect, position, layout_of(tables), types)

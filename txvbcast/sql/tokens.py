@@ -9,12 +9,12 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 #: A keyword or plain name in lower case, another name (see :func:`name_parts`), an operator, a literal, or the tokens
 #: within parentheses. Brackets and ``CASE`` are nested too, and keep their first token.
-Token: TypeAlias = "str | tuple[Token, ...]"
-Tokens: TypeAlias = tuple[Token, ...]
+type Token = str | tuple[Token, ...]
+type Tokens = tuple[Token, ...]
 
 #: The token of every literal whose value does not matter.
 LITERAL: Final = "1"

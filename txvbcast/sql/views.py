@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from contextlib import closing, suppress
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
@@ -20,8 +20,6 @@ from txvbcast.sql.position import Position, PositionRow
 from txvbcast.sql.schema import EMPTY, Table, digest_of, signature_of
 from txvbcast.sql.supervisor import Supervisor
 from txvbcast.sql.worker import Worker
-
-T = TypeVar("T")
 
 #: The limit for fixing a view. The node applies nothing meanwhile.
 OPEN_TIMEOUT_S: Final = 10.0
@@ -52,7 +50,7 @@ class View:
         self._session = database.new_session()
         self._worker = Worker(reactor, f"sql-{database.name}-view")
         self._tables: list[Table] = []
-        self._chunks: Generator[bytes, None, None] | None = None
+        self._chunks: Generator[bytes] | None = None
         self._pending: Deferred[Any] | None = None
         self._is_closed = False
 
@@ -89,7 +87,7 @@ class View:
         digits = digest_of(sums)
         return 0 if digits == EMPTY else int(digits, 16) >> 1
 
-    def _run(self, call: Callable[[], T], timeout_s: float | None) -> Deferred[T]:
+    def _run[T](self, call: Callable[[], T], timeout_s: float | None) -> Deferred[T]:
         def translated() -> T:
             try:
                 with self._session.translating():

@@ -26,7 +26,7 @@ import errno
 import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 import attrs
@@ -41,8 +41,6 @@ from txvbcast.store.directory import REPAIR_HINT, OpenFiles
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.levels import MATCHING_FORMAT_LEVEL
-
-T = TypeVar("T")
 
 DATABASE_NAME = "log.sqlite"
 #: The staging directory of a restore in progress. A node cannot start until the restored database has been moved out of
@@ -222,7 +220,7 @@ def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], se
     return attrs.evolve(meta, segments=segments.text_of(named), committed=max(meta.committed, header.committed))
 
 
-def read_consistently(connection: apsw.Connection, path: Path, read: Callable[[Meta], T]) -> T:
+def read_consistently[T](connection: apsw.Connection, path: Path, read: Callable[[Meta], T]) -> T:
     """Call ``read`` on a consistent view of the database and its segments; retry if a segment is deleted meanwhile."""
     while True:
         with connection:

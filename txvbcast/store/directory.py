@@ -130,7 +130,7 @@ class OpenFiles:
         for path, found in self._found.items():
             try:
                 now = os.stat(path)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return f"{path} was deleted or moved while the node was running; {_AFTER_LOSS}"
             except OSError:
                 continue  # disk errors are reported by the code that reads and writes

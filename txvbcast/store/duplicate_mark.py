@@ -74,6 +74,6 @@ def _reason_in_force(path: Path) -> str:
         if not meta.was:
             return ""
         mark = msgspec.json.decode(path.read_bytes(), type=_Mark)
-    except (CorruptStore, msgspec.DecodeError, UnicodeDecodeError):  # a repair would let the copy join as a new disk
+    except CorruptStore, msgspec.DecodeError, UnicodeDecodeError:  # a repair would let the copy join as a new disk
         return "its files are also corrupt"
     return mark.reason if (mark.cluster_id, mark.disk_id) == (meta.cluster_id, meta.disk_id) else ""

@@ -72,9 +72,7 @@ def read_log_in_chunks(
         first = chunk[-1].seq + 1
 
 
-def _iterate_from(
-    connection: apsw.Connection, path: Path, meta: database.Meta, first: int
-) -> Generator[_RawEntry, None, None]:
+def _iterate_from(connection: apsw.Connection, path: Path, meta: database.Meta, first: int) -> Generator[_RawEntry]:
     query = "SELECT seq, epoch, body FROM log WHERE seq >= ? ORDER BY seq"
     # A cursor left open would keep the database from reusing the space of its write-ahead log.
     with contextlib.closing(connection.execute(query, (first,))) as rows:

@@ -9,18 +9,17 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from twisted.logger import Logger
 
 log = Logger()
 
-T = TypeVar("T")
 
 _READ_BYTES: Final = 256
 
 
-class PipeQueue(Generic[T]):
+class PipeQueue[T]:
     """A queue with any number of sending threads and one receiver.
 
     It is unbounded, so callers must limit its length.

@@ -63,7 +63,7 @@ def _read(path: Path) -> dict[str, int]:
     """Return the listed positions. They are 0 in the list of an earlier release, which has only names."""
     try:
         listed: dict[str, int] | list[str] = msgspec.json.decode(path.read_bytes(), type=dict[str, int] | list[str])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return {}
     return listed if isinstance(listed, dict) else dict.fromkeys(listed, 0)
 

@@ -181,7 +181,7 @@ class RecordHeader(msgspec.Struct, frozen=True):
         return self.offset + _HEADER_BYTES + self.length
 
 
-def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[RecordHeader, bytes], None, None]:
+def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[RecordHeader, bytes]]:
     """Yield the header and the encoded entry of each record, starting at seq ``first``.
 
     :raises CorruptStore: a record is corrupt or missing.

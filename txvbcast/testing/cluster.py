@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 import attrs
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -19,9 +19,6 @@ from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
 
-M = TypeVar("M")
-T = TypeVar("T")
-
 #: The longest virtual time for which a method waits.
 _WAIT_MAX_S: Final = 120.0
 #: The virtual time between two checks of a condition.
@@ -30,7 +27,7 @@ _POLL_S: Final = 0.01
 _EXPECTED_S: Final = 60.0
 
 
-class MemoryCluster(Generic[M]):
+class MemoryCluster[M]:
     """A running cluster whose nodes each have an instance of one resource manager.
 
     The nodes run the production code on a simulated network and simulated disks. Time is virtual, and passes only while
@@ -118,7 +115,7 @@ class MemoryCluster(Generic[M]):
         running = self._running(node)
         return running.driver.submit(running.observed.manager.name, payload, arguments.mode(mode), timeout, request_id)
 
-    def wait(self, deferred: Deferred[T] | Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, deferred: Deferred[T] | Coroutine[Any, Any, T]) -> T:
         """Advance virtual time until a Deferred fires or a coroutine ends. Return its result, or raise its error.
 
         :raises AssertionError: if it has not fired after two minutes, as when its node is paused.

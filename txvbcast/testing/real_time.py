@@ -6,15 +6,13 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from txvbcast.testing.mistakes import Evidence
-
-T = TypeVar("T")
 
 #: A timeout is counted in this many ticks, so that a stall of the whole process uses up only one.
 _TICKS: Final = 20
@@ -47,7 +45,7 @@ class RealTime:
         self._watched: _Watched | None = None
         self._is_abandoned = False
 
-    def supervise(self, work: Callable[[], T]) -> T:
+    def supervise[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` in a new thread, which is abandoned if the manager blocks it.
 
         :raises Evidence: the manager has blocked the thread.
@@ -92,7 +90,7 @@ class RealTime:
             if self._is_abandoned:
                 threading.Event().wait()  # the caller has moved on, so this daemon thread must do nothing more
 
-    def wait(self, pending: Deferred[T], describe: Describe, limit_s: float) -> T | Failure | None:
+    def wait[T](self, pending: Deferred[T], describe: Describe, limit_s: float) -> T | Failure | None:
         """Return the result of ``pending``. If it takes too long, set :attr:`error` and return None."""
         results: list[T | Failure] = []
         pending.addBoth(results.append)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred, execute
@@ -32,12 +32,11 @@ POLL_INTERVAL_S: Final = 1.0
 #: The time that a node gets to accept a connection, and again to respond. No announcement waits for it.
 TIMEOUT_S: Final = 2.0
 
-Result = TypeVar("Result")
 #: A function that runs a blocking call in the background.
 Runner = Callable[[Callable[[], Any]], Deferred[Any]]
 
 
-def in_thread(reactor: Any, call: Callable[[], Result]) -> Deferred[Result]:
+def in_thread[Result](reactor: Any, call: Callable[[], Result]) -> Deferred[Result]:
     """Run ``call`` in a daemon thread of its own. In a pool, requests to hung nodes would delay the others."""
     result: Deferred[Result] = Deferred()
     call_in_thread(call, "watcher-request").add_done_callback(

@@ -291,5 +291,5 @@ def decode_command(payload: bytes) -> ActionCommand | None:
     """Decode a transaction payload. Return None if it is not a valid command."""
     try:
         return _commands.decode(payload)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None

@@ -6,7 +6,7 @@ wrong type or a number out of range is an error. Unknown fields are skipped, so 
 
 from __future__ import annotations
 
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import attrs
 import msgspec
@@ -16,19 +16,16 @@ from txvbcast.wire.client_messages import CLIENT_OPCODES, ClientMessage
 from txvbcast.wire.limits import DETAIL_CHARS_MAX
 from txvbcast.wire.messages import OPCODES, Entry, Message
 
-T = TypeVar("T")
-M = TypeVar("M", Message, ClientMessage)
-
 _encoder = msgspec.msgpack.Encoder(order="sorted")
 _DECODING_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
-def _decoders_of(family: Family[M]) -> dict[int, msgspec.msgpack.Decoder[M]]:
+def _decoders_of[M: (Message, ClientMessage)](family: Family[M]) -> dict[int, msgspec.msgpack.Decoder[M]]:
     return {number: msgspec.msgpack.Decoder(cls) for number, cls in family.classes.items()}
 
 
 @attrs.frozen(eq=False)
-class Family(Generic[M]):
+class Family[M: (Message, ClientMessage)]:
     """The set of message types for one kind of connection, peer or client. No two sets share a type number.
 
     :ivar port: a description of the port that receives these messages, with its configuration key.
@@ -91,7 +88,7 @@ def encode(value: Message | ClientMessage | Entry) -> bytes:
         raise LocalProtocolError(f"{type(value).__name__} cannot be encoded: {_clipped(error)}") from error
 
 
-def decode(decoder: msgspec.msgpack.Decoder[T], body: bytes | bytearray, name: str) -> T:
+def decode[T](decoder: msgspec.msgpack.Decoder[T], body: bytes | bytearray, name: str) -> T:
     """Decode ``body``. ``name`` describes the expected value in the error message.
 
     :raises RemoteProtocolError: the body is not exactly one value of the decoder's class.
@@ -102,7 +99,7 @@ def decode(decoder: msgspec.msgpack.Decoder[T], body: bytes | bytearray, name: s
         raise _mismatch(name, error) from error
 
 
-def decode_message(family: Family[M], number: int, body: bytes | bytearray) -> M:
+def decode_message[M: (Message, ClientMessage)](family: Family[M], number: int, body: bytes | bytearray) -> M:
     """Decode ``body`` as the message of type ``number``, which must belong to ``family``.
 
     :raises RemoteProtocolError: the body does not match that type.

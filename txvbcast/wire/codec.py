@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from typing import Any, Final, Generic, overload
+from typing import Any, Final, overload
 
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore, LocalProtocolError, RemoteProtocolError
 from txvbcast.wire import bodies
-from txvbcast.wire.bodies import PEERS, Family, M
+from txvbcast.wire.bodies import PEERS, Family
 from txvbcast.wire.client_messages import ClientMessage
 from txvbcast.wire.limits import FRAME_BYTES_MAX, VERSION
 from txvbcast.wire.messages import Entry, Message
@@ -51,7 +51,7 @@ def encode_frame(message: Message | ClientMessage, frame_bytes_max: int = FRAME_
     return checked + _CHECKSUM.pack(crc32(body, crc32(checked))) + body
 
 
-class FrameDecoder(Generic[M]):
+class FrameDecoder[M: (Message, ClientMessage)]:
     """An incremental decoder for the frames of one connection, which may arrive in chunks of any size.
 
     A frame's length is checked as soon as its four bytes arrive, and its version, type and flags as soon as the header

@@ -92,5 +92,5 @@ def decode_internal(payload: bytes) -> InternalCommand | None:
     """Decode a payload. Return None if it is not a valid internal command."""
     try:
         return _decoder.decode(payload)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None

@@ -18,7 +18,7 @@ class Markers:
     kinds = ("custom",)
 
     @classmethod
-    def make(cls, options: Mapping[str, object], surroundings: AdapterContext) -> "Markers":
+    def make(cls, options: Mapping[str, object], surroundings: AdapterContext) -> Markers:
         if unknown := options.keys() - {"folder"}:
             raise ValueError(f"{unknown.pop()}: unknown option; expected only folder")
         folder = options.get("folder")

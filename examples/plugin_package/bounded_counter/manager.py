@@ -20,7 +20,7 @@ class Counter:
     required_mode = "3pc"  # instead of 2pc
 
     @classmethod
-    def make(cls, name: str, options: Mapping[str, object]) -> "Counter":
+    def make(cls, name: str, options: Mapping[str, object]) -> Counter:
         if unknown := options.keys() - {"limit"}:
             raise ValueError(f"{unknown.pop()}: unknown option; expected only limit")
         limit = options.get("limit")

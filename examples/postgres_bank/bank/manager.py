@@ -22,7 +22,7 @@ class Bank:
     required_mode = "2pc"
 
     @classmethod
-    def make(cls, name: str, options: Mapping[str, object]) -> "Bank":
+    def make(cls, name: str, options: Mapping[str, object]) -> Bank:
         return cls(name, str(options["dsn"]))
 
     def __init__(self, name: str, dsn: str) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from psycopg import Error, OperationalError
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock, succeed
@@ -16,8 +16,6 @@ from twisted.python.threadpool import ThreadPool
 from txvbcast.interfaces import IDatabaseStatus
 
 from .ledger import VETOES, Ledger
-
-T = TypeVar("T")
 
 log = Logger("bank")
 
@@ -54,12 +52,12 @@ class Worker:
         await deferToThreadPool(self._reactor, self._pool, self._ledger.disconnect)
         self._pool.stop()
 
-    async def attempt(self, call: Callable[[], T], patience_s: float = PATIENCE_S) -> T:
+    async def attempt[T](self, call: Callable[[], T], patience_s: float = PATIENCE_S) -> T:
         """Run a call once, and raise ``OperationalError`` if the database is down or unusable."""
         async with self._lock:
             return await self._run(call, patience_s)
 
-    async def retry(self, call: Callable[[], T], patience_s: float = PATIENCE_S) -> T:
+    async def retry[T](self, call: Callable[[], T], patience_s: float = PATIENCE_S) -> T:
         """Repeat a call for as long as the database is down."""
         async with self._lock:
             while True:
@@ -75,7 +73,7 @@ class Worker:
                     with suppress(Error):
                         await self._run(self._ledger.applied_seq, PATIENCE_S)
 
-    async def _run(self, call: Callable[[], T], patience_s: float) -> T:
+    async def _run[T](self, call: Callable[[], T], patience_s: float) -> T:
         overdue = self._reactor.callLater(patience_s, self._status.unavailable, f"no response within {patience_s:g} s")
         try:
             result = await deferToThreadPool(self._reactor, self._pool, self._in_thread, call)
@@ -95,7 +93,7 @@ class Worker:
         self._outage = reason
         self._status.unavailable(reason)
 
-    def _in_thread(self, call: Callable[[], T]) -> T:
+    def _in_thread[T](self, call: Callable[[], T]) -> T:
         try:
             self._ledger.connect()
             return call()

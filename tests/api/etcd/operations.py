@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tests.api.etcd.requests import Ago, LeaseOf
 
@@ -23,7 +23,6 @@ _TARGETS: Final = ("KEY", "VERSION", "CREATE", "MOD", "VALUE")
 _RESULTS: Final = ("EQUAL", "GREATER", "LESS", "NOT_EQUAL")
 
 Body = dict[str, Any]
-T = TypeVar("T")
 
 
 class Operations:
@@ -46,11 +45,11 @@ class Operations:
         """Return True with the given probability."""
         return self._rng.random() < probability
 
-    def one_of(self, values: Sequence[T]) -> T:
+    def one_of[T](self, values: Sequence[T]) -> T:
         """Choose one of the values uniformly at random."""
         return self._rng.choice(values)
 
-    def weighted(self, weights: Mapping[T, float]) -> T:
+    def weighted[T](self, weights: Mapping[T, float]) -> T:
         """Choose one of the keys at random, according to its weight."""
         return self._rng.choices(list(weights), list(weights.values()))[0]
 

@@ -7,11 +7,11 @@ servers are placeholders, which each server's :class:`~tests.api.etcd.translatio
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 
-Document: TypeAlias = Mapping[str, Any]
+type Document = Mapping[str, Any]
 
 
 @attrs.frozen
@@ -95,4 +95,4 @@ class AwaitExpiry:
     key: bytes
 
 
-Request: TypeAlias = Call | OpenWatch | SendWatch | Verbatim | AwaitExpiry
+type Request = Call | OpenWatch | SendWatch | Verbatim | AwaitExpiry

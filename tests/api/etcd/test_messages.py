@@ -52,7 +52,7 @@ def etcds_files(program: Path) -> Iterator[FileDescriptorProto]:
         packed = data[match.start() : match.start() + _DESCRIPTOR_BYTES_MAX]
         try:
             yield FileDescriptorProto.FromString(zlib.decompressobj(_GZIP).decompress(packed))
-        except (zlib.error, DecodeError):  # compressed data that is not a descriptor
+        except zlib.error, DecodeError:  # compressed data that is not a descriptor
             continue
 
 

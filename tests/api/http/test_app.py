@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import sys
 from typing import Any
 from urllib.parse import quote
 
@@ -241,8 +240,8 @@ class TransactionTests(HttpCase):
             (b'{"rm":"echo","payload":"x"} x', "not JSON"),
             (b"\xff\xfe", "not UTF-8"),
             (b'{"rm":"echo","payload":"\\ud800"}', "not UTF-8"),
-            # Since Python 3.14, the size of the stack decides whether the parser reaches the end.
-            (b"[" * 50_000, "nested too deeply" if sys.version_info < (3, 14) else "the body is"),
+            # The size of the stack decides whether the parser reaches the end.
+            (b"[" * 50_000, "the body is"),
             (b'{"rm":"echo","rm":"kv","payload":"x"}', "duplicate key 'rm'"),
             (b'{"rm":"echo","payload":"x","timeout_ms":NaN}', "NaN is not a valid JSON number"),
             (b'{"rm":"echo","payload":"x","timeout_ms":-Infinity}', "-Infinity is not a valid JSON number"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet import reactor as _reactor
 from twisted.internet.endpoints import TCP4ClientEndpoint
@@ -30,7 +30,6 @@ from txvbcast.wire.messages import Mode
 reactor: Any = _reactor
 POLL_INTERVAL_S = 0.001
 
-T = TypeVar("T")
 
 HELLO = m.ClientHello(version_min=1, version_max=1, session="s", program="test")
 NODES = (m.NodeLine(1, "one", "127.0.0.1:8411"), m.NodeLine(2, "two", "10.0.0.2:8421"))
@@ -86,7 +85,7 @@ class Client(Protocol):
         """Send messages in one write."""
         self.tcp.write(b"".join(map(encode_frame, messages)))
 
-    def of(self, kind: type[T]) -> list[T]:
+    def of[T](self, kind: type[T]) -> list[T]:
         """Return the received messages of one type."""
         return [message for message in self.got if isinstance(message, kind)]
 

@@ -118,7 +118,7 @@ class Managers(Workload):
             client = self.ports.native(self.any_node())
             try:
                 self._committed[rm][name] = client.submit(rm, name.encode(), "2pc", timeout=timeout_s, request_id=name)
-            except (OutcomeUnknown, NoQuorum, Overloaded):
+            except OutcomeUnknown, NoQuorum, Overloaded:
                 continue
             except Aborted as error:
                 if error.reason != "sold":  # an attempt that waits in a socket may still commit

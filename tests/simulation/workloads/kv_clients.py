@@ -233,7 +233,7 @@ class KvClients(SimObserver):
             result = await send()
         except CommandFailed as error:
             result = ModelResult(failure=error.failure)
-        except (Aborted, NoQuorum, Overloaded):
+        except Aborted, NoQuorum, Overloaded:
             record.allowed -= 1
             self._check.check_count(payload)
             raise

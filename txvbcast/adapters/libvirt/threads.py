@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import libvirt
 from twisted.internet.defer import Deferred, execute
@@ -20,8 +20,6 @@ from txvbcast.runtime.threads import start_thread
 #: Maximum number of libvirt events waiting for the reactor. Further events are dropped, and the next poll detects the
 #: changes that they reported.
 EVENTS_MAX = 1000
-
-Result = TypeVar("Result")
 
 
 class EventThread:
@@ -89,7 +87,7 @@ class Lane:
         """Whether all threads have exited."""
         return not any(thread.is_alive() for thread in self._threads)
 
-    def call(self, function: Callable[[], Result]) -> Deferred[Result]:
+    def call[Result](self, function: Callable[[], Result]) -> Deferred[Result]:
         """Run ``function`` in a thread. Cancelling the result fails it immediately, but does not stop the call."""
         result: Deferred[Result] = Deferred()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -36,8 +36,6 @@ from txvbcast.adapters.qmp.protocol import QMP, CommandFailed, QmpEvent
 from txvbcast.config.addresses import parse_address
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
-
-Response = TypeVar("Response")
 
 #: Seconds before reconnecting after QEMU has closed the connection, for example after its guest migrated away.
 _RECONNECT_S: Final = 1.0
@@ -244,13 +242,13 @@ class QmpAdapter(GuessingAdapter):
             return False
         return True
 
-    async def _query(self, qmp: QMP, command: str, schema: type[Response]) -> Response:
+    async def _query[Response](self, qmp: QMP, command: str, schema: type[Response]) -> Response:
         try:
             return await qmp.execute(command, schema)
         except CommandFailed as error:
             raise PlatformUnreachable(str(error)) from error
 
-    async def _query_optional(self, qmp: QMP, command: str, schema: type[Response]) -> Response | None:
+    async def _query_optional[Response](self, qmp: QMP, command: str, schema: type[Response]) -> Response | None:
         """Run a query, and return None if it fails because QEMU is too old or lacks the device."""
         try:
             return await qmp.execute(command, schema)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from itertools import count
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import attrs
 import msgspec
@@ -25,8 +25,6 @@ LINE_BYTES_MAX: Final = 1 << 20
 
 #: Number of bytes of an invalid line that are quoted in the error message.
 _EXCERPT_BYTES_MAX: Final = 60
-
-Response = TypeVar("Response")
 
 
 class CommandFailed(Exception):
@@ -69,7 +67,7 @@ class QmpEvent:
 
 
 @attrs.frozen
-class _PendingCommand(Generic[Response]):
+class _PendingCommand[Response]:
     command: str
     schema: type[Response]
     result: Deferred[Response]
@@ -115,7 +113,7 @@ class QMP(LineOnlyReceiver):
         self.give_up("QEMU closed the connection")
         self.closed.callback(None)
 
-    def execute(
+    def execute[Response](
         self, command: str, schema: type[Response], arguments: Mapping[str, object] | None = None
     ) -> Deferred[Response]:
         """Send a command to QEMU.
@@ -157,7 +155,7 @@ class QMP(LineOnlyReceiver):
             return
         try:
             self._dispatch(msgspec.json.decode(line, type=_Line))
-        except (msgspec.MsgspecError, RecursionError):
+        except msgspec.MsgspecError, RecursionError:
             self.give_up(f"received an invalid QMP message: {line[:_EXCERPT_BYTES_MAX]!r}")
         except PlatformUnreachable as error:
             self.give_up(str(error))

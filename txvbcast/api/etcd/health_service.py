@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend
@@ -18,7 +18,7 @@ from txvbcast.runtime.clock import Clock, Timer
 #: How often the status is checked while a client watches it.
 POLL_INTERVAL_S: Final = 1.0
 
-ServingStatus: TypeAlias = HealthCheckResponse.ServingStatus.ValueType
+type ServingStatus = HealthCheckResponse.ServingStatus.ValueType
 
 UNKNOWN_SERVICE: Final = CallStatus(Code.NOT_FOUND, "unknown service")
 

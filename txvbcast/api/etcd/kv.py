@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import TypeVar
 
 import attrs
 
@@ -45,7 +44,6 @@ from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.kv_operations import Compact, OpResponse
 
-_Chunked = TypeVar("_Chunked", RangeResponse, DeleteRangeResponse)
 #: An executed operation whose response needs keys from the store: that response, the request and the result.
 _Read = tuple[ResponseOp, RequestOp, OpResponse]
 
@@ -263,7 +261,9 @@ def _fill_reads(reads: Sequence[_Read], reader: KvReader, limit: _ReadLimit) -> 
             yield from _merge(response.response_delete_range, chunks)
 
 
-def _merge(response: _Chunked, chunks: Iterator[_Chunked]) -> Iterator[int | None]:
+def _merge[Chunked: (RangeResponse, DeleteRangeResponse)](
+    response: Chunked, chunks: Iterator[Chunked]
+) -> Iterator[int | None]:
     for number, chunk in enumerate(chunks):
         response.MergeFrom(chunk)
         if size_bytes := chunk.ByteSize():

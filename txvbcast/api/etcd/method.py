@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 import attrs
 from google.protobuf.message import Message
@@ -15,15 +15,11 @@ from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.access import AuthContext
 from txvbcast.security.requirements import Requirement
 
-Request = TypeVar("Request", bound=Message)
-Response = TypeVar("Response", bound=Message)
-Received = TypeVar("Received", bound=Message, contravariant=True)
-
 #: A check of the keys, leases or accounts that a request names. It raises :class:`~txvbcast.errors.Forbidden`.
-RequestCheck = Callable[[Backend, AuthContext, Request], None]
+type RequestCheck[Request: Message] = Callable[[Backend, AuthContext, Request], None]
 
 
-class Receiver(StreamReceiver, Protocol[Received]):
+class Receiver[Received: Message](StreamReceiver, Protocol):
     """A stream receiver for one type of request."""
 
     def received(self, message: Received, /) -> None:
@@ -31,7 +27,7 @@ class Receiver(StreamReceiver, Protocol[Received]):
 
 
 @attrs.frozen
-class UnaryMethod(Method, Generic[Request, Response]):
+class UnaryMethod[Request: Message, Response: Message](Method):
     """A method of etcd's API that takes one request. Only RangeStream responds with several messages.
 
     :ivar check: the check of each request, or None if :attr:`requirement` alone decides.
@@ -49,7 +45,7 @@ class UnaryMethod(Method, Generic[Request, Response]):
 
 
 @attrs.frozen
-class StreamingMethod(Method, Generic[Request]):
+class StreamingMethod[Request: Message](Method):
     """A streaming method of etcd's API.
 
     :ivar is_checked_by_service: whether any caller may open the stream, because the service checks each request's key
@@ -66,7 +62,7 @@ class StreamingMethod(Method, Generic[Request]):
 EtcdMethod = UnaryMethod[Any, Any] | StreamingMethod[Any]
 
 
-def unary(
+def unary[Request: Message, Response: Message](
     path: str,
     request: type[Request],
     response: type[Response],
@@ -80,7 +76,7 @@ def unary(
     return UnaryMethod(path, request, response, json_path, requirement, check=check, validate=validate)
 
 
-def streaming(
+def streaming[Request: Message](
     path: str,
     request: type[Request],
     response: type[Message],

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import attrs
 
@@ -28,7 +28,6 @@ REVISION_FILTERS: Final = attrgetter(
     "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"
 )
 
-_Result = TypeVar("_Result")
 
 _BY_KEY: Final = RangeRequest.KEY
 _DESCEND: Final = RangeRequest.DESCEND
@@ -110,14 +109,14 @@ class RangeMessages:
         return message, self.pinned.last_value
 
 
-def _without_chunks(steps: Generator[RangeResponse, None, _Result]) -> Steps[_Result]:
+def _without_chunks[Result](steps: Generator[RangeResponse, None, Result]) -> Steps[Result]:
     """Yield None in place of each empty chunk of ``steps``, and return its result."""
     try:
         while True:
             next(steps)
             yield None
     except StopIteration as end:
-        return cast(_Result, end.value)
+        return cast(Result, end.value)
 
 
 def _returned_rows(

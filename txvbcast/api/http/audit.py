@@ -55,6 +55,6 @@ def _body_fields(request: Any) -> dict[str, object]:
     try:
         body = _decoder.decode(content)
         fields = {name: msgspec.json.decode(value) for name, value in body.items() if name in _FIELDS}
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return {}
     return fields | ({"password": "..."} if "password" in body else {})

@@ -7,7 +7,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Mapping
-from typing import Annotated, Any, NoReturn, TypeVar
+from typing import Annotated, Any, NoReturn
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -25,7 +25,6 @@ TIMEOUT_MS_DEFAULT = 5_000
 EXPECTED_MS_MAX = round(DURATION_S_MAX * 1000)
 _QUERY_FIELDS_MAX = 32
 
-Shape = TypeVar("Shape", bound=msgspec.Struct)
 TimeoutMs = Annotated[int, msgspec.Meta(ge=1, le=TIMEOUT_MS_MAX)]
 ExpectedMs = Annotated[int, msgspec.Meta(ge=0, le=EXPECTED_MS_MAX)]
 Source = Annotated[str, msgspec.Meta(min_length=1, max_length=SOURCE_CHARS_MAX)]
@@ -79,7 +78,7 @@ class MasterBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to: int
 
 
-def read_body(body: bytes, shape: type[Shape]) -> Shape:
+def read_body[Shape: msgspec.Struct](body: bytes, shape: type[Shape]) -> Shape:
     """Parse a JSON request body into the struct type ``shape``.
 
     :raises Problem: if the body is not valid JSON, repeats a key, or has an unknown, missing or mistyped field.
@@ -87,7 +86,7 @@ def read_body(body: bytes, shape: type[Shape]) -> Shape:
     return convert(_parse(body), shape)
 
 
-def convert(document: object, shape: type[Shape], path: str = "") -> Shape:
+def convert[Shape: msgspec.Struct](document: object, shape: type[Shape], path: str = "") -> Shape:
     """Convert parsed JSON to the struct type ``shape``.
 
     :param path: the location of ``document`` in the body, or an empty string for the whole body.
@@ -200,10 +199,7 @@ def request_id(query: Mapping[str, str]) -> str | None:
     return text
 
 
-_Choice = TypeVar("_Choice", bound=str)
-
-
-def choice(field: str, text: str, allowed: tuple[_Choice, ...]) -> _Choice:
+def choice[Choice: str](field: str, text: str, allowed: tuple[Choice, ...]) -> Choice:
     """Check that ``text`` is one of ``allowed``, and return it.
 
     :raises Problem: if it is not; the error names ``field``.

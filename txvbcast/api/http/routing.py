@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import attrs
 from twisted.web.resource import IResource
@@ -20,8 +20,6 @@ from txvbcast.security.requirements import Requirement
 if TYPE_CHECKING:
     from klein import Klein
 
-Handler = TypeVar("Handler", bound=Callable[..., Any])
-
 
 @attrs.frozen
 class _Route:
@@ -30,7 +28,7 @@ class _Route:
     need: Requirement
 
 
-def route(method: str, path: str, need: Requirement) -> Callable[[Handler], Handler]:
+def route[Handler: Callable[..., Any]](method: str, path: str, need: Requirement) -> Callable[[Handler], Handler]:
     """Return a decorator that routes ``method`` and ``path`` to a method, and requires the permission ``need``.
 
     The method receives the request, and each variable of the path as a keyword argument.
@@ -83,7 +81,7 @@ class Routes:
                 if isinstance(declared := getattr(member, "route", None), _Route):
                     self._add(owner, name, declared)
 
-    def handle_errors(self, kind: type[Exception]) -> Callable[[Handler], Handler]:
+    def handle_errors[Handler: Callable[..., Any]](self, kind: type[Exception]) -> Callable[[Handler], Handler]:
         """Return a decorator for the API's method that responds to errors of this kind. The first match applies."""
 
         def declare(handler: Handler) -> Handler:

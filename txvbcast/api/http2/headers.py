@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 import attrs
 from hpack import Decoder, Encoder, HPACKError
@@ -50,7 +50,6 @@ _TIMEOUT_NAME: Final = b"grpc-timeout"
 _NO_TABLE: Final = b"\x20"
 
 Fields = tuple[tuple[bytes, bytes], ...]
-_Key = TypeVar("_Key", bytes, Fields)
 
 
 class HeadersTooLarge(Exception):
@@ -160,7 +159,7 @@ class HeaderDecoder:
         )
 
 
-def _remember(cache: dict[_Key, RequestHeaders], key: _Key, headers: RequestHeaders) -> None:
+def _remember[Key: (bytes, Fields)](cache: dict[Key, RequestHeaders], key: Key, headers: RequestHeaders) -> None:
     if len(cache) == _CACHE_ENTRIES_MAX:
         cache.clear()
     cache[key] = headers

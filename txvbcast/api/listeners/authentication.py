@@ -153,7 +153,7 @@ class Authenticator:
             return await self._access.by_password(name if self._may_use_password(name, is_etcd_login) else "", password)
         except Paused:
             raise
-        except (Unauthenticated, NoQuorum):  # either response reveals that the password did not match
+        except Unauthenticated, NoQuorum:  # either response reveals that the password did not match
             self._attempts.fail(address)
             raise
         finally:

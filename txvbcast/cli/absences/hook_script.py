@@ -32,7 +32,7 @@ def domain_xml() -> ElementTree.Element:
     """Parse the guest's domain XML from stdin. Return an empty element if it is malformed."""
     try:
         return ElementTree.fromstring(sys.stdin.buffer.read(XML_BYTES_MAX))
-    except (ElementTree.ParseError, ValueError):
+    except ElementTree.ParseError, ValueError:
         return ElementTree.Element("domain")
 
 

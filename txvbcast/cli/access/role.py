@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from txvbcast.cli.access.accounts import Accounts, name_argument
 from txvbcast.cli.session import CommandSession, node_command, text_argument
 from txvbcast.cli.submit import timeout_option
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 #: A description of each built-in role's permissions.
 _BUILT_IN: Final = {
@@ -22,7 +20,7 @@ _BUILT_IN: Final = {
 }
 
 
-def _keys(command: Command) -> Command:
+def _keys[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the KEY argument and the ``--prefix`` option, which select keys, to a command."""
     prefix = click.option("--prefix", metavar="PREFIX", help="All keys that start with PREFIX; '' for every key.")
     return click.argument("key", metavar="[KEY]", required=False)(prefix(command))

@@ -213,7 +213,7 @@ def _set_subreaper(is_on: bool) -> bool:
         import ctypes
 
         prctl = ctypes.CDLL(None).prctl
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return False
     return bool(prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (is_on, 0, 0, 0))) == 0)
 

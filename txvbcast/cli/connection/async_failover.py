@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from txvbcast.admin_client.exit_codes import CommandError, ErrorKind
 from txvbcast.admin_client.http_client import Api
@@ -18,8 +18,6 @@ from txvbcast.client.failures import BadRequest
 from txvbcast.client.replacement import ReplacementEvidence
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, SubmissionError
 from txvbcast.runtime.threads import call_in_thread
-
-T = TypeVar("T")
 
 #: How long, and how often, to look for a ready node. None is ready while a master that has announced hands over.
 LEAVE_S: Final = 5.0
@@ -54,7 +52,7 @@ class AsyncFailover:
         """The node that is tried first."""
         return self._nodes.api
 
-    async def call(self, request: Callable[[Api], T], timeout_s: float) -> T:
+    async def call[T](self, request: Callable[[Api], T], timeout_s: float) -> T:
         """Call the idempotent, blocking ``request`` with each node in turn, and return the first result.
 
         :raises SubmissionError: if it fails. Its cause is the :class:`CommandError`, unless it has timed out.
@@ -120,11 +118,11 @@ class AsyncFailover:
         finally:
             outcome.cancel()
 
-    def _in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def _in_thread[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         return asyncio.wrap_future(call_in_thread(function), loop=self._loop)
 
 
-def _attempt(request: Callable[[Api], T], rejections: list[CommandError], api: Api) -> T:
+def _attempt[T](request: Callable[[Api], T], rejections: list[CommandError], api: Api) -> T:
     """Call ``request``. Add its failure to ``rejections`` if either side has rejected the other's certificate."""
     try:
         return request(api)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -33,10 +33,8 @@ _OPTIONS: Final = (
     ("--ca", _CA, f"The cluster's CA certificate, for HTTPS. Default: ${_CA}, or ca.pem next to your certificate."),
 )
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
-
-def credential_options(command: Command, hidden: bool) -> Command:
+def credential_options[Command: Callable[..., Any]](command: Command, hidden: bool) -> Command:
     """Add ``--ca``, ``--cert``, ``--key`` and ``--user`` to a command. Their values are not passed to its function.
 
     :param hidden: accept the options, but omit them from the command's help.

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
@@ -19,8 +19,6 @@ from txvbcast.config.addresses import HTTP_PORT, split_address
 HEALTH_TIMEOUT_S = 1.0
 #: Delay before trying the nodes again.
 RETRY_S = 0.5
-
-Result = TypeVar("Result")
 
 
 class Failover:
@@ -86,7 +84,7 @@ class Failover:
         """Send a request to each node in turn for as long as it has had no effect. See :meth:`Api.send`."""
         return self.call(lambda api: api.send(method, path, query, body, wait_s, changes), is_idempotent=False)
 
-    def call(self, request: Callable[[Api], Result], is_idempotent: bool = True) -> Result:
+    def call[Result](self, request: Callable[[Api], Result], is_idempotent: bool = True) -> Result:
         """Call ``request`` with each node in turn, and return the first result.
 
         :param is_idempotent: whether the request may go to the next node even if its outcome is unknown.

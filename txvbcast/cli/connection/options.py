@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import functools
 import os
+from collections.abc import Callable
 from typing import Any
 
 import click
 
-from txvbcast.cli.connection.credentials import Command, credential_options
+from txvbcast.cli.connection.credentials import credential_options
 from txvbcast.config.addresses import HTTP_PORT
 
 NODE_VARIABLE = "VBCAST_NODE"
@@ -30,7 +31,7 @@ def given_nodes(node: str | None) -> tuple[str | None, str]:
     return (os.environ.get(NODE_VARIABLE) or None, f"${NODE_VARIABLE}") if given is None else (given, "--node")
 
 
-def shared_options(command: Command, is_root: bool) -> Command:
+def shared_options[Command: Callable[..., Any]](command: Command, is_root: bool) -> Command:
     """Add ``--node``, ``--json`` and the credential options. The latter appear only in the root command's help."""
     command = credential_options(command, hidden=not is_root)
     node = click.option(
@@ -43,7 +44,7 @@ def shared_options(command: Command, is_root: bool) -> Command:
     return node(json_option(command))
 
 
-def root_options(command: Command) -> Command:
+def root_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the shared options to the root command, which stores their values for its subcommands."""
 
     @functools.wraps(command)

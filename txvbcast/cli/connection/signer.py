@@ -68,7 +68,7 @@ def unverified_authorities(address: str, timeout_s: float) -> Sequence[x509.Cert
         connection.request("GET", "/v1/ca")
         content = connection.getresponse().read(_UNVERIFIED_BYTES_MAX)
         return certificates_in(ApiResponse(address, {}, content, changes=False), "ca")
-    except (ssl.SSLError, http.client.HTTPException, CommandError):
+    except ssl.SSLError, http.client.HTTPException, CommandError:
         return ()
     except OSError as error:
         raise _unreachable(address, error) from error

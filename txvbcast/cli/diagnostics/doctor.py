@@ -318,7 +318,7 @@ def _steal(proc_stat: Path) -> Finding:
         # user nice system idle iowait irq softirq steal; the remaining fields are included in the first two
         ticks = [int(word) for word in words[1:9]]
         stolen = 100 * ticks[7] / sum(ticks)
-    except (OSError, ValueError, IndexError, ZeroDivisionError):
+    except OSError, ValueError, IndexError, ZeroDivisionError:
         advice = "check on the host how long this virtual machine waits for a CPU"
         return Finding(WARNING, "processors", f"cannot read the CPU steal time from {proc_stat}", advice)
     detail = f"CPU steal time is {stolen:.1f} % since boot"

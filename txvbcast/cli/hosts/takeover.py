@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import click
@@ -24,8 +24,6 @@ from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.text import printable
 from txvbcast.security.ca import format_time
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @attrs.frozen
@@ -91,7 +89,7 @@ def takeover_options(command: Callable[..., None]) -> Callable[..., None]:
     return with_source
 
 
-def _flag(name: str, text: str) -> Callable[[F], F]:
+def _flag[F: Callable[..., Any]](name: str, text: str) -> Callable[[F], F]:
     return click.option(name, is_flag=True, help=text)
 
 

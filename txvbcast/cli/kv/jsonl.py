@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 
@@ -23,8 +23,6 @@ EXPORT_START, EXPORT_END = "export_start", "export_end"
 TOO_LONG = f"the entry is longer than {ENTRY_CHARS_MAX >> 20}MiB"
 TOO_DEEP = "JSON is nested too deeply"
 
-T = TypeVar("T")
-
 
 class KeyLine(NamedTuple):
     """A key and value from an import file, with their place in it, such as ``line 3``."""
@@ -37,7 +35,7 @@ class KeyLine(NamedTuple):
 # --- export ----------------------------------------------------------------------------------------
 
 
-def with_binary_keys(nodes: Failover, request: Callable[[Api, Mapping[str, Any]], T], query: Mapping[str, Any]) -> T:
+def with_binary_keys[T](nodes: Failover, request: Callable[[Api, Mapping[str, Any]], T], query: Mapping[str, Any]) -> T:
     """Request a listing that includes binary keys. A node of 0.12.0 has none, and is asked again without them."""
 
     def ask(api: Api) -> T:
@@ -81,7 +79,7 @@ def listed(nodes: Failover, query: Mapping[str, Any], silence_s: float) -> Itera
 def _exported(api: Api, line: bytes, marks: Mapping[str, bool]) -> bytes:
     try:
         item = {**json.loads(line.rstrip(b",\n")), **marks}
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise _not_a_listing(api) from None
     return json.dumps(item, ensure_ascii=False).encode() + b"\n"
 

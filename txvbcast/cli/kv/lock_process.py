@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import click
@@ -26,8 +26,6 @@ from txvbcast.client.keepalive import RETRY_DELAY_S
 from txvbcast.client.lead_rules import RM, TIMEOUT_S
 from txvbcast.config.units import format_duration
 from txvbcast.errors import Aborted, Forbidden, SubmissionError
-
-T = TypeVar("T")
 
 
 @attrs.frozen
@@ -89,7 +87,7 @@ class LockProcess(LockedCommand):
         finally:
             await self._release(lease)
 
-    async def _interruptibly(self, step: Coroutine[Any, Any, T], lease: Lease) -> T | None:
+    async def _interruptibly[T](self, step: Coroutine[Any, Any, T], lease: Lease) -> T | None:
         """Run ``step``, and cancel it at a signal and at the loss of the lease. Return None if that has ended it."""
         task = self._loop.create_task(step)
         causes = [self._loop.create_task(self._signalled.wait()), self._loop.create_task(lease.when_lost())]

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -26,8 +26,6 @@ from txvbcast.client.async_kv import Lease
 from txvbcast.client.asyncio_loop import AsyncioLoop
 from txvbcast.client.recipes import HeldLock
 from txvbcast.runtime.text import printable
-
-T = TypeVar("T")
 
 
 class LockedCommand(AsyncioLoop):
@@ -68,7 +66,7 @@ class LockedCommand(AsyncioLoop):
 
     # --- in the main thread ---
 
-    def _serve(self, locking: Coroutine[Any, Any, T], stop: Callable[[], object]) -> asyncio.Task[T]:
+    def _serve[T](self, locking: Coroutine[Any, Any, T], stop: Callable[[], object]) -> asyncio.Task[T]:
         """Run ``locking`` on the loop, and the command whenever it calls :meth:`_work`. Return its finished task.
 
         :param stop: called on the loop after a terminating signal that arrives while no command runs.

@@ -6,14 +6,12 @@ import codecs
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, repeat
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 
 from txvbcast.cli.output import raw
 from txvbcast.runtime.text import printable
-
-T = TypeVar("T")
 
 #: Longer tables are printed without rich, whose layout takes 0.2 ms per row.
 LAID_OUT_ROWS_MAX: Final = 500
@@ -56,7 +54,7 @@ def _print_text(lines: Iterator[str]) -> None:
         click.echo("\n".join(batch))
 
 
-def _batches(lines: Iterator[T]) -> Iterator[list[T]]:
+def _batches[T](lines: Iterator[T]) -> Iterator[list[T]]:
     while batch := list(islice(lines, _LINES_AT_ONCE)):
         yield batch
 

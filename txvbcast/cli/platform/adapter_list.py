@@ -87,6 +87,6 @@ def _checked(path: Path, before: str, edited: str, adapters: list[object], actio
         old, new = ({**yaml.safe_load(each), "adapters": None} for each in (before, edited))
         if old == new and _adapters(edited) == adapters:
             return edited
-    except (yaml.YAMLError, TypeError):
+    except yaml.YAMLError, TypeError:
         pass
     raise ConfigError(f"{path}: cannot edit this layout; {action} 'adapters' by hand, and run 'vbcast reload'")

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from itertools import count
-from typing import Generic, TypeVar
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -14,10 +13,8 @@ from twisted.internet.defer import Deferred
 from txvbcast.kv.watches.cursor import ENTRY, REVISION, Unit
 from txvbcast.wire.kv_values import KeyEvent
 
-T = TypeVar("T")
 
-
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """A queue in which an item waits until each of the others has had as much work as its own turn takes.
 
     This is self-clocked fair queueing. Since one round of many costly items takes long, an item can also get a

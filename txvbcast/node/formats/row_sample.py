@@ -61,7 +61,7 @@ class RowSample:
         """Account for the rows and the deleted keys of one frame."""
         try:
             rows = decode_keys(encoded)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             return  # restoring the snapshot reports invalid rows
         sampled, size = self._parts[part], len(encoded)
         for key in (sampled.keys() & rows.keys()).union(sampled.keys() & gone):

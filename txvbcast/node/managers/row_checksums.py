@@ -61,7 +61,7 @@ def _normalized(data: bytes, decode: Callable[[bytes], object]) -> bytes:
     """
     try:
         return _encode_sorted(decode(data))
-    except (msgspec.MsgspecError, TypeError):  # the row does not match its declared type, or cannot be sorted
+    except msgspec.MsgspecError, TypeError:  # the row does not match its declared type, or cannot be sorted
         return data
 
 

@@ -56,11 +56,11 @@ def take_over(lock: str) -> None:
     os.close(opened)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         holder = os.pread(descriptor, 32, 0).strip()
         try:  # noqa: SIM105 - importing contextlib would slow down every start
             os.killpg(int(holder), signal.SIGKILL)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # it has just exited, or runs as another user and is waited for
         fcntl.lockf(descriptor, fcntl.LOCK_EX)
     os.pwrite(descriptor, b"%-32d" % os.getpid(), 0)

@@ -10,7 +10,7 @@ import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 import apsw
 from google.protobuf.message import DecodeError
@@ -32,8 +32,6 @@ _SCHEMA: Final = """
     CREATE TABLE keys (key BLOB PRIMARY KEY, offset INTEGER, size INTEGER, lease INTEGER) WITHOUT ROWID;
     CREATE TABLE leases (id INTEGER PRIMARY KEY, ttl_s INTEGER);
 """
-
-_Record = TypeVar("_Record", KeyValue, Lease, Role, User)
 
 
 def is_snapshot(head: bytes) -> bool:
@@ -121,11 +119,11 @@ class EtcdSnapshot:
         """Yield a ``Role`` message for each role."""
         return self._messages(buckets.ROLES, Role)
 
-    def _messages(self, bucket: bytes, kind: type[_Record]) -> Iterator[_Record]:
+    def _messages[Record: (KeyValue, Lease, Role, User)](self, bucket: bytes, kind: type[Record]) -> Iterator[Record]:
         for _, extent in self._database.items(bucket) if self._database else ():
             yield self._message(kind, extent)
 
-    def _message(self, kind: type[_Record], extent: Extent) -> _Record:
+    def _message[Record: (KeyValue, Lease, Role, User)](self, kind: type[Record], extent: Extent) -> Record:
         try:
             return kind.FromString(read_extent(self._file, extent))
         except DecodeError as error:

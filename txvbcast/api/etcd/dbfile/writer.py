@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import attrs
 
@@ -22,9 +22,6 @@ CHUNK_BYTES: Final = 256 << 10
 CHUNK_ELEMENTS: Final = 300
 #: The number of keys or leases that one step sorts.
 RUN_ITEMS: Final = 2048
-
-A = TypeVar("A")
-B = TypeVar("B")
 
 
 @attrs.frozen
@@ -49,7 +46,7 @@ class Contents:
     has_auth: bool = False
 
 
-class _SortedPairs(Generic[A, B]):
+class _SortedPairs[A, B]:
     """Pairs that are sorted in steps, and can then be read repeatedly. Each pair costs two references."""
 
     def __init__(self, key: Callable[[tuple[A, B]], Any]) -> None:
@@ -71,7 +68,7 @@ class _SortedPairs(Generic[A, B]):
             yield
 
 
-def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None]:
+def encode(contents: Contents) -> Generator[tuple[bytes, int] | None]:
     """Yield the snapshot in chunks, each with the number of database bytes after it. The last chunk is the SHA-256.
 
     None is yielded after each step that has no chunk ready, to let the caller return control to the reactor.
