@@ -1,4 +1,4 @@
-"""A node under cProfile: ``profiled_node.py FILE WORDS...`` runs ``twist WORDS...``.
+"""A profiled node: ``profiled_node.py FILE WORDS...`` runs ``twist WORDS...``.
 
 Python function calls on the reactor thread are counted between the signals `BEGIN` and `END`. The counts are then
 written to FILE as a JSON object, without timings.
@@ -10,8 +10,8 @@ import json
 import signal
 import sys
 from collections import Counter
-from cProfile import Profile
 from pathlib import Path
+from types import CodeType, FrameType
 
 from twisted.application.twist._twist import Twist
 
@@ -20,17 +20,20 @@ BEGIN, END = signal.SIGRTMIN, signal.SIGRTMIN + 1
 
 
 def main(path: Path, words: list[str]) -> None:
-    profile = Profile(builtins=False)
+    counts: Counter[CodeType] = Counter()
+
+    def count(frame: FrameType, event: str, _: object) -> None:
+        if event == "call":
+            counts[frame.f_code] += 1
 
     def begin(*_: object) -> None:
-        profile.enable()
+        sys.setprofile(count)  # cProfile would also count C functions and other threads
 
     def end(*_: object) -> None:
-        profile.disable()
+        sys.setprofile(None)
         calls: Counter[str] = Counter()
-        for entry in profile.getstats():
-            assert not isinstance(entry.code, str)  # C functions are not profiled
-            calls[f"{Path(entry.code.co_filename).name}:{entry.code.co_qualname}"] += entry.callcount
+        for code, number in counts.items():
+            calls[f"{Path(code.co_filename).name}:{code.co_qualname}"] += number
         unfinished = path.with_suffix(".unfinished")
         unfinished.write_text(json.dumps(calls))
         unfinished.rename(path)
