@@ -18,6 +18,7 @@ import yaml
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts, container, test_debian
+from tests.blackbox import machine
 from tests.released.trees import LAST_RELEASE, extract
 from tests.tiers import extended, thorough
 from tests.tools import tool
@@ -186,7 +187,8 @@ class HostsCase(AnsibleCase):
 
     def setUp(self) -> None:
         super().setUp()
-        if missing := test_debian.lack():
+        # The last release builds its package with Debian's Python.
+        if missing := test_debian.lack() or machine.failure(["/usr/bin/python3", "-c", "import ensurepip, venv"]):
             raise unittest.SkipTest(missing)
         extract(self.folder / "released", LAST_RELEASE)
         self.old, self.new = self.build(self.folder / "released", "old"), self.build(ROOT, "new")
@@ -379,9 +381,26 @@ class LifeCycleTests(HostsCase):
 class PairTests(HostsCase):
     host_count = 2
 
+    def check_upgrade_and_rollback_of_one_host(self) -> None:
+        """Each installation restarts the node, and leaves no file of the other package."""
+        host = self.hosts["host2"]
+        files = "find /usr/lib/txvbcast | sort"
+        before = host.run(files)
+        for package in (self.new, self.old):
+            incarnation = self.incarnations()[1]
+            host.copy_in(package, "/tmp/a.deb")
+            self.assertNotRegex(
+                host.run("apt-get install --yes --allow-downgrades /tmp/a.deb"), "warning(?!: downgrading)"
+            )
+            host.run("vbcast wait --all --timeout 2m")
+            self.assertEqual(self.incarnations()[1], incarnation + 1)
+            self.assertIn("value", host.run("vbcast kv get kept"))
+        self.assertEqual(host.run(files), before)
+
     def test_role_upgrades_and_restarts_a_pair_that_needs_both_votes(self) -> None:
         self.play()
         self.hosts["host1"].run("vbcast kv put kept value")
+        self.check_upgrade_and_rollback_of_one_host()
         before = self.incarnations()
         self.variables["txvbcast_package"] = str(self.new)
         self.play()

@@ -9,6 +9,7 @@ import runpy
 import shlex
 import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,6 @@ from twisted.trial import unittest
 
 from tests import ROOT, container
 from tests.adapters.libvirt_daemons import libvirt
-from tests.blackbox import machine
 from tests.tiers import extended
 
 UUID: Final = "/sys/class/dmi/id/product_uuid"
@@ -32,12 +32,12 @@ def recipe(platform: str) -> list[str]:
 
 def lack() -> str:
     """Return why this machine cannot run the test, or an empty string if it can."""
-    missing = [name for name in ("dpkg-deb", "adduser", "py3compile", "pkaction") if shutil.which(name) is None]
+    missing = [name for name in ("dpkg-deb", "adduser", "pkaction") if shutil.which(name) is None]
     if libvirt is None:
         missing.append("the Python module libvirt")
     if missing:
         return f"not installed: {', '.join(missing)}"
-    return container.lack() or machine.failure(["/usr/bin/python3", "-c", "import ensurepip, venv"])
+    return container.lack()
 
 
 def last_stage(containerfile: str) -> dict[str, str]:
@@ -75,6 +75,24 @@ class ManPageTests(unittest.SynchronousTestCase):
         self.assertIn("\n\\&.It is in C:\\ekeys, and\n\\&'that is all.\n.PP\n.nf\none  1\n\\&.two 2\n.fi\n", page)
         self.assertIn(".TP\n\\fB\\-\\-times INTEGER\\fR\nHow often.  [default: 3]\n", page)
         self.assertTrue(page.endswith(".SH SEE ALSO\n\\fBvbcast\\-keys\\fR(1)\n"), page)
+
+
+class InterpreterTests(unittest.SynchronousTestCase):
+    def test_interpreter_that_the_service_could_not_run_is_refused(self) -> None:
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory(dir="/dev/shm")))
+        python = Path(self.mktemp()).absolute()
+        for path, reason in (
+            ("/root/.pyenv/bin/python3", "its sandbox hides that directory"),
+            ("/home/user/bin/python3", "its sandbox hides that directory"),
+            ("/opt/it's/python3", "do not support a character"),
+            (shutil.copy("/bin/true", folder), f"{folder} is closed to other users"),
+        ):
+            python.write_text(f'#!/bin/sh\ncase $2 in *realpath*) echo "{path}" ;; esac\n')
+            python.chmod(0o755)
+            environment = {**os.environ, "PYTHON": str(python)}
+            built = subprocess.run([ROOT / "scripts/deb", folder], env=environment, capture_output=True, text=True)
+            self.assertEqual(built.returncode, 1)
+            self.assertIn(reason, built.stderr)
 
 
 @extended
@@ -121,6 +139,7 @@ class DebianTests(unittest.TestCase):
     def test_package_can_be_installed_run_upgraded_removed_and_purged(self) -> None:
         self.host.run(f"mount -t tmpfs tmpfs /sys/class; install -D -m 400 <(echo first-uuid) {UUID}")
         self.check_installation()
+        self.check_host_without_python()
         self.check_upgrade()
         self.check_watcher()
         self.check_sandbox_and_logind()
@@ -144,6 +163,26 @@ class DebianTests(unittest.TestCase):
         self.assertIn(".SH NAME\nvbcast\\-kv\\-put", run("zcat /usr/share/man/man1/vbcast-kv-put.1.gz"))
         drivers = "import psycopg, pymysql; print(psycopg.pq.__impl__, psycopg.__file__, pymysql.__file__)"
         self.assertRegex(run(f"/usr/lib/txvbcast/bin/python3 -c '{drivers}'"), r"^binary( /usr/lib/txvbcast/\S+){2}$")
+        run("test -e /usr/lib/txvbcast/lib/python3*/site-packages/twisted/words/__pycache__")  # compiled, though unused
+
+    def check_host_without_python(self) -> None:
+        """An upgrade that the service could not run fails, and leaves the node running."""
+        run = self.host.run
+        python = run("realpath /usr/lib/txvbcast/bin/python3").strip()
+        if owner := run(f"dpkg-query --search {python} 2>/dev/null || true").partition(":")[0]:
+            self.assertIn(owner, run("dpkg-query --show --showformat '${Depends}' txvbcast").split(", "))
+            return
+        pid = self.service("MainPID")
+        self.host.copy_in(self.package, "/tmp/a.deb")
+        run(f"mv {python} {python}.away")
+        for replacement in ("true", f"install -m 700 {python}.away {python}", f"install /bin/true {python}"):
+            self.assertRegex(run(f"{replacement}; ! dpkg --install /tmp/a.deb"), rf"needs Python 3\.\d+ at {python},")
+        run(f"mv {python}.away {python}")
+        self.assertEqual(
+            run("dpkg-query --show --showformat '${Version} ${db:Status-Status}' txvbcast"), "0.0.1 installed"
+        )
+        self.assertEqual(self.service("MainPID"), pid)
+        self.assert_serves()
 
     def check_upgrade(self) -> None:
         """An upgrade restarts only running nodes. The UUID becomes readable, and the disk keeps its identity."""
@@ -169,9 +208,7 @@ class DebianTests(unittest.TestCase):
         self.assertIn("libvirt-guests.service", self.service("Before", WATCHER).split())
         grant, files, settings, start, _ = recipe("libvirt")
         token = max(run(grant).split(), key=len)
-        run(f"cd /etc/txvbcast/certs; {files} mkdir -p /usr/lib/python3/dist-packages")
-        for module in (Path(libvirt.__file__), Path(libvirt.libvirtmod.__file__)):  # in place of python3-libvirt
-            self.host.copy_in(module, f"/usr/lib/python3/dist-packages/{module.name}")
+        run(f"cd /etc/txvbcast/certs; {files}")
         settings = re.sub("(?m)^WATCH=.*", "WATCH=--uri test:///default gone=node9 test=node1", settings)
 
         self.configure_watcher("libvirt", settings, token[:-4] + "AAAA")
