@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from tests.cluster.debian_guest import ADDRESS, TIMEOUT_S, DebianGuest
+from tests.cluster.debian_guest import ADDRESS, PYTHON, TIMEOUT_S, DebianGuest
 from txvbcast.admin_client.local_proof import proven
 
 STOP_S: Final = 10
@@ -151,7 +151,7 @@ def form_cluster(guest: DebianGuest, folder: Path, heartbeat: str = "{preset: wa
 def back_up(guest: DebianGuest, folder: Path) -> dict[str, object]:
     form_cluster(guest, folder)
     before_backup = json.loads(guest.run("vbcast platform --json"))
-    guest.run(f"systemd-run python3 -c {shlex.quote(_HOLDER)}")
+    guest.run(f"systemd-run {PYTHON} -c {shlex.quote(_HOLDER)}")
     wait("the guest holds its lease", lambda: request(2, "GET", f"/v1/leases/{GUEST_LEASE}")[0] == 200)
     request(2, "POST", "/v1/leases", json.dumps({"ttl_s": TTL_S, "lease": OTHER_LEASE}))
     loads = [Load(2), Load(3)]

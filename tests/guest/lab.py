@@ -20,7 +20,7 @@ from typing import Final
 import attrs
 
 from tests.adapters.libvirt_daemons import VBCAST
-from tests.cluster.debian_guest import ADDRESS, UUID
+from tests.cluster.debian_guest import ADDRESS, PYTHON, UUID
 from tests.cluster.guest_backup import log
 from tests.guest import holder
 from tests.guest.domain import OPERATIONS, Guest, mount_storage
@@ -65,7 +65,7 @@ class Lab:
         run(f"echo '{_SETTINGS}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
         self.peers.join(self.guest)
         program = shlex.quote(Path(holder.__file__).read_text())
-        unit = shlex.quote(f"[Service]\nExecStart=python3 /root/holder.py {LEASE} {RENEWED}\n")
+        unit = shlex.quote(f"[Service]\nExecStart={PYTHON} /root/holder.py {LEASE} {RENEWED}\n")
         run(f"printf %s {program} >/root/holder.py; printf %s {unit} >/etc/systemd/system/holder.service")
         for words in ("role add watchers", "role allow watchers announce node1", "user add watcher --role watchers"):
             _vbcast(words)
