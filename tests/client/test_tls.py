@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,22 @@ class TlsOnlyTests(TlsCase):
                 put, get = await connecting(tls=credentials)
                 await put(name, value)
                 self.assertEqual((await get(name)).value, value)
+
+    async def test_broken_tls_socket_of_the_same_thread_does_not_affect_the_blocking_client(self) -> None:
+        """Python leaves that socket's error in OpenSSL's queue, and reports it for the thread's other connections."""
+        await self.start()
+        credentials = program(self.there)
+
+        def use() -> bytes:
+            with blocking.connect(self.endpoint(1), tls=credentials) as client:
+                address = "127.0.0.1", int(self.endpoint(1).rpartition(":")[2])
+                with credentials.context.wrap_socket(socket.create_connection(address)) as other:
+                    socket.socket.shutdown(other, socket.SHUT_WR)
+                    self.assertRaises(BrokenPipeError, other.send, b"late")
+                client.put("key", b"value")
+                return client.get("key").value
+
+        self.assertEqual(await deferToThread(use), b"value")
 
     async def test_plaintext_client_is_rejected(self) -> None:
         await self.start()
