@@ -26,8 +26,8 @@ _IO_ERROR: Final = "disk I/O error|Input/output error"
 #: The system calls that fail, their error code, and a pattern for the node's log message.
 _WAYS_TO_FAIL: Final = (
     (SYNCS, "EIO", _IO_ERROR),
-    ("pwrite64,pwritev2", "EIO", _IO_ERROR),
-    ("pwrite64,pwritev2", "ENOSPC", "full"),
+    ("pwrite64,pwritev,pwritev2", "EIO", _IO_ERROR),
+    ("pwrite64,pwritev,pwritev2", "ENOSPC", "full"),
 )
 #: How long to wait for a node to hit the disk error.
 _END_S: Final = 60.0

@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 import time
+import warnings
 
 LIFE_S = 120
 #: The number of times that a stubborn process starts a child in each way, if it is not killed first.
@@ -75,6 +76,7 @@ def spawn_all(prefix: str, is_stubborn: bool) -> None:
 
 
 def main(is_stubborn: bool) -> None:
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # forking from a thread is one of the ways
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     spawn_all("", is_stubborn)
     say("program ready")

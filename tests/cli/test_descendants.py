@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from tests import ROOT
@@ -82,12 +83,11 @@ class DescendantTests(SynchronousTestCase):
     def read_pid(self, process: subprocess.Popen[bytes]) -> int:
         """Read the ID of a process, which is killed after the test."""
         pid = int(process.stdout.readline())
-        handle = os.pidfd_open(pid)
+        found = psutil.Process(pid)  # it does not signal another process that has got this ID
 
         def kill() -> None:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
-            os.close(handle)
+            with contextlib.suppress(psutil.NoSuchProcess):
+                found.kill()
 
         self.addCleanup(kill)
         return pid

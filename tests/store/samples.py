@@ -17,8 +17,9 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, MemberRow, MembersEn
 
 CLUSTER = "c0ffee"
 NODE = 2
-#: The system calls that make data durable. The last one writes to segments, which are opened with O_DSYNC.
-SYNCS = "fsync,fdatasync,pwritev2"
+#: The system calls that make data durable. Segments are opened with O_DSYNC, and Python's build decides which of the
+#: last two writes them.
+SYNCS = "fsync,fdatasync,pwritev,pwritev2"
 PAYLOAD_BYTES = 500
 #: A disk ID in the form that feature level 1 uses.
 OLD_DISK = "0123456789abcdef0123456789abcdef"

@@ -1492,7 +1492,7 @@ class SqliteProcessTests(SqliteCase):
 
     def events(self) -> list[str]:
         """Return the traced ``sync``, ``failed sync`` and ``acked`` events, in order."""
-        synced = r"(sync|pwritev2)(\(\d+| resumed>).*\) += "  # two lines, if another thread made a call meanwhile
+        synced = r"(sync|pwritev2?)(\(\d+| resumed>).*\) += "  # two lines, if another thread made a call meanwhile
         names = {"acked": r'write\(1, "acked', "failed sync": f"{synced}-1", "sync": f"{synced}[0-9]"}
         found = []
         for line in self.trace.read_text().splitlines():

@@ -17,6 +17,7 @@ import signal
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -119,7 +120,7 @@ def _divert_peer_traffic() -> int:
 
 
 def _relay(device: int, delay_s: float, until_exit: int) -> None:
-    """Return each packet to ``device`` after ``delay_s``, until the process descriptor ``until_exit`` is readable.
+    """Return each packet to ``device`` after ``delay_s``, until the descriptor ``until_exit`` is readable.
 
     The sockets' send buffers limit the number of packets that wait here.
     """
@@ -133,6 +134,18 @@ def _relay(device: int, delay_s: float, until_exit: int) -> None:
             waiting.append((time.monotonic() + delay_s, os.read(device, _HEADER_BYTES + _PACKET_BYTES)))
         while waiting and waiting[0][0] <= time.monotonic():
             os.write(device, waiting.popleft()[1])
+
+
+def _readable_after_exit(process: subprocess.Popen[bytes]) -> int:
+    """Return a descriptor that becomes readable when a process exits. Portable builds of Python lack pidfd_open."""
+    readable, writable = os.pipe()
+
+    def wait() -> None:
+        process.wait()
+        os.close(writable)
+
+    threading.Thread(target=wait, daemon=True).start()
+    return readable
 
 
 def main(command: Sequence[str]) -> int:
@@ -149,7 +162,7 @@ def main(command: Sequence[str]) -> int:
         signal.signal(each, lambda number, frame: process.send_signal(number))
     with contextlib.suppress(PermissionError):
         os.nice(-10)  # waiting for a CPU would add to the delay
-    _relay(device, delays()["rtt_ms"] / 2000, os.pidfd_open(process.pid))
+    _relay(device, delays()["rtt_ms"] / 2000, _readable_after_exit(process))
     code = process.wait()
     return code if code >= 0 else 128 - code
 
