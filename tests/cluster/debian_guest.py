@@ -98,7 +98,9 @@ def build_image(folder: Path, package: Path) -> None:
     _run("cp", "--archive", base_system(python_packages), root)
     if not python_packages:
         (python,) = re.findall(r"needs Python \S+ at\s+(\S+)\.", control)
-        _run("cp", "--archive", "--parents", Path(python).parents[1], root)
+        prefix = Path(python).parents[1]
+        (parent := root / prefix.parent.relative_to("/")).mkdir(parents=True, exist_ok=True)
+        _run("cp", "--archive", prefix, parent)
     for name, text in _FILES.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).unlink(missing_ok=True)
