@@ -8,7 +8,7 @@ from tests.adapters.fake_proxmox import TOKEN, FakeProxmox
 from tests.adapters.management import OTHER_UUID, SWAPPED_UUID, UUID, HttpsServer, ManagementCase, Reply
 from tests.adapters.recording_sink import step_of
 from tests.security.certified import directory
-from txvbcast.adapters import polling, smbios
+from txvbcast.adapters import management_api, polling, smbios
 from txvbcast.adapters.cloud_metadata import BODY_BYTES_MAX
 
 
@@ -174,6 +174,12 @@ class ConnectionTests(ProxmoxCase):
 
     async def test_system_bundle_is_trusted_without_a_ca_file(self) -> None:
         os.environ["SSL_CERT_FILE"] = str(self.options.pop("ca_file"))  # setUp has replaced os.environ with a copy
+        self.start()
+        await self.assert_watches_own_vm()
+
+    async def test_distributions_bundle_is_preferred_to_that_of_a_portable_python(self) -> None:
+        os.environ.pop("SSL_CERT_FILE", None)
+        self.patch(management_api, "_SYSTEM_BUNDLES", (str(self.folder / "missing"), str(self.options.pop("ca_file"))))
         self.start()
         await self.assert_watches_own_vm()
 

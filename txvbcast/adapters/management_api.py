@@ -5,6 +5,7 @@ Errors never quote a response, because a server or proxy may repeat the credenti
 
 from __future__ import annotations
 
+import os
 import re
 import ssl
 from collections.abc import Collection, Mapping
@@ -26,6 +27,12 @@ from txvbcast.adapters.polling import PlatformUnreachable
 
 _SECRET_BYTES_MAX: Final = 16 << 10
 _CA_BYTES_MAX: Final = 4 << 20
+#: The CA bundles of Debian, Red Hat and SUSE.
+_SYSTEM_BUNDLES: Final = (
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/ssl/ca-bundle.pem",
+)
 _PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _ALL_STATUSES: Final = range(1000)
 _REMEDIES: Final = {
@@ -116,11 +123,22 @@ class ApiFiles:
         if not secret or not secret.isprintable():
             raise SetupError(f"{settings.secret_file} must contain the credential as one line of text")
         # OpenSSL would search the system's CA directory during each handshake, in the reactor thread.
-        ca_file = settings.ca_file or ssl.get_default_verify_paths().cafile
+        ca_file = settings.ca_file or _system_bundle()
         if ca_file is None:
             raise SetupError("this system has no CA bundle; specify a CA file")
         trusted = trustRootFromCertificates(_read_authorities(Path(ca_file)))
         return cls(secret, _OneHostPolicy(optionsForClientTLS(urlsplit(settings.url).hostname or "", trusted)))
+
+
+def _system_bundle() -> str | None:
+    """Return the CA file in ``$SSL_CERT_FILE``, or else the distribution's, or else Python's.
+
+    A portable build of Python has a bundle of its own, which lacks the administrator's additions and removals.
+    """
+    default = ssl.get_default_verify_paths()
+    if default.openssl_cafile_env in os.environ:
+        return default.cafile
+    return next(filter(os.path.isfile, _SYSTEM_BUNDLES), default.cafile)
 
 
 def _read_authorities(path: Path) -> list[Certificate]:
