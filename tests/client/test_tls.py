@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import socket
 from collections.abc import Awaitable, Callable
@@ -15,6 +16,7 @@ from tests.client.asyncio_loop import LoopThread
 from tests.client.client_case import ClientCase
 from tests.security.certified import NOW, TOKEN, Users, certified, directory, program
 from tests.tiers import extended
+from txvbcast.admin_client.http_client import Api
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.client import Credentials, Unreachable, aio, blocking, connect
 from txvbcast.errors import ConfigError
@@ -93,17 +95,46 @@ class TlsOnlyTests(TlsCase):
                 await put(name, value)
                 self.assertEqual((await get(name)).value, value)
 
+    def break_another_socket(self) -> None:
+        """Leave a socket's error in OpenSSL's queue, which Python reports for the thread's other connections."""
+        address = "127.0.0.1", int(self.endpoint(1).rpartition(":")[2])
+        with program(self.there).context.wrap_socket(socket.create_connection(address)) as other:
+            socket.socket.shutdown(other, socket.SHUT_WR)
+            self.assertRaises(BrokenPipeError, other.send, b"late")
+
+    async def test_broken_tls_socket_of_the_same_thread_does_not_affect_the_asyncio_client(self) -> None:
+        await self.start()
+        credentials = program(self.there)
+
+        async def use() -> None:
+            async with await aio.connect(self.endpoint(1), tls=credentials) as client:
+                links = set(client._links)
+                self.break_another_socket()
+                await client.put("key", b"value")
+                self.assertEqual(set(client._links), links)
+
+        await deferToThread(asyncio.run, use())
+
+    async def test_broken_tls_socket_of_the_same_thread_does_not_affect_a_persistent_https_connection(self) -> None:
+        await self.start()
+        address = self.configs[0].listen.http
+        api = Api(f"https://{address.host}:{address.port}", program(self.there))
+
+        def use() -> None:
+            with api.persistent() as node:
+                node.get("/v1/status")
+                self.break_another_socket()
+                node.get("/v1/status")
+
+        await deferToThread(use)
+
     async def test_broken_tls_socket_of_the_same_thread_does_not_affect_the_blocking_client(self) -> None:
-        """Python leaves that socket's error in OpenSSL's queue, and reports it for the thread's other connections."""
         await self.start()
         credentials = program(self.there)
 
         def use() -> bytes:
             with blocking.connect(self.endpoint(1), tls=credentials) as client:
-                address = "127.0.0.1", int(self.endpoint(1).rpartition(":")[2])
-                with credentials.context.wrap_socket(socket.create_connection(address)) as other:
-                    socket.socket.shutdown(other, socket.SHUT_WR)
-                    self.assertRaises(BrokenPipeError, other.send, b"late")
+                self.break_another_socket()
                 client.put("key", b"value")
                 return client.get("key").value
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from contextlib import suppress
 from typing import Final
 
 from txvbcast.security.client_credentials import ClientCredentials
@@ -32,18 +33,13 @@ class TlsChannel:
         """
         self._incoming.write(data)
         plaintext = []
-        try:
+        with suppress(ssl.SSLWantReadError):
             if not self.is_open:
                 self._tls.do_handshake()
                 self._credentials.check(self._tls)
                 self.is_open = True
             while chunk := self._tls.read(_READ_BYTES):
                 plaintext.append(chunk)
-        except OSError as error:
-            # A memory buffer has no system errors. Python leaves a failed socket's error in the thread's OpenSSL
-            # queue, and then raises it in place of SSLWantReadError.
-            if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLWantReadError):
-                raise
         return b"".join(plaintext)
 
     def write(self, data: bytes) -> None:

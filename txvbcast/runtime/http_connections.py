@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import socket
+import ssl
 from contextlib import ExitStack
 from typing import Any
 
@@ -42,3 +43,10 @@ class NodeHttpConnection(http.client.HTTPConnection):
 
 class NodeHttpsConnection(http.client.HTTPSConnection, NodeHttpConnection):
     """A TLS connection, which wraps the socket that :class:`NodeHttpConnection` opens."""
+
+    def putrequest(self, method: str, url: str, skip_host: bool = False, skip_accept_encoding: bool = False) -> None:
+        if isinstance(self.sock, ssl.SSLSocket):
+            # Python leaves a failed socket's error in the thread's OpenSSL queue, and would raise it for this
+            # connection. It has no function that clears the queue, but does so for each new connection.
+            self.sock.context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
+        super().putrequest(method, url, skip_host, skip_accept_encoding)
