@@ -132,7 +132,7 @@ time.sleep(100)
             ("hello", "malformed"),
             # The size of the stack decides whether the parser reaches the end.
             ('{"x":' + "[" * 50_000 + "!", '{"x":[[['),
-            ('{"event": "end", "id": "\udcff"}', "can't decode byte 0xff"),
+            ('{"event": "end", "id": "\udcff"}', "Invalid UTF-8"),
         ]
         lines = [line if isinstance(line, str) else json.dumps(line) for line, _ in refused for _ in range(2)]
         path = Path(self.mktemp())
