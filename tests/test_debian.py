@@ -175,7 +175,8 @@ class DebianTests(unittest.TestCase):
         pid = self.service("MainPID")
         self.host.copy_in(self.package, "/tmp/a.deb")
         run(f"mv {python} {python}.away")
-        for replacement in ("true", f"install -m 700 {python}.away {python}", f"install /bin/true {python}"):
+        copies = [f"install {option} {python}.away {python}" for option in ("-m 700", "-o nobody")]
+        for replacement in ("true", *copies, f"install /bin/true {python}"):
             self.assertRegex(run(f"{replacement}; ! dpkg --install /tmp/a.deb"), rf"needs Python 3\.\d+ at {python},")
         run(f"mv {python}.away {python}")
         self.assertEqual(
