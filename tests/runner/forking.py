@@ -36,7 +36,7 @@ JOB_MODULES: Final = (
     "unittest.mock",
     "txvbcast.cli.main",
     "txvbcast.deploy.local_cluster",
-    "tests.simulation.world",
+    "txvbcast.testing",
 )
 _EXIT_POLL_INTERVAL_S: Final = 0.02
 
