@@ -366,6 +366,7 @@ class PolicyTests(EtcdPortCase):
     def request_with_handshake(self) -> bytes:
         """Send a request in the same segment as the end of the TLS handshake, and return the response's start."""
         context = ssl.create_default_context(cafile=self.app.ca)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # like many of etcd's, these certificates have no key IDs
         context.load_cert_chain(self.app.certificate, self.app.key)
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         tls = context.wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
