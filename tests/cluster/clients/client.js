@@ -7,12 +7,14 @@ const { Etcd3 } = require("etcd3");
 const [kind, prefix, endpoints, ca, cert, key] = process.argv.slice(2);
 const report = (fields) => console.log(JSON.stringify(fields));
 
-const balancing = {
-  hosts: `ipv4:${endpoints}`,
-  grpcOptions: { "grpc.service_config": '{"loadBalancingConfig": [{"round_robin": {}}]}' },
-};
+const isBalancing = kind === "npm-round_robin";
 const client = new Etcd3({
-  ...(kind === "npm-round_robin" ? balancing : { hosts: endpoints.split(",") }),
+  hosts: isBalancing ? `ipv4:${endpoints}` : endpoints.split(","),
+  grpcOptions: {
+    ...(isBalancing && { "grpc.service_config": '{"loadBalancingConfig": [{"round_robin": {}}]}' }),
+    // grpc-js would send the IP address as the TLS server name, which Node.js refuses.
+    ...(ca && { "grpc.ssl_target_name_override": "localhost" }),
+  },
   credentials: ca && {
     rootCertificate: readFileSync(ca),
     certChain: readFileSync(cert),
