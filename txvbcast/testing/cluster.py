@@ -1,7 +1,5 @@
 """An in-memory cluster with virtual time, for unit tests of a resource manager."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final, cast
