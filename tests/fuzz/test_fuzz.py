@@ -230,7 +230,7 @@ class UnavailableFuzzerTests(unittest.TestCase):
 
     def test_unsupported_platform_is_named_in_the_reason(self) -> None:
         with mock.patch("platform.machine", lambda: "riscv64"):
-            self.assertIn("atheris 3.0.0 has no wheel for Linux riscv64", runner.unavailable_reason() or "")
+            self.assertIn("atheris 3.1.0 has no wheel for Linux riscv64", runner.unavailable_reason() or "")
 
     def test_hanging_child_is_killed_after_its_timeout(self) -> None:
         command = [sys.executable, "-c", "import time; print('well', flush=True); time.sleep(1000)"]

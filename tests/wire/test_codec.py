@@ -285,7 +285,7 @@ class MalformedTests(unittest.TestCase):
 
     def test_invalid_utf_8_is_rejected(self) -> None:
         body = pack(fields(STORED) | {"disk_id": "dd"}).replace(b"\xa2dd", b"\xa2\xff\xfe")
-        self.assert_rejected(framed(body), "not a Stored", "utf-8")
+        self.assert_rejected(framed(body), "not a Stored", "UTF-8")
 
     def test_non_string_field_name_is_rejected(self) -> None:
         for key in (b"\x01", b"\xc0", b"\x90"):
