@@ -43,6 +43,16 @@ def is_hidden(pid):
 descendants.read_processes = lambda: [each for each in process_table.read_processes() if not is_hidden(each.pid)]
 process_table.hides_processes = lambda: True
 """
+#: Kills the runner as soon as the command has started, before any other line of the runner runs.
+DIE_AFTER_START = """
+class Popen(command_run.subprocess.Popen):
+    def __init__(self, words, *args, **options):
+        super().__init__(words, *args, **options)
+        if words[-1] == sys.argv[2]:
+            print(self.pid, flush=True)
+            os.kill(os.getpid(), signal.SIGKILL)
+command_run.subprocess.Popen = Popen
+"""
 
 
 def exists(pid: int) -> bool:
@@ -96,6 +106,15 @@ class DescendantTests(SynchronousTestCase):
         process, names = self.start(f"{PROGRAM} {arguments}", grace), (*spawning_program.WAYS, "program")
         self.assertCountEqual([process.stdout.readline().decode() for _ in names], [f"{n} ready\n" for n in names])
         return process
+
+    def test_command_is_killed_if_the_runner_dies_just_after_starting_it(self) -> None:
+        process = self.start("exec sleep 999", setup=DIE_AFTER_START)
+        pid = int(process.stdout.readline())
+        self.assertEqual(process.wait(WAIT_S), -signal.SIGKILL)
+        with contextlib.suppress(psutil.NoSuchProcess):
+            command = psutil.Process(pid)
+            self.addCleanup(lambda: command.is_running() and command.kill())
+            wait_until(lambda: command.status() == psutil.STATUS_ZOMBIE)
 
     def test_children_of_every_kind_get_one_sigterm_and_a_late_daemon_does_too(self) -> None:
         process = self.start_program("", "inf")

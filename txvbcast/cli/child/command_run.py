@@ -123,12 +123,18 @@ class CommandRun:
             adopting_orphans(watchdog) if self._tracks_descendants else nullcontext(CommandGroup()) as self._processes,
         ):
             try:
-                child = subprocess.Popen(self._command, stdout=self._output, env=self._environment, process_group=0)
+                child = subprocess.Popen(
+                    self._command,
+                    stdout=self._output,
+                    env=self._environment,
+                    process_group=0,
+                    preexec_fn=watchdog.guard_own_group,
+                )
             except OSError as error:
+                watchdog.dismiss()
                 click.echo(f"vbcast: cannot run {self._command[0]!r}: {error.strerror}", err=True)
                 return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
             self._processes.command, self._group = child, child.pid
-            watchdog.guard(self._group)
             code = self._supervise(child)
             watchdog.dismiss()
         return code if code >= 0 else 128 - code

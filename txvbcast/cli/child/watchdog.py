@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from contextlib import suppress
 from typing import Final
@@ -21,9 +22,13 @@ class Watchdog:
         )
         self.pid = self._shell.pid
 
-    def guard(self, group: int) -> None:
-        """Name the group to kill."""
-        self._write(b"%d\n" % group)
+    def guard_own_group(self) -> None:
+        """Name the calling process's group as the one to kill.
+
+        The child calls this before it executes the command, because its parent could die before doing so. The pipe is
+        unbuffered, so this needs no lock that another thread may have held at the fork.
+        """
+        self._write(b"%d\n" % os.getpgrp())
 
     def dismiss(self) -> None:
         """Make the shell exit without killing the group, and reap it."""
