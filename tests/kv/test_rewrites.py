@@ -96,6 +96,20 @@ class RewritesTests(unittest.SynchronousTestCase):
         self.clock.advance(0)
         self.assertEqual({tuple(map(type, sink.received)) for sink in sinks}, {(int,)})
 
+    def test_watch_that_waits_for_the_end_of_a_trimming_entry_does_not_poll(self):
+        self.node.do(TxnCommand((PUT, PUT)), *[OTHER] * 20, PUT)
+        sinks, waited = [], False
+        for _ in self.node.apply([encode_command(SLICED)] * 4, other=2):
+            sinks.append(self.watch(Cursor(REVISION, 2)))
+            for _ in range(100):  # Clock.advance would never return from a timer that keeps renewing itself
+                if self.clock.calls:
+                    self.clock.calls.pop(0).func()
+            self.assertEqual(self.clock.calls, [])
+            waited = waited or not sinks[-1].received
+        self.clock.advance(0)
+        self.assertTrue(waited)
+        self.assertEqual({tuple(map(type, sink.received)) for sink in sinks}, {(int,)})
+
     def test_watch_reports_a_gap_while_the_history_has_only_a_partly_applied_entry(self):
         self.node.do(PUT, PUT, PUT)
         sinks = []

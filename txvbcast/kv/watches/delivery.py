@@ -77,6 +77,7 @@ class Delivery:
         self.queue: FairQueue[Watch | Feed] = FairQueue()
         self.reads = SharedReads()
         self.unfinished: list[Watch] | None = None
+        self._awaits_trimming = False
         self._kv = kv
         self._watches = watches
         self._debts = debts
@@ -261,11 +262,21 @@ class Delivery:
             return SEND_WORK + watch.crossing.examined
         batch.measure()
         work = watch.work = work_to_send(batch, False) + watch.crossing.examined
-        if cursor == watch.cursor:
-            self.schedule(watch)
-        else:
+        if cursor != watch.cursor:
             self._advance(watch, cursor, batch)
+        elif self._kv.store.history.is_being_trimmed:
+            self._awaits_trimming = True
+        else:
+            self.schedule(watch)
         return work
+
+    def resume_crossings(self) -> None:
+        """Continue the watches that have waited for the end of an entry which was trimming the key history."""
+        if self._awaits_trimming:
+            self._awaits_trimming = False
+            for watch in self._watches:
+                if watch.crossing:
+                    self.schedule(watch)
 
     def _advance(self, watch: Watch, cursor: Cursor, batch: Batch) -> int:
         """Send a batch that ends at ``cursor``, unless it has to wait for memory. Return the work of encoding it."""

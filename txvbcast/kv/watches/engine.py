@@ -295,6 +295,7 @@ class Watches:
     # --- new entries ---
 
     def _on_applied(self) -> None:
+        self._delivery.resume_crossings()
         work_max = 0
         if self._buffer is not None:
             work_max = min(self._hurried + HURRY_WORK * self._buffer.update(), HURRY_WORK_MAX)

@@ -64,8 +64,8 @@ class GapCrossing:
         if value.modified == cursor.next:
             if cursor.skip:
                 return None  # the watch has read a part of this revision, which may or may not include the put
-            if store.history.rewrites.position > store.history.begin:
-                return Batch((), is_last=False)  # a partly applied entry is trimming the history; wait for its end
+            if store.history.is_being_trimmed:
+                return Batch((), is_last=False)  # wait for the end of that entry
             if not self._is_complete(store, name, value):
                 return None
             events.append(KeyEvent(name, value, None))
