@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import count
 from operator import attrgetter
 from typing import Final
@@ -66,7 +66,7 @@ class Delivery:
     def __init__(
         self,
         kv: KeyValueManager,
-        watches: Container[Watch],
+        watches: Collection[Watch],
         debts: WriterDebts,
         source: Callable[[Cursor], EventSource],
         keep_events: Callable[[], None],
