@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import math
 import os
@@ -28,6 +29,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.patience import WAIT_S
+from tests.runtime.failing_stat import failing_stat
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries, entry, make_format_1, members_entry
 from tests.tiers import extended, thorough
 from txvbcast.core.base.effects import Persist
@@ -1341,7 +1343,7 @@ class SqliteOpenErrorTests(SqliteCase):
             self.assert_open_fails("Input/output error", "check that disk")
 
     def test_inaccessible_parent_directory_is_reported(self) -> None:
-        with mock.patch.object(Path, "exists", side_effect=PermissionError(13, "Permission denied")):
+        with failing_stat(self.path, errno.EACCES):
             text = str(self.assertRaises(StoreError, inspect, self.data_dir))
         self.assertIn(f"{self.path}: Permission denied; give this user permission", text)
 

@@ -20,6 +20,7 @@ from txvbcast.deploy.init_files import CERTS
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.files import replace_file
 from txvbcast.runtime.links import pinned
+from txvbcast.runtime.paths import is_file
 from txvbcast.security.ca import format_time
 from txvbcast.security.etcd_credentials import check_usable
 from txvbcast.security.expiry import now
@@ -117,12 +118,12 @@ def renewed_sources(cert: Path) -> dict[str, Path]:
     """
     renewed = {}
     with suppress(ConfigError, OSError, msgspec.DecodeError):
-        if cert.name != COPIES["cert"].name or not (record := cert.with_name(_SOURCES_NAME)).is_file():
+        if cert.name != COPIES["cert"].name or not is_file(record := cert.with_name(_SOURCES_NAME)):
             return {}
         for name, source in msgspec.json.decode(read_bytes(record), type=dict[str, _Source]).items():
             with suppress(ConfigError, OSError, KeyError):
                 path, copy = Path(source.path), read_certificates(cert.with_name(COPIES[name].name))
-                if path.is_file() and _digest(read_certificates(path)) not in (source.digest, _digest(copy)):
+                if is_file(path) and _digest(read_certificates(path)) not in (source.digest, _digest(copy)):
                     renewed[name] = path
     return renewed
 

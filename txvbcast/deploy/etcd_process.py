@@ -21,6 +21,7 @@ from txvbcast.deploy.etcd_flags import (
     with_config_file,
 )
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.paths import exists, is_file
 
 #: The first line of a saved file.
 SAVED: Final = "# The settings of an etcd member as ETCD_ variables, saved by vbcast for --from-etcd.\n"
@@ -34,7 +35,7 @@ _IN_CONTAINER: Final = "specify its static pod manifest, or a file with the addr
 
 def is_process(source: Path) -> bool:
     """Return whether the argument of ``--from-etcd`` is a process ID. A file of that name takes precedence."""
-    return str(source).isascii() and str(source).isdecimal() and not source.is_file()
+    return str(source).isascii() and str(source).isdecimal() and not is_file(source)
 
 
 def read_source(source: Path) -> EtcdFlags:
@@ -90,7 +91,7 @@ def _with_host_paths(process: Path, flags: EtcdFlags, *names: str) -> EtcdFlags:
     is_own_view = (process / "ns/mnt").samefile("/proc/self/ns/mnt") and (process / "root").samefile("/")
     for name, path in () if is_own_view else paths.items():
         inner = Path(f"{process}/root{path}")
-        if not (path.exists() and inner.exists() and path.samefile(inner)):
+        if not (exists(path) and exists(inner) and path.samefile(inner)):
             raise flags.error(name, f"{path} is not the same file outside etcd's container; {_IN_CONTAINER}")
     return attrs.evolve(flags, values={**flags.values, **{name: str(path) for name, path in paths.items()}})
 

@@ -25,6 +25,7 @@ from txvbcast.deploy.config_mode import make_private, may_have_secrets
 from txvbcast.deploy.unit import unit, unit_name
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.links import make_directories, pinned
+from txvbcast.runtime.paths import exists
 from txvbcast.store.directory import node_files
 from txvbcast.store.private_files import open_private
 
@@ -321,7 +322,7 @@ def bare(host: str) -> str:
 
 
 def _reject_existing(paths: Sequence[Path]) -> None:
-    existing = [str(path) for path in paths if path.exists() or path.is_symlink()]
+    existing = [str(path) for path in paths if exists(path) or path.is_symlink()]
     if existing:
         raise ConfigError(f"{', '.join(existing)}: already exists; choose another directory, or remove the old files")
 

@@ -24,6 +24,7 @@ from txvbcast.deploy.join_settings import fetch_settings, joined_cluster
 from txvbcast.deploy.unit import unit_name
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.links import pinned
+from txvbcast.runtime.paths import exists
 from txvbcast.security.cert_dir import CertDirectory
 
 #: Time to wait for a master, for example right after bootstrap, and the polling interval.
@@ -80,7 +81,7 @@ def join(request: JoinRequest, on_recovered: Callable[[], None] = lambda: None) 
     line = node.member
     cluster = joined_cluster(response, node, mode, fetch_settings(request.api))
     certs = CertDirectory(request.directory / CERTS)
-    has_ca = mode != "plain" and certs.ca_key.exists()
+    has_ca = mode != "plain" and exists(certs.ca_key)
     if has_ca:
         certs.check_cluster(cluster.cluster_id)
         certs.authority().check_valid(datetime.datetime.now(datetime.UTC))

@@ -14,6 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from txvbcast.config.etcd import AddressPolicy, EtcdConfig
 from txvbcast.deploy.etcd_certificates import EtcdCertificates
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.paths import is_file
 from txvbcast.security import certificate_forms as forms
 from txvbcast.security.ca import is_issued_by
 from txvbcast.security.credentials import is_authority
@@ -86,7 +87,7 @@ def _why_issuer_is_missed(chain: Sequence[bytes], authorities: Sequence[x509.Cer
 
 def _files_in(directory: Path) -> list[Path]:
     try:
-        return sorted(each for each in directory.iterdir() if each.suffix in _SUFFIXES and each.is_file())
+        return sorted(each for each in directory.iterdir() if each.suffix in _SUFFIXES and is_file(each))
     except OSError:
         return []
 

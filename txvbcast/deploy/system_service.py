@@ -14,6 +14,7 @@ from typing import Final
 from txvbcast.deploy.unit import TEMPLATE_NAME, installed_program, service_units
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.files import replace_file
+from txvbcast.runtime.paths import exists
 
 UNIT_DIRECTORY: Final = Path("/etc/systemd/system")
 
@@ -33,17 +34,17 @@ def check(home: Path, user: str) -> None:
 
     :raises ConfigError: if not.
     """
-    if (UNIT_DIRECTORY / TEMPLATE_NAME).exists() and not is_installed(home):
+    if exists(UNIT_DIRECTORY / TEMPLATE_NAME) and not is_installed(home):
         raise ConfigError(f"{UNIT_DIRECTORY / TEMPLATE_NAME} exists, and is not for {home}; remove it if it is unused")
     reinstall = "install txvbcast as root, in an environment such as /opt/txvbcast"
     programs = installed_program("twistd"), installed_program("vbcast"), Path(sys.executable), Path(__file__)
     for used, remedy in {**dict.fromkeys(programs, reinstall), home: "omit --home"}.items():
         for path in (used, *used.parents, *used.resolve().parents):
-            if path.exists() and path.stat().st_uid not in (0, os.stat("/").st_uid):
+            if exists(path) and path.stat().st_uid not in (0, os.stat("/").st_uid):
                 raise ConfigError(f"{path} belongs to another user, but the renewal timer runs as root; {remedy}")
     if not _succeeds_as(user, sys.executable, "-Ic", "import txvbcast, twisted"):
         raise ConfigError(f"the user {user} cannot run txvbcast from {sys.prefix}; {reinstall}")
-    parent = next(path for path in (home, *home.parents) if path.exists())
+    parent = next(path for path in (home, *home.parents) if exists(path))
     if not _succeeds_as(user, "/bin/sh", "-c", 'cd "$0"', str(parent)):
         raise ConfigError(f"the user {user} cannot access {parent}; change its mode, or specify another --home")
 
@@ -56,7 +57,7 @@ def add_account(user: str, data: Path) -> None:
         options = "--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"
         _run("useradd", *options, "--home-dir", str(data), user)
         account = pwd.getpwnam(user)
-    if not data.exists():
+    if not exists(data):
         data.mkdir(mode=0o700)
         os.chown(data, account.pw_uid, account.pw_gid)
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from txvbcast.daemon.exit_status import REMOVED
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.paths import exists
 
 #: The system user that the per-node units run as.
 USER: Final = "vbcast"
@@ -48,7 +49,7 @@ def installed_program(name: str) -> Path:
     :raises ConfigError: if it is not installed next to the interpreter.
     """
     path = Path(sys.executable).with_name(name)
-    if not path.exists():
+    if not exists(path):
         raise ConfigError(
             f"cannot write a systemd unit: {path} does not exist; install txvbcast in this Python environment"
         )

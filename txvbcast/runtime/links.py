@@ -16,6 +16,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from txvbcast.runtime.paths import exists, is_dir, is_file
+
 _DESCRIPTORS: Final = Path("/proc/self/fd")
 #: The most links in one path, as in Linux.
 _LINKS_MAX: Final = 40
@@ -47,7 +49,7 @@ def pinned_target(path: Path) -> Iterator[Path]:
     :raises OSError: if the directory is missing, or a link must not be followed.
     """
     if not _applies():
-        yield path if path.exists() and not path.is_file() else path.resolve()
+        yield path if exists(path) and not is_file(path) else path.resolve()
         return
     with _resolving(path) as resolver:
         target = resolver.follow(resolver.directory(path.parent) / path.name)
@@ -102,7 +104,7 @@ def _is_writable(uid: int, found: os.stat_result, path: Path) -> bool:
 
 
 def _applies() -> bool:
-    return os.geteuid() == 0 and _DESCRIPTORS.is_dir()
+    return os.geteuid() == 0 and is_dir(_DESCRIPTORS)
 
 
 def _is_proc(directory: Path) -> bool:
@@ -141,7 +143,7 @@ class _Resolver:
     def directory(self, path: Path, create: int | None = None, start: Path = Path()) -> Path:
         current = self._open(Path("/") if path.is_absolute() else start, 0)
         for name in path.parts[path.is_absolute() :]:
-            if create is not None and not (current / name).is_dir():
+            if create is not None and not is_dir(current / name):
                 (current / name).mkdir(create, exist_ok=True)
             target = self.follow(current / name)
             current = self._open(target, os.O_DIRECTORY | (0 if _is_proc(target.parent) else os.O_NOFOLLOW))
@@ -159,12 +161,12 @@ class _Resolver:
         if self._links > _LINKS_MAX:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(entry))
         text = Path(os.readlink("", dir_fd=link))
-        if _is_proc(entry.parent) and not entry.is_file():  # only the kernel can follow a link to a pipe or a namespace
+        if _is_proc(entry.parent) and not is_file(entry):  # only the kernel can follow a link to a pipe or a namespace
             target = self._open(entry, 0)
         else:
             parent = self.directory(text.parent, start=entry.parent)
             target = self.follow(parent / text.name) if text.name else parent
-        if target.parent != _DESCRIPTORS and target.is_dir():  # check the very directory that will be used
+        if target.parent != _DESCRIPTORS and is_dir(target):  # check the very directory that will be used
             target = self._open(target, os.O_DIRECTORY | os.O_NOFOLLOW)
         for uid in {os.fstat(link).st_uid, entry.parent.stat().st_uid} - self._roots:
             if not _can_write(uid, target):

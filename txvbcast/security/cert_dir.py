@@ -20,6 +20,7 @@ from cryptography import x509
 
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.links import make_directories
+from txvbcast.runtime.paths import exists
 from txvbcast.security.ca import (
     USER_LIFETIME,
     CertificateAuthority,
@@ -152,7 +153,7 @@ class CertDirectory:
         except OSError as error:
             raise ConfigError(f"{self.path}: cannot create the directory: {error.strerror}") from error
         written = []
-        if not self.ca.exists():
+        if not exists(self.ca):
             self.create_ca(cluster_name, cluster_id, now)
             files = self.add_user(ADMIN, now)
             written += [self.ca, self.ca_key, files.certificate, files.key]
@@ -166,7 +167,7 @@ class CertDirectory:
 
     def has(self, node: NodeIdentity) -> bool:
         """Return whether the node has a certificate in this directory."""
-        return self.files(_file_name(node)).certificate.exists()
+        return exists(self.files(_file_name(node)).certificate)
 
     def add_node(self, node: NodeIdentity, now: datetime.datetime, hosts: Iterable[str]) -> CredentialFiles:
         """Issue a certificate and a new key for a node with the given host names or IP addresses."""
@@ -233,7 +234,7 @@ class CertDirectory:
     ) -> CredentialFiles:
         authority, files, key = self.authority(), self.files(name), new_key()
         for path in (files.certificate, files.key):
-            if path.exists():
+            if exists(path):
                 raise ConfigError(f"{path}: already exists; renew it or choose another name")
         certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name)
         write_key(files.key, key)

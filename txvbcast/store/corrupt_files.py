@@ -18,6 +18,7 @@ import attrs
 
 from txvbcast.errors import StoreError
 from txvbcast.runtime.files import sync_directory, sync_file
+from txvbcast.runtime.paths import is_dir
 from txvbcast.store import progress, segments, snapshot_files
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, store_errors
 from txvbcast.store.directory import DirectoryLock, make_directory
@@ -85,7 +86,7 @@ def list_set_aside(data_dir: Path, known: tuple[SetAside, ...] = ()) -> tuple[Se
     :param known: an earlier result; its folders are not read again.
     """
     try:
-        paths = sorted(path for path in (data_dir / DIRECTORY_NAME).iterdir() if path.is_dir())
+        paths = sorted(path for path in (data_dir / DIRECTORY_NAME).iterdir() if is_dir(path))
     except OSError:
         return ()
     by_path = {folder.path: folder for folder in known}

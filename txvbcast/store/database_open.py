@@ -12,6 +12,7 @@ import attrs
 from txvbcast.core.base.inputs import StoredState
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.runtime.files import sync_directory
+from txvbcast.runtime.paths import exists, is_file
 from txvbcast.runtime.randomness import fresh_random
 from txvbcast.store import absence_history, database, disk_identity, segments
 from txvbcast.store.database import DATABASE_NAME, HEADER_BYTES, PAGE_BYTES, UNFINISHED_NAME, Meta
@@ -57,7 +58,7 @@ def make_private(path: Path) -> None:
         path.touch(mode=0o600, exist_ok=False)
     for suffix in ("", "-wal", "-shm"):
         file = path.with_name(path.name + suffix)
-        if file.is_file():
+        if is_file(file):
             with contextlib.suppress(PermissionError):  # it belongs to another user
                 file.chmod(0o600)
 
@@ -93,7 +94,7 @@ def open_for_reading(directory: Path) -> tuple[apsw.Connection, Path]:
     path = directory / DATABASE_NAME
     with database.corruption_errors(path), contextlib.ExitStack() as undo:
         reject_incomplete(path)
-        if not path.exists():
+        if not exists(path):
             raise StoreError(
                 f"{path} does not exist: no node has used {directory}; check data_dir in the node's configuration"
             )
@@ -142,20 +143,20 @@ def reject_incomplete(path: Path) -> None:
     :raises StoreError: a restore was interrupted.
     :raises CorruptStore: the database file was lost.
     """
-    if not path.exists() and path.with_name(UNFINISHED_NAME).exists():
+    if not exists(path) and exists(path.with_name(UNFINISHED_NAME)):
         raise StoreError(f"{path.parent} is incomplete: 'vbcast restore' was interrupted; run it again")
-    if path.exists() and path.stat().st_size >= HEADER_BYTES:
+    if exists(path) and path.stat().st_size >= HEADER_BYTES:
         return
     # SQLite would treat the database as new and discard the write-ahead log, even when opening it read-only.
     wal = path.with_name(f"{path.name}-wal")
-    if wal.exists() and wal.stat().st_size > 0:
+    if exists(wal) and wal.stat().st_size > 0:
         raise CorruptStore(f"{path} is missing or empty, but {wal} exists: the log was lost", remedy=REPAIR_HINT)
     _reject_orphans(path, "is missing or empty")
 
 
 def _reject_orphans(path: Path, problem: str) -> None:
     for other in (path.with_name(segments.DIRECTORY_NAME), path.with_name(PROGRESS_NAME)):
-        if other.exists():
+        if exists(other):
             raise CorruptStore(f"{path} {problem}, but {other} exists: the log was lost", remedy=REPAIR_HINT)
 
 

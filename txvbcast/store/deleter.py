@@ -14,6 +14,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
+from txvbcast.runtime.paths import is_dir
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store.space import Space
 
@@ -106,5 +107,5 @@ def files_except(directory: Path, names: Collection[str]) -> list[Path]:
 
     :raises OSError: the directory cannot be read.
     """
-    found = os.listdir(directory) if directory.is_dir() else ()
+    found = os.listdir(directory) if is_dir(directory) else ()
     return [directory / name for name in sorted(set(found).difference(names))]

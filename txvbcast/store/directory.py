@@ -14,6 +14,7 @@ from pathlib import Path
 from txvbcast.errors import DiskFull, StoreError
 from txvbcast.runtime.files import sync_directory
 from txvbcast.runtime.machine_id import difference
+from txvbcast.runtime.paths import exists, is_dir
 
 LOCK_NAME = "lock"
 LOST_AND_FOUND = "lost+found"
@@ -50,13 +51,13 @@ def make_directory(directory: Path) -> None:
     :raises StoreError: the path is not a directory, or cannot be created.
     """
     try:
-        missing = [path for path in (directory, *directory.parents) if not path.exists()]
+        missing = [path for path in (directory, *directory.parents) if not exists(path)]
         for path in reversed(missing):
             path.mkdir(mode=0o700, exist_ok=True)
             sync_directory(path.parent)
     except OSError as error:
         raise _directory_error(f"{directory} cannot be created", error) from error
-    if not directory.is_dir():
+    if not is_dir(directory):
         raise StoreError(f"data_dir {directory} is not a directory; move that file away, or set another data_dir")
 
 

@@ -17,6 +17,7 @@ import msgspec
 
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.runtime.files import replace_file
+from txvbcast.runtime.paths import exists
 from txvbcast.store.database import DATABASE_NAME, store_errors
 from txvbcast.store.database_open import read_summary
 from txvbcast.store.directory import DirectoryLock
@@ -67,7 +68,7 @@ def check(data_dir: Path) -> None:
 
 def _reason_in_force(path: Path) -> str:
     """Return the reason for the mark at ``path``, or an empty string if the mark has lapsed."""
-    if not path.with_name(DATABASE_NAME).exists():
+    if not exists(path.with_name(DATABASE_NAME)):
         return ""
     try:
         meta, _ = read_summary(path.parent)

@@ -14,6 +14,7 @@ from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Persist
 from txvbcast.core.disks.bootstrap import defaults_to_small_jump
 from txvbcast.errors import StoreError
+from txvbcast.runtime.paths import exists
 from txvbcast.store import database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.directory import DirectoryLock
@@ -94,8 +95,9 @@ def force_quorum(config: Config, reason: str, small_jump: bool | None = None) ->
 @contextlib.contextmanager
 def _locked(config: Config) -> Iterator[None]:
     path = config.data_dir / DATABASE_NAME
-    if not path.exists():
-        raise StoreError(f"{path} does not exist: this node has no data")
+    with database.store_errors(path):
+        if not exists(path):
+            raise StoreError(f"{path} does not exist: this node has no data")
     lock = DirectoryLock.take(config.data_dir)
     try:
         check_store(config.data_dir)

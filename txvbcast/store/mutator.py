@@ -25,6 +25,7 @@ import msgspec
 
 from txvbcast.core.base.effects import Persist
 from txvbcast.core.base.inputs import PastAbsence
+from txvbcast.runtime.paths import exists
 from txvbcast.store import absence_history, database, segments
 from txvbcast.store.base import KEPT
 from txvbcast.store.progress import Progress, ProgressFile
@@ -189,7 +190,7 @@ class StoreMutator:
         return pages
 
     def _recycle(self, path: Path) -> None:
-        if len(self._spares) < SPARES_MAX and path.exists() and path.stat().st_nlink == 1:  # no hard link shares it
+        if len(self._spares) < SPARES_MAX and exists(path) and path.stat().st_nlink == 1:  # no hard link shares it
             self._spares.append(path)
         else:
             self._delete(path)

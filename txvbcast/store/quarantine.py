@@ -6,6 +6,7 @@ from pathlib import Path
 
 from txvbcast.errors import StoreError
 from txvbcast.runtime.files import sync_directory, sync_file
+from txvbcast.runtime.paths import exists
 from txvbcast.store.database import store_errors
 
 #: The marker file in a quarantined data directory.  It holds the reason.
@@ -30,7 +31,7 @@ def quarantine(directory: Path, reason: str) -> None:
 def reject_quarantined(directory: Path) -> None:
     """Raise StoreError if ``directory`` is quarantined."""
     path = directory / QUARANTINE_NAME
-    if path.exists():
-        with store_errors(path):
+    with store_errors(path):
+        if exists(path):
             reason = path.read_text("utf-8", "replace").strip()
-        raise StoreError(f"{directory} is quarantined: {reason}; {_AFTER_QUARANTINE}")
+            raise StoreError(f"{directory} is quarantined: {reason}; {_AFTER_QUARANTINE}")

@@ -17,6 +17,7 @@ import msgspec
 
 from txvbcast.errors import StoreError
 from txvbcast.runtime.files import replace_file, sync_directory
+from txvbcast.runtime.paths import exists
 from txvbcast.store.database import store_errors
 from txvbcast.store.directory import DirectoryLock
 
@@ -30,7 +31,7 @@ def record(data_dir: Path, applied: Mapping[str, int]) -> None:
     """
     path = data_dir / REFUSED_NAME
     with store_errors(path):
-        _write(path, {**(_read(path) if path.exists() else {}), **applied})
+        _write(path, {**(_read(path) if exists(path) else {}), **applied})
 
 
 def check(data_dir: Path, applied: Mapping[str, int], copyable: Collection[str] = ()) -> None:

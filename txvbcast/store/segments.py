@@ -40,6 +40,7 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore
 from txvbcast.runtime.files import rewrite_and_sync, sync_directory
+from txvbcast.runtime.paths import exists
 from txvbcast.store import direct_io
 from txvbcast.store.directory import REPAIR_HINT, OpenFiles
 from txvbcast.wire.codec import encode_entry, is_intact_entry
@@ -105,7 +106,7 @@ class OpenSegment:
         self.path = self.segment.path(data_dir)
         self.last = first - 1
         self._full_bytes = SEGMENT_BYTES - secrets.randbelow(SEGMENT_BYTES // 16)
-        if not self.path.parent.exists():
+        if not exists(self.path.parent):
             self.path.parent.mkdir(mode=0o700)
             sync_directory(data_dir)
         if spare is not None:

@@ -25,6 +25,7 @@ from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.snapshots.free_space import FreeSpace
 from txvbcast.node.snapshots.snapshot_storage import StoredSnapshot
 from txvbcast.runtime.files import sync_directory
+from txvbcast.runtime.paths import is_dir
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import direct_io
 from txvbcast.store.base import Completion
@@ -131,7 +132,7 @@ class SnapshotFiles:
                 self._fail(explain(self._directory, error))
 
     def _measure(self, done: Callable[[FreeSpace], None]) -> None:
-        space = Space.at(self._directory if self._directory.is_dir() else self._directory.parent)
+        space = Space.at(self._directory if is_dir(self._directory) else self._directory.parent)
         spare_bytes = self._spare.stat().st_size if self._spare and _may_be_spare(self._spare) else 0
         self._deliver([partial(done, FreeSpace(space.free, space.reserve, spare_bytes + self._pending_bytes()))])
 

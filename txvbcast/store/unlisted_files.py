@@ -8,6 +8,7 @@ from pathlib import Path
 import apsw
 
 from txvbcast.runtime.files import rewrite_and_sync
+from txvbcast.runtime.paths import exists
 from txvbcast.store import database, segments, snapshot_files
 from txvbcast.store.database_open import has_tables, inspecting, make_private
 from txvbcast.store.deleter import files_except
@@ -22,7 +23,7 @@ def delete_unlisted(data_dir: Path) -> None:
     """
     path = data_dir / database.DATABASE_NAME
     with database.store_errors(path), suppress(apsw.BusyError):
-        snapshot_names, segment_names = _read_durable_lists(path) if path.exists() else ([], [])
+        snapshot_names, segment_names = _read_durable_lists(path) if exists(path) else ([], [])
         unlisted = files_except(data_dir / snapshot_files.DIRECTORY_NAME, snapshot_names)
         unlisted += files_except(data_dir / segments.DIRECTORY_NAME, segment_names)
         for file in unlisted:

@@ -37,6 +37,7 @@ import attrs
 
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.formats.snapshot_format import FRAMES, DeltaHeader, Unpacker, check_order
+from txvbcast.runtime.paths import exists
 from txvbcast.store import absence_history, database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME, Meta
 from txvbcast.store.directory import REPAIR_HINT
@@ -83,7 +84,7 @@ def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rol
     path = data_dir / DATABASE_NAME
     with database.corruption_errors(path):
         database_open.reject_incomplete(path)
-        if not path.exists():
+        if not exists(path):
             return
         with database_open.inspecting(path) as connection:
             has_tables = database_open.has_tables(connection, path)

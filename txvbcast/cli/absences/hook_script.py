@@ -14,6 +14,7 @@ from txvbcast.admin_client.local_trust import user_name
 from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.absences.installation import own_program, owner_of
 from txvbcast.runtime.links import make_directories, open_target
+from txvbcast.runtime.paths import exists
 from txvbcast.runtime.text import printable
 
 #: Maximum number of bytes of domain XML that are read.
@@ -41,7 +42,7 @@ def install_script(path: Path, script: str, mark: str) -> str:
 
     :param mark: the text by which an earlier version of the script is recognised. No other file is replaced.
     """
-    if path.exists() and mark not in path.read_text(errors="replace"):
+    if exists(path) and mark not in path.read_text(errors="replace"):
         raise click.UsageError(f"--path: {str(path)!r} already exists and was not written by this command")
     try:
         make_directories(path.parent)

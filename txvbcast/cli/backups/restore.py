@@ -47,6 +47,7 @@ from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import ClusterSpec, EtcdPortSpec, NodeSpec
 from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.paths import exists
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
@@ -133,7 +134,7 @@ def restore(
         )
     host = Host.at(home, systemd)
     node = first_node(host, address, port, listen)
-    kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
+    kept = CertDirectory(certs) if certs else host.certs if exists(host.certs.ca_key) else None
 
     def check_free(node: NodeSpec, etcd: EtcdPortSpec | None) -> Config:
         """Check that the host can run the node, and return its default configuration."""
@@ -218,7 +219,7 @@ def _config_in(directory: Path, node_id: int | None) -> Config:
 
     :raises CommandError: if ``directory`` does not hold a new, unused cluster.
     """
-    if (directory / DATABASE_NAME).exists():
+    if exists(directory / DATABASE_NAME):
         raise refused(f"{directory} is the data directory of a node; specify the directory that 'vbcast init' wrote")
     files = sorted(directory.glob("node*.yaml"))
     if not files:

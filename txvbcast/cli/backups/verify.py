@@ -13,6 +13,7 @@ from txvbcast.cli.backups.backup_file import describe, read_backup
 from txvbcast.cli.backups.backup_report import check_backup
 from txvbcast.cli.session import json_command
 from txvbcast.errors import StoreError
+from txvbcast.runtime.paths import is_dir
 from txvbcast.runtime.text import printable
 
 
@@ -25,7 +26,7 @@ def verify(path: Path, as_json: bool) -> None:
     If there is corruption, the command reports the first corrupt position and exits with 1. Nothing is modified.
     """
     try:
-        details, text = _verify_directory(path) if path.is_dir() else _verify_backup(path)
+        details, text = _verify_directory(path) if is_dir(path) else _verify_backup(path)
     except StoreError as error:
         detail = str(error) if str(error).startswith(str(path)) else f"{path}: {error}"
         raise CommandError("damaged", detail, code=ExitCode.REFUSED) from error

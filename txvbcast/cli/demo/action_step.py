@@ -8,6 +8,7 @@ from txvbcast.cli.demo.steps import CONFIRM_S, TIMEOUT_S
 from txvbcast.cli.demo.view import View
 from txvbcast.cli.output.action_text import host_lines
 from txvbcast.deploy.local_cluster import LocalCluster
+from txvbcast.runtime.paths import exists
 from txvbcast.wire.status import RunStatus
 
 #: An action that writes its input to a file. A host refuses while its lock file exists.
@@ -85,4 +86,4 @@ class ActionDemo:
     def _files(self) -> list[str]:
         """Return the content of each host's file, which is empty if the file does not exist."""
         paths = [self._cluster.directory / f"node{node_id}.motd" for node_id in self._cluster.nodes]
-        return [path.read_text() if path.exists() else "" for path in paths]
+        return [path.read_text() if exists(path) else "" for path in paths]

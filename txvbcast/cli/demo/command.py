@@ -25,6 +25,7 @@ from txvbcast.cli.output.tables import console
 from txvbcast.cli.session import NODE_VARIABLE
 from txvbcast.deploy.local_cluster import ENDS, LocalCluster, LocalNode, signals_as_interrupt
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.paths import exists
 
 #: An absence needs at least two nodes, and a large cluster only makes the demo slower.
 NODES_MIN, NODES_MAX = 2, 9
@@ -127,7 +128,7 @@ def _run(run: DemoContext) -> dict[str, Any]:
     if run.keep:
         run.console.print(usage_hints(cluster), soft_wrap=True)
         return {**report, "cluster": _running(cluster)}
-    if directory.exists():
+    if exists(directory):
         run.console.print(f"The nodes' files and logs are in {cluster.directory}", soft_wrap=True)
     return report
 
@@ -208,4 +209,4 @@ def own_command() -> str:
     sibling = Path(sys.executable).with_name("vbcast")
     if shutil.which("vbcast"):
         return "vbcast"
-    return shlex.quote(str(sibling)) if sibling.exists() else f"{shlex.quote(sys.executable)} -m txvbcast.cli.main"
+    return shlex.quote(str(sibling)) if exists(sibling) else f"{shlex.quote(sys.executable)} -m txvbcast.cli.main"

@@ -13,6 +13,7 @@ from typing import Final
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
+from txvbcast.runtime.paths import exists
 
 #: The lock's TTL. A holder that resumes has a third of it to renew, so a shorter one would not suit a busy machine.
 TTL_S: Final = 6
@@ -58,9 +59,9 @@ class LockHolder:
         :raises RuntimeError: if the client has exited without it.
         """
         self._cluster.wait(
-            "the client holds its lock", lambda: self._acquired.exists() or self._process.poll() is not None
+            "the client holds its lock", lambda: exists(self._acquired) or self._process.poll() is not None
         )
-        if not self._acquired.exists():
+        if not exists(self._acquired):
             raise RuntimeError(f"the client did not acquire its lock: {self._log.read_text(errors='replace').strip()}")
 
     def freeze(self) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from txvbcast.errors import StoreError
 from txvbcast.runtime.links import can_reach, groups_of, pinned, pinned_target
+from txvbcast.runtime.paths import is_dir
 from txvbcast.store.directory import is_node_file
 
 
@@ -42,7 +43,7 @@ def keeping_owner(data_dir: Path) -> Iterator[None]:
     """
     with ExitStack() as stack:
         existing = next(path for path in (data_dir, *data_dir.parents) if os.path.exists(path))
-        if os.geteuid() == 0 and existing.is_dir():
+        if os.geteuid() == 0 and is_dir(existing):
             try:
                 directory = stack.enter_context(pinned(existing))
                 owner = directory.stat()

@@ -22,6 +22,7 @@ from txvbcast.deploy.etcd_flags import EtcdFlags, read_flags
 from txvbcast.deploy.etcd_process import SAVED, is_process, read_source, saved_text
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.paths import is_dir, is_file
 from txvbcast.runtime.text import printable
 from txvbcast.security.ca import format_time
 
@@ -104,7 +105,7 @@ def _source(file: Path | None, save_to: Path | None, given: dict[str, bool]) -> 
         raise click.UsageError("--keep-access cannot be combined with --admit-certificates or --admit-plaintext")
     flags = read_source(file)
     if save_to is not None:
-        if save_to.is_file() and save_to.stat().st_size and not read_bytes(save_to).startswith(SAVED.encode()):
+        if is_file(save_to) and save_to.stat().st_size and not read_bytes(save_to).startswith(SAVED.encode()):
             raise ConfigError(f"{save_to}: already exists; give --save-settings another name")
         with atomic_write(str(save_to)) as saved:
             saved.write(os.fsencode(saved_text(flags)))
@@ -130,7 +131,7 @@ def describe(takeover: Takeover, host: Host, knows_auth: bool = True) -> tuple[d
         settings["etcd.authentication"] = "as in the cluster"
     lines = settings_text(takeover.file, settings, takeover.warnings).split("\n")
     refresh = None
-    if takeover.certificates is not None and not takeover.file.is_dir():  # the directory of a process does not last
+    if takeover.certificates is not None and not is_dir(takeover.file):  # the directory of a process does not last
         home = [] if host.is_packaged else ["--home", str(host.home)]
         refresh = shlex.join(["vbcast", "cert", "import-etcd", str(takeover.file), *home])
         lines += [f"{_expiry(takeover.certificates)} After renewing it, as with 'kubeadm certs renew', run:"]

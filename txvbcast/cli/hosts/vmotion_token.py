@@ -13,6 +13,7 @@ from typing import Final
 from txvbcast.cli.hosts.ownership import keeping_owner
 from txvbcast.runtime.files import replace_file
 from txvbcast.runtime.links import open_target, pinned
+from txvbcast.runtime.paths import is_file
 
 #: As in :mod:`txvbcast.adapters.vmware`, which is slow to import.
 TOKEN_NAME: Final = "vmware.token"
@@ -41,7 +42,7 @@ def inheriting_token(home: Path, data_dir: Path) -> Iterator[None]:
 
 
 def _read(path: Path) -> bytes:
-    if not path.is_file():
+    if not is_file(path):
         return b""
     with open(path, "rb", opener=open_target) as file:
         return file.read(TOKEN_BYTES_MAX)

@@ -18,6 +18,7 @@ from txvbcast.cli.absences.installation import owner_of
 from txvbcast.cli.platform.hook_script import LIMITS, MARK, SETUP, HookScript
 from txvbcast.cli.platform.machine import AGENT_PORT, Machine, Platform, Step
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.paths import exists
 
 RUN_SETUP: Final = f"run '{SETUP}'"
 MANUAL: Final = "docs/operations/planned-pauses.md"
@@ -274,7 +275,7 @@ class QemuAgent:
 
         def apply() -> None:
             path = machine.path(_QEMU_CONF)
-            before = os.fsdecode(path.read_bytes()) if path.exists() else ""
+            before = os.fsdecode(path.read_bytes()) if exists(path) else ""
             store(text)
             if restarts and (problem := self._restart()):
                 store(before)

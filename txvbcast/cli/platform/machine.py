@@ -13,6 +13,7 @@ from typing import Final
 import attrs
 
 from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.runtime.paths import exists
 
 #: Names a directory that stands for ``/``, such as a mounted image.
 ROOT_VARIABLE: Final = "VBCAST_ROOT"
@@ -108,7 +109,7 @@ class Machine:
     def write(self, name: str, text: str, mode: int | None = None) -> None:
         """Replace a file atomically. Without ``mode``, an existing file keeps its mode and owner."""
         path = self.path(name)
-        keep_mode = mode is None and path.exists()
+        keep_mode = mode is None and exists(path)
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         with atomic_write(str(path), keep_mode) as file:
             file.write(os.fsencode(text))

@@ -15,6 +15,7 @@ from txvbcast.cli.platform.machine import Machine, Platform, Step
 from txvbcast.config import Config
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.machine_id import QEMU_FILE
+from txvbcast.runtime.paths import exists
 from txvbcast.wire.status import NodeStatus
 
 _MODULE: Final = "qemu_fw_cfg"
@@ -114,9 +115,9 @@ def grant_access(machine: Machine) -> list[Step]:
     if machine.is_live and not machine.has("/run/systemd/system"):
         raise ConfigError(f"--vm-generation needs systemd; make {QEMU_FILE} readable at each boot, and see {_MANUAL}")
     file, steps = machine.path(QEMU_FILE), []
-    if needs_module := machine.is_live and not file.exists():
+    if needs_module := machine.is_live and not exists(file):
         steps.append(Step(f"load the kernel module {_MODULE}", partial(_load_module, machine)))
-    if needs_module or (file.exists() and not file.stat().st_mode & stat.S_IROTH):
+    if needs_module or (exists(file) and not file.stat().st_mode & stat.S_IROTH):
         steps.append(Step(f"make {QEMU_FILE} readable", partial(file.chmod, 0o444)))
     if machine.read(_UNIT) != _UNIT_TEXT or not machine.has(_UNIT_LINK):
         steps.append(Step(f"write and enable {_UNIT}", partial(_install_unit, machine)))
