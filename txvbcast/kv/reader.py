@@ -100,12 +100,9 @@ class KvReader:
         """Return the key, value and version of the text keys that start with ``prefix`` and sort after ``after``."""
         return self._kv.items(prefix, after, count_max)
 
-    def rows(self, prefix: str, has_binary_keys: bool) -> Iterator[tuple[bytes, StoredValue]]:
-        """Return the keys that start with ``prefix``, with their stored values.
-
-        :param has_binary_keys: whether to include the keys that are not valid UTF-8.
-        """
-        if not (has_binary_keys and self.revision):  # without revisions, all keys are text
+    def rows(self, prefix: str) -> Iterator[tuple[bytes, StoredValue]]:
+        """Return the keys that start with ``prefix``, with their stored values."""
+        if not self.revision:  # without revisions, all keys are text
             return ((text.encode(), value) for text, value in self._store.texts(prefix, ""))
         return ((key_of(name), value) for name, value in self.range(*range_of_prefix(prefix.encode())))
 

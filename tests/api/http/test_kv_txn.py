@@ -50,6 +50,16 @@ class ListingTests(KeyCase):
         self.assertEqual((await self.done("GET", "/v1/kv?prefix=a/"))["items"], expected[:2])
         self.assertEqual((await self.done("GET", "/v1/kv?prefix=a/&binary_keys=1"))["items"], expected)
 
+    async def test_listing_counts_the_binary_keys_that_it_omits(self) -> None:
+        for key in (b"a/\x80", "a/é".encode(), b"a/\xff", b"b"):
+            self.node.submit("kv", encode_command(PutOp(key, b"\xff")))
+        for query in ("prefix=a/", "prefix=a/&keys_only=1"):
+            listing = await self.done("GET", f"/v1/kv?{query}")
+            self.assertEqual([item["key"] for item in listing["items"]], ["a/é"])
+            self.assertEqual(listing["omitted_binary_keys"], 2)
+        for query in ("prefix=b", "prefix=a/&binary_keys=1"):
+            self.assertNotIn("omitted_binary_keys", await self.done("GET", f"/v1/kv?{query}"))
+
 
 class ConditionTests(KeyCase):
     """Versions, and conditions that the API does not evaluate."""
