@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from tests.core.samples import E1_1, config, context, journal, only, stored
+from tests.core.samples import E1_1, config, context, flight, journal, only, stored
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import Effect, Send
 from txvbcast.core.base.inputs import Identity, Input, PeerUp, Received, Restored, SnapshotChunkStored
@@ -97,6 +97,15 @@ class SourceTests(unittest.SynchronousTestCase):
         self.step(Received(1, FetchRefused(E1_1, E1_1, "this node's snapshot is corrupt")))
         self.replica.follower._fetch_missing()
         self.assertEqual(self.replica.follower.transfer.source, 2)
+
+    def test_refusal_is_reported_only_until_the_entries_have_arrived_without_a_fetch(self) -> None:
+        follower, reason = self.replica.follower, "the log of node 1 is corrupt"
+        self.step(Received(1, FetchRefused(E1_1, E1_1, reason, corrupt=True)))
+        for seq in range(1, 21):
+            self.step(Received(1, Order(E1_1, seq, 0, 0, proposal=flight(seq))))
+            self.assertEqual((self.replica.journal.tail, follower.sources.refusals), (seq, {1: reason}))
+            self.tick(0.0)
+        self.assertEqual(follower.sources.refusals, {})
 
 
 class PatienceTests(unittest.SynchronousTestCase):

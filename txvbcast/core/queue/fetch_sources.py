@@ -118,6 +118,11 @@ class FetchSources:
         deadline_s = timeout_s + max(least_s, min(self.spent_s, SPENT_TIMEOUTS_MAX * timeout_s))
         return transfer.is_tied and transfer.source == self.latest and transfer.silent_s <= deadline_s
 
+    def on_caught_up(self) -> None:
+        """Forget the source and the refusals, because this node lacks no entry, even if no fetch has succeeded."""
+        self.latest = 0
+        self.refusals.clear()
+
     def release(self, source: int) -> None:
         """Stop preferring member ``source``, which was sending a snapshot or retaining compacted entries."""
         if source == self.latest:

@@ -565,8 +565,8 @@ class Follower:
                 self.context.reach(CoverageProbe.FETCHED_AGAIN_AFTER_TIMEOUT)
                 self._ask_again(self.transfer, timeout_s)
             return
-        if self.sources.latest and self.adopted and self.ordered <= self.journal.tail:
-            self.sources.release(self.sources.latest)
+        if self.adopted and self.ordered <= self.journal.tail:
+            self.sources.on_caught_up()
         stuck = stuck and self.ordered > self.journal.tail and self.journal.may_grow
         if stuck and self.adopted and self.master != self.context.me:
             self.context.reach(CoverageProbe.STUCK_LOG_FETCHED)
