@@ -23,6 +23,7 @@ from txvbcast.config.file import load
 from txvbcast.deploy.init_files import CERTS, DEFAULT_HOST, PORTS_PER_NODE
 from txvbcast.deploy.init_join import JoinRequest, join
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
+from txvbcast.wire.limits import TIMEOUT_MS_MAX
 from txvbcast.wire.status import NodeStatus
 
 #: Each status request takes CPU time from the nodes.
@@ -96,7 +97,7 @@ class SeatsCluster(LocalCluster):
         """Run a linearizable query on a node's database."""
         endpoints = [str(load(node.config).listen.client) for node in self.nodes.values()]
         with blocking.connect(*endpoints, tls=self.credentials, timeout=self.timeout_s) as client:
-            client.read_barrier(node_id, self.timeout_s)
+            client.read_barrier(node_id, min(self.timeout_s, TIMEOUT_MS_MAX / 1000))
         return self.databases[node_id].query(sql)
 
     def wait_all(self, what: str, condition: Callable[[NodeStatus], bool]) -> None:
