@@ -235,6 +235,19 @@ PROFILE = attrs.evolve(
 
 
 @thorough
+class StrandedClientTests(unittest.SynchronousTestCase):
+    def test_only_a_client_that_can_know_no_remaining_node_is_excused(self) -> None:
+        fixture = ClientFixture(1)
+        links, (first, second, _) = fixture.links, fixture.links.addresses
+        informed = RemoteClient(2, links, [first])
+        informed.start()
+        fixture.world.run_until(lambda: informed.session.node_id == 1, 1.0, "the client uses its node")
+        clients = informed, RemoteClient(3, links, [first, second]), RemoteClient(4, links, [first])
+        self.assertEqual([each.is_stranded for each in clients], [False, False, False])
+        fixture.world.retire(1)
+        self.assertEqual([each.is_stranded for each in clients], [False, False, True])
+
+
 class CheckTests(unittest.SynchronousTestCase):
     """The checks of a random run detect bugs in clients and nodes."""
 

@@ -428,6 +428,8 @@ class Swarm:
         if any(outcome.answer is None for outcome in asked):
             self._settle("responses to the requests that were repeated after a dropped proposal")
         for program in self._remote.programs:  # one at a time, because they might all use the same node
+            if program.is_stranded:
+                continue
             asked += program.demand()
             self._settle("responses to a remote client's requests after the faults ended")
         for outcome in asked:

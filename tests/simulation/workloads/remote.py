@@ -22,7 +22,7 @@ from txvbcast.errors import Committed
 from txvbcast.sim.base.clock import Call
 from txvbcast.sim.base.outcomes import Outcome
 from txvbcast.sim.base.violations import Violation
-from txvbcast.sim.client_links import ClientConditions, ClientLinks
+from txvbcast.sim.client_links import ADDRESS, ClientConditions, ClientLinks
 from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.client_messages import ClientMessage
 from txvbcast.wire.messages import Mode
@@ -49,6 +49,8 @@ class RemoteClient:
         self.session = Session(addresses, f"program{number}", silence_timeout_s=silence_timeout_s, program="simulated")
         self.outcomes: dict[int, list[Outcome]] = {}
         self._links = links
+        self._addresses = addresses
+        self._has_heard = False
         self._world = links.world
         self._timer: Call | None = None
         self._stopped_until_s = 0.0
@@ -93,6 +95,12 @@ class RemoteClient:
         """Whether the client is not paused."""
         return self._world.clock.seconds() >= self._stopped_until_s
 
+    @property
+    def is_stranded(self) -> bool:
+        """Whether every node that the client was given has been removed, before any could name the other members."""
+        removed = {ADDRESS.format(node_id) for node_id in self._world.removed}
+        return not self._has_heard and all(address.removeprefix("tcp:") in removed for address in self._addresses)
+
     # --- connection and timer events --------------------------------------------------------------
 
     def opened(self, link: int) -> None:
@@ -102,6 +110,7 @@ class RemoteClient:
         self._dispatch(self.session.closed, link, reason)
 
     def received(self, link: int, message: ClientMessage) -> None:
+        self._has_heard = True
         self._dispatch(self.session.received, link, message)
 
     def _dispatch(self, method: Any, *args: object) -> None:
