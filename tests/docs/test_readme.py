@@ -59,10 +59,12 @@ class TextTests(unittest.SynchronousTestCase):
         self.assertIn(f"from {float(silent[0]):.0f} s to under a second", README)
         self.assertLess(float(steps_down[2]), 1)
 
-    def test_catch_up_times_match_the_performance_page(self) -> None:
-        (row,) = [row for row in rows(PERFORMANCE, "## Realistic networks and disks") if "freeze" in row[0]]
-        self.assertIn("Catching up after a freeze takes twice as long", " ".join(README.split()))
-        self.assertEqual(round(float(row[1].split()[0]) / float(row[2].split()[0])), 2)
+    def test_rates_match_the_performance_page(self) -> None:
+        single, *concurrent, _watchers = (float(row[3]) for row in rows(PERFORMANCE, "## etcd API"))
+        self.assertIn("Single writes reach two thirds", README)
+        self.assertEqual((round(3 * single), {round(5 * each) for each in concurrent}), (2, {5}))
+        ratios = [float(row[4]) for row in rows(PERFORMANCE, "### Galera")]
+        self.assertIn(f"it reaches {min(ratios):.1f} to {max(ratios):.1f}", README)
 
 
 @sensitive
