@@ -234,7 +234,6 @@ PROFILE = attrs.evolve(
 )  # fmt: skip
 
 
-@thorough
 class StrandedClientTests(unittest.SynchronousTestCase):
     def test_only_a_client_that_can_know_no_remaining_node_is_excused(self) -> None:
         fixture = ClientFixture(1)
@@ -248,6 +247,7 @@ class StrandedClientTests(unittest.SynchronousTestCase):
         self.assertEqual([each.is_stranded for each in clients], [False, False, True])
 
 
+@thorough
 class CheckTests(unittest.SynchronousTestCase):
     """The checks of a random run detect bugs in clients and nodes."""
 
