@@ -15,6 +15,7 @@ from txvbcast import __version__
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode, OutputClosed
 from txvbcast.cli.connection.options import root_options
 from txvbcast.cli.lazy_group import LazyCommand, LazyGroup
+from txvbcast.runtime.text import printable
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -175,7 +176,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return ExitCode.OUTPUT_CLOSED
     except OSError as error:
         _discard_stdout()
-        click.echo(f"vbcast: cannot write the output: {error.strerror}", err=True)
+        subject = error.filename or "cannot write the output"
+        click.echo(printable(f"vbcast: {subject}: {error.strerror}"), err=True)
         return ExitCode.OUTPUT_FAILED
     return int(code or ExitCode.DONE)
 
