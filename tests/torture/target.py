@@ -141,6 +141,16 @@ class Target:
         finally:
             subprocess.run(["nft", "delete table inet cut"], check=True)
 
+    def wait_unlinked(self) -> None:
+        """Wait until the node has no link to the other nodes."""
+        others = {each.id for each in self.others}
+
+        def is_unlinked() -> bool:
+            status = self.node.status()
+            return bool(status) and not any(each["linked"] for each in status["members"] if each["node_id"] in others)
+
+        wait_until("the node has lost its links", is_unlinked)
+
     def wait_left_behind(self) -> None:
         """Wait until the others have dropped entries that the node lacks."""
         self.wait_others_commit()
