@@ -12,12 +12,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc.in_memory_port import COMPACT, DELETE, PUT, RANGE
-from txvbcast.api.etcd import metrics, pinned_ranges, ranges, rpcs, server
-from txvbcast.api.etcd.pinned_ranges import CHECK_S
+from txvbcast.api.etcd import metrics, ranges, rpcs, server
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse, RangeStreamResponse
 from txvbcast.api.grpc.calls import Code
 from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.response_budget import STALL_S, ResponseBudget
+from txvbcast.kv import pinned_ranges
+from txvbcast.kv.pinned_ranges import CHECK_S
 from txvbcast.wire.kv import put_payload
 
 STREAM = rpcs.RANGE_STREAM.path
@@ -30,6 +31,7 @@ OK = (0, "")
 class StreamCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.patch(response_budget, "BUDGET_BYTES", LISTING_BYTES // 2)
+        self.patch(pinned_ranges, "KEPT_BYTES_MAX", LISTING_BYTES // 2)
         self.patch(ranges, "CHUNK_KEYS", 2)
         self.patch(ranges, "ROWS_AT_ONCE", 7)
         self.patch(pinned_ranges, "BLOCK_KEYS", 4)
@@ -134,17 +136,40 @@ class StalledReaderTests(StreamCase):
         self.assertEqual(self.merged(stream), self.whole)
         self.assert_released()
 
-    def test_values_that_were_sent_or_are_not_wanted_are_not_kept(self) -> None:
+    def test_values_that_were_sent_are_not_kept_and_streams_share_the_others(self) -> None:
         self.patch(ranges, "CHUNK_KEYS", 1)
-        self.client.ask(PUT, key=b"\1" * 2 * WINDOW_BYTES)  # which stalls a listing of the keys
+        self.client.ask(PUT, key=b"1" * 2 * WINDOW_BYTES)  # which stalls a listing of the keys
         reader = self.successResultOf(self.side.driver.service(self.side.clock).reader())
         _, first = next(iter(reader.range(b"00", None)))
         _, last = next(reversed(reader.range(b"00", None)))
         before = [sys.getrefcount(each) for each in (first.value, first, last.value, last)]
-        streams = self.start(keys_only=True), self.start(key=b"00")
+        streams = self.start(key=b"00", keys_only=True), self.start(key=b"00")
         after = [sys.getrefcount(each) for each in (first.value, first, last.value, last)]
         self.assertEqual([self.client.status(each) for each in streams], [None, None])
         self.assertEqual([new - old for old, new in zip(before, after, strict=True)], [0, 0, 0, 1])
+
+    def test_keys_only_streams_are_charged_once_for_the_rows_that_they_share(self) -> None:
+        self.client.ask(PUT, key=b"\1" * 2 * WINDOW_BYTES)  # which stalls a listing of the keys
+        keys, streams = [b"k%03d" % number for number in range(500)], []
+        for key in keys:
+            self.client.ask(PUT, key=key)
+        self.client.ask(DELETE, key=b"00", range_end=b"40")
+        for number in range(12):
+            streams.append(self.start(keys_only=True))
+            for key in keys[::4]:  # so that each stream has other blocks
+                self.client.ask(PUT if number % 2 else DELETE, key=key + b"+")
+        self.client.ask(DELETE, key=b"k", range_end=b"l")
+        self.compact()
+        self.advance(2 * CHECK_S, 2 * CHECK_S)
+        for stream in streams:
+            self.read(stream)
+            self.assertLessEqual({*keys}, {each.key for each in self.merged(stream).kvs})
+        self.assert_released()
+
+    def test_few_keys_without_their_large_values_do_not_wait_for_the_budget(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", VALUE_BYTES)
+        self.start()
+        self.assertEqual([each.value for each in self.merged(self.start(keys_only=True)).kvs], [b""] * KEYS)
 
     def test_slow_reader_delays_nobody(self) -> None:
         slow = self.start()
@@ -157,6 +182,7 @@ class StalledReaderTests(StreamCase):
 
     def test_hundred_stalled_readers_delay_nobody_and_keep_their_streams_across_a_compaction(self) -> None:
         self.patch(response_budget, "BUDGET_BYTES", 100 * 3 * VALUE_BYTES)
+        self.patch(pinned_ranges, "KEPT_BYTES_MAX", 2 * LISTING_BYTES)
         streams = [self.start() for _ in range(100)]
         self.client.ask(DELETE, **ALL)
         self.client.ask(PUT, key=b"large", value=bytes(LISTING_BYTES))

@@ -13,7 +13,6 @@ from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend, etcd_errors
 from txvbcast.api.etcd.convert import end_of, fill
 from txvbcast.api.etcd.method import EtcdMethod
-from txvbcast.api.etcd.pinned_ranges import PinnedRanges
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
     CompactionResponse,
@@ -78,7 +77,6 @@ class KvService:
         self._node = node
         self._clock = clock
         self._budget = budget
-        self._pins = PinnedRanges(node.kv, clock)
         self._txn_ops_max = node.settings.max_txn_ops
 
     def methods(self) -> Sequence[EtcdMethod]:
@@ -107,11 +105,11 @@ class KvService:
         """Read a key range like :meth:`range`, but build its messages only as the client reads them."""
         check_range_stream(request)
         found = await self._find(request)
-        messages = await self._node.kv.run(range_messages(request, found, self._node.header(), self._pins))
+        messages = await self._node.kv.run(range_messages(request, found, self._node.header(), self._node.kv.pins))
         if messages.is_single and (single := messages.next_message()):
             return single[0]
-        sending = partial(self._pins.sending, messages.pinned)
-        return StreamedResponse(messages.next_message, messages.pinned.size_bytes, sending, self._clock, self._budget)
+        size_bytes = messages.pinned.size_bytes
+        return StreamedResponse(messages.next_message, size_bytes, messages.sending, self._clock, self._budget)
 
     async def _find(self, request: RangeRequest) -> Listing:
         reader = await self._node.read(is_local=request.serializable, is_range=bool(request.range_end))

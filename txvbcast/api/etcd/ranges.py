@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
@@ -11,9 +12,11 @@ from typing import Any, Final, cast
 import attrs
 
 from txvbcast.api.etcd.convert import fill
-from txvbcast.api.etcd.pinned_ranges import PinnedRange, PinnedRanges
 from txvbcast.api.etcd.proto.messages import KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader
+from txvbcast.api.grpc.calls import CallStatus, Code
+from txvbcast.kv import pinned_ranges
 from txvbcast.kv.listing import Listing
+from txvbcast.kv.pinned_ranges import PinnedRange, PinnedRanges
 from txvbcast.kv.reader import Row
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import key_of
@@ -78,9 +81,10 @@ def range_messages(
     count = len(found)
     rows, returned, has_more = yield from _without_chunks(_returned_rows(request, found))
     revision = request.revision if request.revision > 0 else header.revision
-    pinned = yield from pins.pin(rows, revision, not request.keys_only)
+    pinned, pinning = pins.pin(rows, revision, not request.keys_only)
+    yield from pinning
     is_single = returned <= CHUNK_KEYS and pinned.size_bytes < CHUNK_BYTES
-    return RangeMessages(pinned, is_single, RangeResponse(header=header, more=has_more, count=count))
+    return RangeMessages(pinned, is_single, pins, RangeResponse(header=header, more=has_more, count=count))
 
 
 @attrs.define
@@ -95,18 +99,32 @@ class RangeMessages:
 
     pinned: PinnedRange
     is_single: bool
+    _pins: PinnedRanges
     _ending: RangeResponse | None
+
+    def sending(self, fail: Callable[[CallStatus], None]) -> AbstractContextManager[None]:
+        """Return the context in which to send the messages. It calls ``fail`` if the client reads too slowly."""
+        return self._pins.sending(self.pinned, lambda: fail(_too_slow(self.pinned.revision)))
 
     def next_message(self) -> tuple[RangeStreamResponse, bytes] | None:
         """Return the next message and its last value, which alone can be large. Return None after the last message."""
         if self._ending is None:
             return None
         message = RangeStreamResponse()
-        fill_chunk(message.range_response.kvs.add, iter(self.pinned))
+        fill_chunk(message.range_response.kvs.add, iter(self.pinned), self.pinned.has_values)
         if self.pinned.is_empty:
             message.range_response.MergeFrom(self._ending)
             self._ending = None
         return message, self.pinned.last_value
+
+
+def _too_slow(revision: int) -> CallStatus:
+    return CallStatus(
+        Code.RESOURCE_EXHAUSTED,
+        f"etcdserver: the stream of revision {revision} was read too slowly: the overwritten values that this node "
+        f"keeps for streams exceed {pinned_ranges.KEPT_BYTES_MAX} bytes; list the keys again, and read faster or in "
+        "smaller ranges",
+    )
 
 
 def _without_chunks[Result](steps: Generator[RangeResponse, None, Result]) -> Steps[Result]:

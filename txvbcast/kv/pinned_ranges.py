@@ -1,4 +1,6 @@
-"""Keep the unsent keys of RangeStream calls, and limit the memory that they take from the store.
+"""Keep the unsent keys of long listings, and limit the memory that they take from the store.
+
+A *stream* is a RangeStream call, or a native client's listing; see :mod:`txvbcast.kv.paged_listings`.
 
 A stream refers to the store's own values, so it survives a compaction and costs writers nothing. Streams of the same
 keys also share those references. A value takes memory of its own only after it was overwritten and has left the key
@@ -12,23 +14,22 @@ its key history automatically.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from enum import IntEnum
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import attrs
-from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 
-from txvbcast.api.grpc.calls import CallStatus, Code
-from txvbcast.api.listeners import response_budget
 from txvbcast.kv.reader import KvReader, Row
-from txvbcast.kv.service import KeyValueService
 from txvbcast.runtime.steps import Steps, run
 from txvbcast.wire.kv_values import StoredValue
 
+#: The limit on the overwritten values that a store keeps for all streams. It equals the budget for large responses.
+KEPT_BYTES_MAX: Final = 64 << 20
 #: The average number of keys in a block, and the number that one step pins or checks.
 BLOCK_KEYS: Final = 256
 STEP_KEYS: Final = 1000
@@ -37,6 +38,17 @@ VALUE_OVERHEAD_BYTES: Final = 200
 #: The pause between two checks, and what each checked key adds to it, so that checks take little of the CPU time.
 CHECK_S: Final = 1.0
 CHECK_KEY_S: Final = 2e-6
+
+
+class Priority(IntEnum):
+    """The claim of a range on the limit. Ranges with a lower priority are ended first, whatever their speed.
+
+    The node cannot tell that a client has abandoned a paged listing, so such a listing must never displace a call.
+    """
+
+    FINISHED_LISTING = 0
+    LISTING = 1
+    CALL = 2
 
 
 @attrs.define(eq=False)
@@ -51,13 +63,18 @@ class _Block:
 class PinnedRange:
     """The keys that a stream has yet to send, as of ``revision``. Iterating over them releases each.
 
+    :ivar has_values: whether the stream sends the values. Otherwise they are pinned too, but count in neither size.
     :ivar size_bytes: the size of all of its keys and values, including those that were sent.
+    :ivar page: the keys that were taken last, if the stream keeps them to send them again.
     """
 
     revision: int
     started_s: float
+    has_values: bool
+    priority: Priority = Priority.CALL
     size_bytes: int = 0
     sent_bytes: int = 0
+    page: Sequence[Row] = ()
     _blocks: deque[_Block] = attrs.field(factory=deque)
     _current: _Block = attrs.field(factory=_Block)  # a reversed copy of the block that is being sent
     _last: Row | None = None
@@ -70,7 +87,7 @@ class PinnedRange:
             names, values = self._current.names, self._current.values
             while names:
                 name, value = self._last = names.pop(), values.pop()
-                self.sent_bytes += len(name) + len(value.value)
+                self.sent_bytes += len(name) + len(value.value) if self.has_values else len(name)
                 yield name, value
 
     @property
@@ -81,58 +98,62 @@ class PinnedRange:
     @property
     def last_value(self) -> bytes:
         """The value that was taken last. It stays pinned, so that the transport can send it without a copy."""
-        return self._last[1].value if self._last else b""
+        return self._last[1].value if self._last and self.has_values else b""
 
     @property
     def blocks(self) -> list[_Block]:
         """The keys that are still pinned."""
-        last = _Block([self._last[0]], [self._last[1]]) if self._last else _Block()
-        return [last, self._current, *self._blocks]
+        taken = self.page or ([self._last] if self._last else [])
+        return [_Block([name for name, _ in taken], [value for _, value in taken]), self._current, *self._blocks]
 
     def add(self, block: _Block) -> None:
         """Append keys."""
         self._blocks.append(block)
-        self.size_bytes += sum(map(len, block.names)) + sum([len(each.value) for each in block.values])
+        self.size_bytes += sum(map(len, block.names))
+        if self.has_values:
+            self.size_bytes += sum([len(each.value) for each in block.values])
 
     def clear(self) -> None:
         """Release all keys, without waiting for the garbage collector."""
-        self._blocks, self._current, self._last = deque(), _Block(), None
+        self._blocks, self._current, self._last, self.page = deque(), _Block(), None, ()
 
 
 class PinnedRanges:
     """The pinned ranges of one key-value store.
 
+    :param get_reader: returns a Deferred that fires with a reader of the store.
     :param clock: an IReactorTime provider.
     """
 
-    def __init__(self, kv: KeyValueService, clock: Any) -> None:
-        self._kv = kv
+    def __init__(self, get_reader: Callable[[], Deferred[KvReader]], clock: Any) -> None:
+        self._get_reader = get_reader
         self._clock = clock
-        self._latest: WeakValueDictionary[tuple[str, bool], _Block] = WeakValueDictionary()  # by their first key
-        self._streams: dict[PinnedRange, Callable[[CallStatus], None]] = {}
+        self._latest: WeakValueDictionary[str, _Block] = WeakValueDictionary()  # by their first key
+        self._streams: dict[PinnedRange, Callable[[], None]] = {}
         self._checks: LoopingCall | None = None
         self._checked_at = 0, 0  # the store's latest and oldest revision
         self._checked_keys = 0
 
-    def pin(self, rows: Iterable[Row], revision: int, has_values: bool) -> Steps[PinnedRange]:
-        """Pin the keys that were read at ``revision``."""
-        pinned, count = PinnedRange(revision, self._clock.seconds()), 0
+    def pin(self, rows: Iterable[Row], revision: int, has_values: bool = True) -> tuple[PinnedRange, Steps[None]]:
+        """Return an empty range, and the steps that add ``rows`` to it, which were read at ``revision``."""
+        pinned = PinnedRange(revision, self._clock.seconds(), has_values)
+        return pinned, self._fill(pinned, rows)
+
+    def _fill(self, pinned: PinnedRange, rows: Iterable[Row]) -> Steps[None]:
+        count = 0
         for block in _blocks(rows):
-            if not has_values:
-                block.values = [replace(each, value=b"") for each in block.values]
-            other = self._latest.get((block.names[0], has_values))
+            other = self._latest.get(block.names[0])
             if other is not None and (other.names, other.values) == (block.names, block.values):
                 block = other
-            self._latest[block.names[0], has_values] = block
+            self._latest[block.names[0]] = block
             pinned.add(block)
             count += len(block.names)
             if count >= STEP_KEYS:
                 count = 0
                 yield
-        return pinned
 
     @contextmanager
-    def sending(self, pinned: PinnedRange, end: Callable[[CallStatus], None]) -> Iterator[None]:
+    def sending(self, pinned: PinnedRange, end: Callable[[], None]) -> Iterator[None]:
         """Count a range towards the limit during the block. ``end`` must make its stream leave the block."""
         self._streams[pinned], self._checked_at = end, (0, 0)
         checks = self._checks if self._checks is not None and self._checks.running else self._start_checks()
@@ -146,7 +167,7 @@ class PinnedRanges:
 
     def _start_checks(self) -> LoopingCall:
         async def check_if_changed() -> None:
-            reader, self._checked_keys = await self._kv.reader(), 0
+            reader, self._checked_keys = await self._get_reader(), 0
             if self._checked_at != (reader.revision, reader.oldest_revision):
                 self._checked_at = reader.revision, reader.oldest_revision
                 await run(self._check(reader), self._clock)
@@ -158,10 +179,10 @@ class PinnedRanges:
         return checks
 
     def _check(self, reader: KvReader) -> Steps[None]:
-        """End each stream whose overwritten values do not fit in the limit beside those of the faster ones."""
-        limit_bytes, now_s = response_budget.BUDGET_BYTES, self._clock.seconds()
+        """End each stream whose overwritten values do not fit in the limit beside those that rank higher."""
+        now_s = self._clock.seconds()
         streams = [each for each in self._streams if each.revision < reader.oldest_revision]
-        streams.sort(key=lambda each: each.sent_bytes / (now_s - each.started_s + CHECK_S), reverse=True)
+        streams.sort(key=lambda each: (-each.priority, -each.sent_bytes / (now_s - each.started_s + CHECK_S)))
         counted_blocks: set[_Block] = set()
         counted: set[int] = set()  # the IDs of the values
         kept_bytes = pause_at = 0
@@ -177,14 +198,14 @@ class PinnedRanges:
                 if self._checked_keys >= pause_at + STEP_KEYS:
                     pause_at = self._checked_keys
                     yield
-                if needed_bytes > limit_bytes:
+                if needed_bytes > KEPT_BYTES_MAX:
                     break
-            if needed_bytes <= limit_bytes:
+            if needed_bytes <= KEPT_BYTES_MAX:
                 kept_bytes = needed_bytes
                 counted.update(added)
                 counted_blocks.update(blocks)
             elif pinned in self._streams:
-                self._streams[pinned](_too_slow(pinned.revision, limit_bytes))
+                self._streams[pinned]()
 
 
 def _blocks(rows: Iterable[Row]) -> Iterator[_Block]:
@@ -209,13 +230,5 @@ def _overwritten(block: _Block, reader: KvReader) -> Iterator[tuple[int, int]]:
             continue
         if current is None or current.mod_revision != value.mod_revision:
             yield id(value), VALUE_OVERHEAD_BYTES + len(name) + len(value.value)
-        elif value.value:  # a snapshot has replaced the value with a copy
+        else:  # a snapshot has replaced the value with a copy
             block.values[offset] = current
-
-
-def _too_slow(revision: int, limit_bytes: int) -> CallStatus:
-    return CallStatus(
-        Code.RESOURCE_EXHAUSTED,
-        f"etcdserver: the stream of revision {revision} was read too slowly: the overwritten values that this node "
-        f"keeps for streams exceed {limit_bytes} bytes; list the keys again, and read faster or in smaller ranges",
-    )
