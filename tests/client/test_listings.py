@@ -6,14 +6,15 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import gatherResults
+from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_single_node import SingleNodeCase
 from tests.patience import WAIT_S
-from txvbcast import Aborted
 from txvbcast.client import recipes, results, steps
 from txvbcast.config import KvConfig
 from txvbcast.errors import NoSpace
-from txvbcast.kv import reader
+from txvbcast.kv import history, reader
+from txvbcast.testing import KeyValueCluster
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import PutOp, encode_command
 
@@ -48,17 +49,17 @@ class ListingTests(SingleNodeCase):
         for consistency in ("linearizable", "local") * 2:
             self.assertIn("".join(await self.listed(client, consistency, move)), ("amnop", "mnopz"))
 
-    async def test_listing_fails_if_the_history_is_trimmed_meanwhile(self) -> None:
+    async def test_listing_finishes_if_the_history_is_trimmed_meanwhile(self) -> None:
         await self.start()
         client = await self.client()
-        await client.txn(then=[steps.put(key, "") for key in "abc"], timeout=WAIT_S)
+        await client.txn(then=[steps.put(key, "") for key in "abcdez"], timeout=WAIT_S)
 
         async def flood() -> None:
             for _ in range(3):
                 await client.submit_many("kv", [put_payload("z", "")] * 1000, timeout=WAIT_S)
 
-        with self.assertRaisesRegex(Aborted, "failed after 2 keys, because the key history no longer reaches back"):
-            await self.listed(client, "linearizable", flood)
+        for consistency in "linearizable", "local":
+            self.assertEqual("".join(await self.listed(client, consistency, flood)), "abcdez")
 
     async def test_every_client_lists_all_pages_and_binary_keys(self) -> None:
         for client, call in await self.each_client():
@@ -70,6 +71,30 @@ class ListingTests(SingleNodeCase):
             current = [steps.when(item.key, version=item.version) for item in found]
             done = await call(client.txn, current, [steps.delete(item.key) for item in found], timeout=WAIT_S)
             self.assertEqual(done.results, (1,) * 5)
+
+
+class FailoverTests(SynchronousTestCase):
+    def test_listing_moves_to_another_node_and_outlasts_the_history_there(self) -> None:
+        self.patch(reader, "KEYS_MAX", 2)
+        self.patch(history, "PART_CHANGES", 4)
+        for leave in KeyValueCluster.crash, KeyValueCluster.announce:
+            cluster = KeyValueCluster()
+            client = cluster.client(1)
+            cluster.wait(client.txn(then=[steps.put(key, "old") for key in "abcdefg"]))
+            flow = recipes.items("kv", "", "linearizable", WAIT_S)
+            step = flow.send(cluster.wait(client._execute(next(flow))))
+            cluster.wait(client.txn(then=[steps.delete("c"), steps.put("g", "new")]))
+            leave(cluster, 1)
+            step = flow.send(cluster.wait(client._execute(step)))
+            for node in 2, 3:
+                cluster.manager(node).store.history.changes = 4
+            for _ in range(20):
+                cluster.wait(client.put("z", ""))
+            self.assertGreater(cluster.manager(2).store.history.begin, step.message.spans[0].place)
+            with self.assertRaises(StopIteration) as done:
+                while True:
+                    step = flow.send(cluster.wait(client._execute(step)))
+            self.assertEqual({item.key: item.value for item in done.exception.value}, dict.fromkeys("abcdefg", b"old"))
 
 
 class WriteTests(SingleNodeCase):

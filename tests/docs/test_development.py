@@ -25,6 +25,8 @@ from txvbcast.api.native.kv import WATCHES_MAX
 from txvbcast.config.file import load
 from txvbcast.config.settings import KvConfig
 from txvbcast.deploy.local_cluster import LocalCluster, claim_base_port
+from txvbcast.kv.paged_listings import IDLE_POLLS, LISTINGS_MAX, POLL_INTERVAL_S
+from txvbcast.kv.pinned_ranges import KEPT_BYTES_MAX
 from txvbcast.kv.reader import KEYS_MAX, VALUES_BYTES_MAX
 from txvbcast.wire.kv import KEY_CHARS_MAX
 from txvbcast.wire.kv_operations import OPERATIONS_MAX
@@ -42,6 +44,11 @@ class KeyValueTests(unittest.SynchronousTestCase):
             ("watches", f"{HttpLimits().watches_max} per node over HTTP, {WATCHES_MAX} per Python client connection"),
         ):
             self.assertIn(expected, table[name])
+
+    def test_limits_of_listings_match_the_code(self) -> None:
+        text = " ".join((DOCS / "reference/key-value-limits.md").read_text().split())
+        self.assertIn(f"up to {KEPT_BYTES_MAX >> 20} MiB for all of them", text)
+        self.assertIn(f"{LISTINGS_MAX} listings for `items()`, each for {IDLE_POLLS * POLL_INTERVAL_S:g} s", text)
 
     def test_history_defaults_match_the_code(self) -> None:
         text, defaults = " ".join((DOCS / "development/key-value-store.md").read_text().split()), KvConfig()

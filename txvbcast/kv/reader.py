@@ -86,6 +86,15 @@ class KvReader:
         """The history position after the latest key event."""
         return self._store.history.end
 
+    def revision_at(self, position: int) -> int | None:
+        """Return the revision that the store had at a history position, or None if it cannot be read there."""
+        history = self._store.history
+        if position == history.end:
+            return self._store.revision
+        if not history.readable_from <= position < history.end:
+            return None
+        return next(history.since(position)).after.modified - 1
+
     def size_since(self, position: int) -> int:
         """Estimate the size of all keys, with values and metadata, that have existed since a history position."""
         store = self._store
@@ -190,7 +199,7 @@ class KvReader:
         if position is not None and position < self._store.history.readable_from:
             return None, False
         found = yield from past.between(self._store, key, end, position)
-        rows = list(_first(found))
+        rows = next_page(found)
         return rows, len(rows) < len(found)
 
     def _check_retained(self, position: int) -> None:
@@ -198,11 +207,12 @@ class KvReader:
             raise OutcomeUnknown("the command's results are no longer in the key history")
 
 
-def _first(found: Iterable[Row]) -> Iterator[Row]:
-    """Yield the keys in ``found`` until a page's count or size limit is reached."""
-    size_bytes = 0
-    for count, (name, value) in enumerate(found, start=1):
-        yield name, value
-        size_bytes += len(value.value)
-        if count == KEYS_MAX or size_bytes >= VALUES_BYTES_MAX:
-            return
+def next_page(found: Iterable[Row]) -> list[Row]:
+    """Take keys from ``found`` until a page's count or size limit is reached, and return them."""
+    page, size_bytes = [], 0
+    for row in islice(found, KEYS_MAX):
+        page.append(row)
+        size_bytes += len(row[1].value)
+        if size_bytes >= VALUES_BYTES_MAX:
+            break
+    return page

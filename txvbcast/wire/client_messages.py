@@ -110,10 +110,10 @@ class Refused(msgspec.Struct, frozen=True):
 
     :ivar reason: a human-readable explanation.
     :ivar nodes: all nodes of the cluster if another node may accept this client; otherwise empty.
-    :ivar code: the cause. A client accepts unknown codes, and version 0.12.0 sends none. The codes are
-        ``protocol-error`` for an invalid frame or message, ``timeout`` for one that arrives too slowly, ``version``,
-        ``other-cluster``, ``tls-required``, ``unauthenticated``, ``no-quorum`` if the node cannot check a token yet,
-        ``full``, ``stopping`` and ``witness`` (CLIENT-24).
+    :ivar code: the cause. A client accepts unknown codes. The codes are ``protocol-error`` for an invalid frame or
+        message, ``timeout`` for one that arrives too slowly, ``version``, ``other-cluster``, ``tls-required``,
+        ``unauthenticated``, ``no-quorum`` if the node cannot check a token yet, ``full``, ``stopping`` and ``witness``
+        (CLIENT-24).
     :ivar cluster_id: the ID of the node's cluster, if ``code`` is ``other-cluster``.
     :ivar node_id: the node's ID, if ``code`` is ``witness``.
     """
@@ -414,11 +414,15 @@ class KeySpan(msgspec.Struct, frozen=True):
     :ivar key: the first key of the range.
     :ivar end: the exclusive end of the range; nil means all keys from ``key`` on.
     :ivar place: the position in the key history to read at, as a count of key events; nil means the current data.
+    :ivar listing: asks the node to keep the rest of the range for the next page: 0, or the ID that a node has given.
+    :ivar revision: with ``listing``, the store revision that the listing's first page had at ``place``.
     """
 
     key: bytes
     end: bytes | None
     place: Count | None = None
+    listing: Count | msgspec.UnsetType = msgspec.UNSET
+    revision: Count | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReadSpans(msgspec.Struct, frozen=True):
@@ -444,11 +448,13 @@ class SpanRead(msgspec.Struct, frozen=True):
     :ivar keys: the first keys of the range.
     :ivar more: whether the range has more keys.
     :ivar forgotten: whether the requested position was compacted from the key history.
+    :ivar listing: the ID of the listing, if the node keeps it.
     """
 
     keys: tuple[KeyState, ...] = ()
     more: bool = False
     forgotten: bool = False
+    listing: Positive | msgspec.UnsetType = msgspec.UNSET
 
 
 class Spans(msgspec.Struct, frozen=True):
