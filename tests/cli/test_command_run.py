@@ -75,7 +75,7 @@ class SignalTests(SynchronousTestCase):
         self.assertEqual(self.ended(process), -signal.SIGKILL)
 
     def test_leftovers_are_ended_on_request(self) -> None:
-        self.assertEqual(self.ended(self.start("sleep 60 & echo ready", ends_leftovers=True)), 0)
+        self.assertEqual(self.ended(self.start("sleep 60 & echo ready", 0.1, ends_leftovers=True)), 1)
 
     def test_leftovers_survive_a_normal_exit_by_default(self) -> None:
         process = self.start("exec 3<&0; cat <&3 & echo ready")
@@ -103,8 +103,8 @@ class TerminalTests(SynchronousTestCase):
         self.addCleanup(os.close, self.master)
         self.type("", "prompt$ ")
 
-    def command(self, script: str) -> str:
-        return f'{shlex.quote(sys.executable)} -c "$RUNNER" 60 False {shlex.quote(script)}'
+    def command(self, script: str, ends_leftovers: bool = False) -> str:
+        return f'{shlex.quote(sys.executable)} -c "$RUNNER" inf {ends_leftovers} {shlex.quote(script)}'
 
     def type(self, keys: str, expected: str) -> None:
         """Type ``keys``, and read the output up to ``expected``."""
@@ -135,6 +135,16 @@ class TerminalTests(SynchronousTestCase):
         self.type(f"{self.command(self.ECHO)} &\n", "Stopped")
         self.type("fg\none\n", "<one>")
         self.type("\x04", "prompt$ ")
+
+    def test_ctrl_z_and_ctrl_c_work_while_the_group_finishes(self) -> None:
+        """The process in the background ignores Ctrl-C, as it does in any script."""
+        is_alone = "! kill -0 $$ 2>&- && [ $(cut -d' ' -f8 /proc/self/stat) != $$ ]"  # field 8 is the foreground group
+        report = 'trap \'echo con""tinued\' CONT; sleep 999 & echo re""ady; until wait; do :; done'
+        self.type(self.command(f"(until {is_alone}; do :; done; {report}) &", ends_leftovers=True) + "\n", "ready")
+        self.type("\x1a", "Stopped")
+        self.type("fg\n", "continued")
+        self.type("\x03", "prompt$ ")
+        self.type('echo "<$?>"\n', "<1>")
 
     def test_script_gets_the_terminal_back(self) -> None:
         script = f'{self.command("read line")}; read line; echo "<$line>"'

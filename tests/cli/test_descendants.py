@@ -33,6 +33,8 @@ sys.exit(command_run.CommandRun(("/bin/sh", "-c", sys.argv[2]), **options).run()
 PROGRAM = f"exec {shlex.quote(sys.executable)} -S {shlex.quote(spawning_program.__file__)}"
 #: Prints its ID from a session of its own, and keeps no pipe open.
 DETACHED = "setsid sh -c 'echo $$; exec sleep 120 >&- 2>&-'"
+#: Stays in the command's group until stdin is closed. It prints the command's ID, and responds to SIGWINCH.
+FILTER = "exec 3<&0; (trap 'echo alive' WINCH; cat <&3 & echo $$; until wait; do :; done; echo finished) &"
 #: Makes /proc seem to hide every ``sleep``, as the mount option hidepid does with a process that is not dumpable.
 HIDE_SLEEP = """
 def is_hidden(pid):
@@ -43,6 +45,8 @@ def is_hidden(pid):
 descendants.read_processes = lambda: [each for each in process_table.read_processes() if not is_hidden(each.pid)]
 process_table.hides_processes = lambda: True
 """
+#: Makes the kernel reject the request for a subreaper, like one that lacks the feature.
+NO_SUBREAPER = "descendants._PR_SET_CHILD_SUBREAPER = -1"
 #: Kills the runner as soon as the command has started, before any other line of the runner runs.
 DIE_AFTER_START = """
 class Popen(command_run.subprocess.Popen):
@@ -70,8 +74,7 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
-@extended
-class DescendantTests(SynchronousTestCase):
+class RunnerCase(SynchronousTestCase):
     def start(self, script: str, grace: str = "inf", before: str = "", setup: str = "") -> subprocess.Popen[bytes]:
         """Start the runner from a shell that runs ``before``, and then executes it."""
         words = ["/bin/sh", "-c", f'{before}\nexec "$@"', "sh", sys.executable, "-c", RUNNER, grace, script, setup]
@@ -102,6 +105,9 @@ class DescendantTests(SynchronousTestCase):
         self.addCleanup(kill)
         return pid
 
+
+@extended
+class DescendantTests(RunnerCase):
     def start_program(self, arguments: str, grace: str) -> subprocess.Popen[bytes]:
         process, names = self.start(f"{PROGRAM} {arguments}", grace), (*spawning_program.WAYS, "program")
         self.assertCountEqual([process.stdout.readline().decode() for _ in names], [f"{n} ready\n" for n in names])
@@ -275,11 +281,103 @@ class DescendantTests(SynchronousTestCase):
         self.assertEqual((process.wait(WAIT_S), exists(hidden)), (143, False))
 
     def test_only_the_group_is_ended_without_subreapers(self) -> None:
-        setup = "descendants._PR_SET_CHILD_SUBREAPER = -1"  # the kernel rejects it, like one that lacks the feature
-        process = self.start(f"sleep 120 & {DETACHED} & read line; exit 7", setup=setup)
+        process = self.start(f"sleep 120 & {DETACHED} & read line; exit 7", "0.1", setup=NO_SUBREAPER)
         daemon = self.read_pid(process)
         process.stdin.close()
         code, lines, warnings = self.ended(process)
         self.assertEqual((code, lines), (7, []))
-        self.assertRegex(warnings, r"\Aleft process \d+\n\Z")
+        self.assertRegex(warnings, r"\Athe job may be incomplete: process \d+ \(\w+\) was still running 0.1 s after")
         self.assertTrue(is_running(daemon))
+
+
+@extended
+class FinishingGroupTests(RunnerCase):
+    """The command exits by itself before the rest of its process group, as bash does before ``>(gzip)``."""
+
+    def start_filter(self, rest: str = "", setup: str = "") -> subprocess.Popen[bytes]:
+        """Start a command that leaves a filter behind, and return once the runner waits for that filter."""
+        process = self.start(f"{FILTER} {rest}", setup=setup)
+        command = int(process.stdout.readline())
+        wait_until(lambda: not exists(command))
+        self.assert_filter_is_alive(process)
+        return process
+
+    def assert_filter_is_alive(self, process: subprocess.Popen[bytes]) -> None:
+        process.send_signal(signal.SIGWINCH)  # the runner forwards it
+        self.assertEqual(process.stdout.readline(), b"alive\n")
+
+    def test_group_finishes_and_the_command_keeps_its_code(self) -> None:
+        for code, setup in (0, ""), (7, ""), (0, NO_SUBREAPER):
+            process = self.start_filter(f"exit {code}", setup)
+            process.stdin.close()
+            self.assertEqual(self.ended(process), (code, ["finished"], ""))
+
+    def test_group_that_does_not_finish_in_time_is_named_and_turns_only_success_into_failure(self) -> None:
+        for grace, code, expected in ("0.1", 0, 1), ("0", 0, 1), ("0.1", 7, 7):
+            script = f"sleep 120 & until [ $(cat /proc/$!/comm) = sleep ]; do :; done; echo $!; exit {code}"
+            code, (pid,), warnings = self.ended(self.start(script, grace))
+            self.assertEqual(code, expected)
+            cause = f"process {pid} (sleep) was still running {grace} s after the command had exited"
+            self.assertIn(f"the job may be incomplete: {cause}", warnings)
+            self.assertIn("raise --kill-after", warnings)
+            self.assertNotIn("left process", warnings)
+
+    def test_signal_during_the_wait_ends_the_group_and_fails(self) -> None:
+        for number in signal.SIGTERM, signal.SIGUSR1:
+            process = self.start_filter()
+            process.send_signal(number)
+            code, lines, warnings = self.ended(process)
+            self.assertEqual((code, lines), (1, []))
+            self.assertRegex(warnings, rf"\Athe job may be incomplete: processes .*; sent {number.name}\n\Z")
+
+    def test_lost_lock_during_the_wait_keeps_its_own_deadline(self) -> None:
+        setup = "command_run.CommandRun._on_signal = lambda run, number, _: number == signal.SIGHUP and run.end(0.1)"
+        process = self.start("trap '' TERM; sleep 999 & echo $$", setup=f"signal.signal(1, signal.SIG_DFL); {setup}")
+        command = int(process.stdout.readline())
+        wait_until(lambda: not exists(command))
+        process.send_signal(signal.SIGHUP)
+        code, _, warnings = self.ended(process)
+        self.assertEqual(code, 1)
+        self.assertIn("0.1 s after SIGTERM (the lock was lost)", warnings)
+
+    def test_group_is_killed_if_the_runner_dies_during_the_wait(self) -> None:
+        process = self.start_filter()
+        process.kill()
+        self.assertEqual(process.stdout.read(), b"")
+
+    def test_command_that_dies_from_a_signal_causes_no_wait(self) -> None:
+        self.assertEqual(self.ended(self.start("sleep 999 & kill -KILL $$")), (137, [], ""))
+
+    def test_other_group_is_ended_only_after_the_wait_and_keeps_the_code(self) -> None:
+        """The filter may need that process, as ``>(ssh …)`` needs its master."""
+        process = self.start(f"{DETACHED} & read line; {FILTER}")
+        daemon = self.read_pid(process)
+        process.stdin.write(b"\n")
+        command = int(process.stdout.readline())
+        wait_until(lambda: not exists(command))
+        self.assert_filter_is_alive(process)
+        self.assertTrue(is_running(daemon))
+        process.stdin.close()
+        self.assertEqual((self.ended(process), exists(daemon)), ((0, ["finished"], f"left process {daemon}\n"), False))
+
+    def test_zombie_in_the_group_causes_no_wait(self) -> None:
+        """The zombie's parent has left the group, and never reaps it."""
+        parent = (
+            "import os, time; os.fork() or os._exit(0); os.setsid(); print(os.getpid(), flush=True); time.sleep(999)"
+        )
+        process = self.start(f"{shlex.quote(sys.executable)} -Sc {shlex.quote(parent)} &")
+        code, (pid,), warnings = self.ended(process)
+        self.assertEqual((code, warnings), (0, f"left process {pid}\n"))
+
+    def test_hidden_member_of_the_group_counts(self) -> None:
+        script = "sleep 120 & until [ $(cat /proc/$!/comm) = sleep ]; do :; done"
+        code, _, warnings = self.ended(self.start(script, "0.1", setup=HIDE_SLEEP))
+        self.assertEqual(code, 1)
+        self.assertRegex(warnings, r"\Athe job may be incomplete: process group \d+ was still running")
+
+    def test_long_wait_is_announced_once(self) -> None:
+        process = self.start_filter(setup="command_run.SILENT_WAIT_S = 0.0")
+        self.assertRegex(process.stderr.readline(), rb"\Athe command has exited; waiting for process.* to finish\n")
+        self.assert_filter_is_alive(process)
+        process.stdin.close()
+        self.assertEqual(self.ended(process), (0, ["finished"], ""))

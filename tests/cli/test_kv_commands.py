@@ -273,9 +273,33 @@ class LockTests(KeyCase):
 
     async def test_background_process_outlives_the_lock_only_on_request(self) -> None:
         script = "(while kill -0 $PPID; do sleep 0.05; done 2>/dev/null; echo alive) &"
-        for options, output in (((), b""), (("--keep-background",), b"alive\n")):
-            child = self.start("kv", "lock", *options, "backup", "/bin/sh", "-c", script)
-            self.assertEqual((await child.done, child.out, self.keys()), (0, output, []))
+        for option, code, output in (("--kill-after=100ms", 1, b""), ("--keep-background", 0, b"alive\n")):
+            child = self.start("kv", "lock", option, "backup", "/bin/sh", "-c", script)
+            self.assertEqual((await child.done, child.out, self.keys()), (code, output, []))
+            self.assertEqual(b"vbcast: the job may be incomplete: " in child.err, bool(code))
+
+    async def start_filter(self, path: str) -> Child:
+        """Start a command that exits with 0, and leaves a process in its group until the file ``path`` exists."""
+        wait = f"while kill -0 $$ 2>&-; do sleep 0.05; done; echo alone; until [ -e {path} ]; do sleep 0.05; done"
+        words = ("--ttl", "3s", "--kill-after", "never", "backup", "/bin/sh", "-c", f"({wait}; echo finished) &")
+        child = self.start("kv", "lock", *words)
+        await until(lambda: child.out or child.err)
+        return child
+
+    async def test_lock_is_held_and_renewed_while_the_group_finishes(self) -> None:
+        path = Path(self.mktemp()).absolute()
+        child = await self.start_filter(str(path))
+        self.node.leases.kept.clear()
+        await until(lambda: self.node.leases.kept or child.err)
+        self.assertEqual(len(self.keys()), 1)
+        path.touch()
+        self.assertEqual((await child.done, child.out, child.err, self.keys()), (0, b"alone\nfinished\n", b"", []))
+
+    async def test_loss_while_the_group_finishes_ends_it_and_fails(self) -> None:
+        child = await self.start_filter("/no/such/file")
+        self.node.leases.holding = True
+        self.assertEqual((await child.done, child.out), (1, b"alone\n"))
+        self.assertRegex(child.err, rb"(?s)the job may be incomplete: .*the lock backup was lost")
 
     async def test_next_holder_starts_only_when_a_job_under_timeout_has_ended(self) -> None:
         """The next holder's command fails if the job still has the lock on a file."""

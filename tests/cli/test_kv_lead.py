@@ -21,6 +21,8 @@ from txvbcast.wire.kv import delete_payload
 from txvbcast.wire.kv_operations import RevokeLease, encode_command
 
 HOLD = "trap 'exit 5' TERM; echo held; while kill -0 $PPID; do sleep 0.05 & wait; done"
+#: Prints a line once the command itself has exited.
+OUTLIVE = "while kill -0 $$ 2>&-; do sleep 0.05; done; echo alone"
 
 
 @extended
@@ -41,6 +43,20 @@ class LeadTests(Revisions, CliCase):
         self.assertRegex(child.out, rb"\Ajob/[0-9a-f]+ 2\n\Z")
         log = ["vbcast: leading under lock 'job', with token 2", "vbcast: releasing lock 'job': its work has ended"]
         self.assertEqual((child.err.decode().splitlines(), lease_times(self.node.kv)), (log, {}))
+
+    async def test_group_of_a_command_that_ends_may_finish_within_the_given_time(self) -> None:
+        child = self.lead("--kill-after", "never", script=f"({OUTLIVE}; sleep 0.2; echo finished) &")
+        self.assertEqual((await child.done, child.out, self.keys()), (0, b"alone\nfinished\n", []))
+        child = self.lead("--json", "--kill-after", "100ms", script="sleep 999 &")
+        self.assertEqual((await child.done, json.loads(child.out)["exit_code"], self.keys()), (1, 1, []))
+        self.assertIn(b"vbcast: the job may be incomplete: ", child.err)
+
+    async def test_step_down_does_not_wait_for_a_finishing_group_and_fails(self) -> None:
+        holder = self.lead("--runs-on", "n2", "--kill-after", "never", script=f"({OUTLIVE}; sleep 999) &")
+        await until(lambda: holder.out or b"releasing" in holder.err)
+        standby = self.start("kv", "lock", "job", "--", "true")
+        self.assertEqual((await standby.done, await holder.done, holder.out), (0, 1, b"alone\n"))
+        self.assertRegex(holder.err, rb"(?s)stepping down from .*the job may be incomplete: ")
 
     async def test_command_that_cannot_start_releases_the_lock(self) -> None:
         child = self.start("kv", "lead", "--json", "job", "/no/such/program", "--ttl")

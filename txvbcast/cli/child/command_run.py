@@ -29,6 +29,11 @@ from txvbcast.cli.terminal import Terminal
 #: The shell's exit codes for a command that is not found or not executable.
 NOT_FOUND: Final = 127
 NOT_RUNNABLE: Final = 126
+#: The exit code in place of 0 for a command whose process group was signalled before it had finished.
+CUT_SHORT: Final = 1
+#: How long the group of a command that has exited may run before a warning explains the wait. An earlier warning would
+#: appear for ordinary jobs, or just before the one about the default ``--kill-after``.
+SILENT_WAIT_S: Final = GRACE_S
 #: The time from SIGTERM to SIGKILL for a command that should have stopped already.
 OVERDUE_GRACE_S: Final = 2.0
 #: The interval at which the processes are checked, since only the exit of a child is signalled.
@@ -62,7 +67,7 @@ class CommandRun:
     """A child command that inherits this process's standard streams.
 
     A terminating signal is forwarded to the command's process group, and SIGKILL follows after ``grace_s``. Ctrl-C
-    and Ctrl-\\ are only forwarded, because an interactive command may handle them and continue.
+    and Ctrl-\\ are only forwarded while the command runs, because an interactive one may handle them and continue.
 
     :param output_on_stderr: redirect the command's stdout to stderr.
     :param environment: variables to add to this process's environment.
@@ -70,9 +75,12 @@ class CommandRun:
     :param tracks_descendants: where the system has subreapers, also end the processes outside the command's group, and
         wait for all without a time limit. An orphan is signalled like the command. A process whose parent still runs is
         left to that parent until SIGKILL.
-    :param keeps_background: leave the other processes running if the command exits of its own accord.
-    :param warn: receives a message about SIGKILL, and about processes that cannot be ended.
-    :param on_background: receives a phrase that names the processes which are ended because the command has exited.
+    :param keeps_background: leave the other processes running if the command exits of its own accord. Otherwise its
+        group gets ``grace_s`` to finish, because a shell does not wait for a filter such as ``>(gzip)``.
+    :param warn: receives a message about SIGKILL, about a group that does not finish, and about processes that cannot
+        be ended.
+    :param on_background: receives a phrase that names the processes outside the command's group which are ended
+        because the command has exited.
     :ivar was_signalled: whether a terminating signal for this process, or Ctrl-C, arrived during :meth:`run`.
     :ivar was_ended: whether the command had been sent SIGTERM when it exited.
     """
@@ -103,6 +111,8 @@ class CommandRun:
         self._sent: set[int] = set()
         self._kill_s = self._killed_s = math.inf
         self._kill_reason = ""
+        self._terminated_with = 0  # the last signal that was sent to end the command
+        self._finish_s: float | None = None  # the group's deadline, while it is finishing after the command
         self._group = 0
         self.was_signalled = self.was_ended = False
 
@@ -114,7 +124,10 @@ class CommandRun:
         self._signals.put((signal.SIGTERM, OVERDUE_GRACE_S if within_s is None else within_s))
 
     def run(self) -> int:
-        """Run the command and return its exit code, or 128 + N if signal N killed it."""
+        """Run the command and return its exit code, or 128 + N if signal N killed it.
+
+        Return :data:`CUT_SHORT` instead of 0 if its group had to be signalled while it was finishing.
+        """
         handled = {*terminating_signals(), *(each for each in _JOB_CONTROL if not _is_ignored(each)), signal.SIGCHLD}
         with (
             _handling(handled, self._on_signal),
@@ -153,16 +166,47 @@ class CommandRun:
             with _handling({-code}, signal.SIG_IGN):
                 os.killpg(0, -code)  # Ctrl-C was also meant for the script that runs vbcast
         has_quit = code >= 0 and not (self.was_ended or self.was_signalled)
+        has_failed_by_signal = code < 0 or code > 0 and self.was_signalled
+        if not (self._keeps_background or self._terminated_with or has_failed_by_signal) and not self._await_group():
+            code = code or CUT_SHORT
         if not (has_quit and self._keeps_background):
-            self._end_the_rest(has_quit)
+            self._end_the_rest(has_quit and not self._terminated_with)
         return code
+
+    def _await_group(self) -> bool:
+        """Wait for the group of the command that has exited. Return False, with a warning, if it must be cut short.
+
+        Other groups are left alone meanwhile, because the job may still need them, as ``ssh`` needs its master.
+        """
+        self._finish_s = time.monotonic() + self._grace_s
+        warn_s, cause = time.monotonic() + SILENT_WAIT_S, ""
+        while not cause and (running := self._processes.running_in_group()) is not None:
+            who = _named(running, with_programs=True) if running else f"process group {self._group}"
+            subject = f"{who} {'were' if len(running) > 1 else 'was'} still running"
+            if time.monotonic() >= self._finish_s:
+                cause = (
+                    f"{subject} {self._grace_s:g} s after the command had exited; sending SIGTERM. Make the command "
+                    "wait for its processes or stop them, or raise --kill-after"
+                )
+                continue
+            if time.monotonic() >= warn_s:
+                warn_s = math.inf
+                self._warn(f"the command has exited; waiting for {who} to finish")
+            self._handle_next_signal()
+            if self._terminated_with:
+                cause = f"{subject} after the command had exited; sent {_signal_name(self._terminated_with)}"
+        self._finish_s = None
+        if cause:
+            self._warn(f"the job may be incomplete: {cause}")
+        return not cause
 
     def _end_the_rest(self, has_quit: bool) -> None:
         """End the processes that have outlived the command, and wait for them.
 
         :param has_quit: whether the command has exited of its own accord.
         """
-        if has_quit and (left := [each for each in self._processes.find() if not each.has_exited]):
+        found = self._processes.find() if has_quit else []
+        if left := [each for each in found if each.group != self._group and not each.has_exited]:
             self._on_background(_named(left))
         if signal.SIGTERM not in self._sent:
             self._terminate(signal.SIGTERM, self._grace_s)
@@ -213,14 +257,17 @@ class CommandRun:
             return
         if number in _NEEDS_TERMINAL and self._terminal.hand_over(self._group, os.getpgrp()):
             os.killpg(0, signal.SIGCONT)  # another process of the pipeline wants the terminal back
-        elif number in _JOB_CONTROL:
-            self._send(signal.SIGTSTP if number in _NEEDS_TERMINAL else number)
-        elif number in _FROM_KEYBOARD and self._terminal.is_foreground(os.getpgrp()):
+        elif number in (signal.SIGTSTP, *_NEEDS_TERMINAL):
+            self._stop_group()
+        elif number == signal.SIGWINCH or (
+            number in _FROM_KEYBOARD and self._finish_s is None and self._terminal.is_foreground(os.getpgrp())
+        ):
             self._send(number)
         elif number != signal.SIGCHLD:
             self._terminate(number, within_s)
 
     def _terminate(self, number: int, within_s: float) -> None:
+        self._terminated_with = number
         if (kill_s := time.monotonic() + within_s) < self._kill_s:
             cause = "--kill-after" if within_s == self._grace_s else "the lock was lost"
             self._kill_s, self._kill_reason = kill_s, f"{within_s:.3g} s after {_signal_name(number)} ({cause})"
@@ -241,6 +288,15 @@ class CommandRun:
             self._processes.signal([-self._group], number)
 
     # --- job control -------------------------------------------------------------------------------
+
+    def _stop_group(self) -> None:
+        """Stop the command's group. If it is finishing, there is no command to follow, so stop with it at once."""
+        self._send(signal.SIGTSTP)
+        if self._finish_s is not None:
+            left_s = self._finish_s - time.monotonic()
+            _suspend(signal.SIGTSTP, whole_group=False)
+            self._finish_s = time.monotonic() + left_s
+            self._send(signal.SIGCONT)
 
     def _follow_stop(self) -> None:
         """If the terminal has stopped the command, give it the terminal, or stop too so that the shell takes over."""
@@ -268,9 +324,9 @@ def _signal_name(number: int) -> str:
     return signal.Signals(number).name if number in list(signal.Signals) else f"signal {number}"
 
 
-def _named(processes: Sequence[ProcessInfo]) -> str:
-    """Return a phrase such as "processes 7, 9"."""
-    pids = ", ".join(str(each.pid) for each in processes[:_PIDS_MAX])
+def _named(processes: Sequence[ProcessInfo], with_programs: bool = False) -> str:
+    """Return a phrase such as "processes 7, 9", or "process 7 (gzip)"."""
+    pids = ", ".join(f"{each.pid} ({each.name})" if with_programs else str(each.pid) for each in processes[:_PIDS_MAX])
     more = f" and {len(processes) - _PIDS_MAX} more" if len(processes) > _PIDS_MAX else ""
     return f"process {pids}" if len(processes) == 1 else f"processes {pids}{more}"
 

@@ -57,6 +57,21 @@ class CommandGroup:
         """Return the command's processes that can be seen."""
         return [each for each in read_processes() if each.group == self.group]
 
+    def running_in_group(self) -> list[ProcessInfo] | None:
+        """Return the visible processes that run in the command's group, or None if not even a hidden one does."""
+        before = None
+        for _ in range(2):  # one search can miss the child of a process that forks and exits
+            self.follow()
+            if not group_exists(self.group):
+                return None
+            members = [each for each in read_processes() if each.group == self.group]
+            if (running := [each for each in members if not each.has_exited]) or not members:
+                return running
+            if members == before:
+                return None  # only zombies that this process cannot reap
+            before = members
+        return []
+
     def signal(self, targets: Iterable[int], number: int) -> None:
         """Send a signal to each target. As for kill(2), a negative number names a group."""
         for target in targets:

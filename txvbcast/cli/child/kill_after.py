@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Final
 
 import click
@@ -12,11 +13,16 @@ from txvbcast.cli.session import DURATION
 #: The default time from a terminating signal to SIGKILL.
 GRACE_S: Final = 10.0
 
-kill_after_option = click.option(
+_option = partial(
+    click.option,
     "--kill-after",
     metavar="DURATION|never",
     default=f"{GRACE_S:.0f}s",
     show_default=True,
     callback=lambda context, option, value: math.inf if value == "never" else DURATION.convert(value, option, context),
-    help="Time from a terminating signal to SIGKILL for CMD's processes.",
+)
+
+kill_after_option = _option(help="Time from a terminating signal to SIGKILL for CMD's processes.")
+locked_kill_after_option = _option(
+    help="Time for CMD's process group to finish after CMD, and from a terminating signal to SIGKILL."
 )

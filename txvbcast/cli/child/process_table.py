@@ -22,6 +22,7 @@ class ProcessInfo:
     :ivar started: its start time in clock ticks, which distinguishes it from a later process with the same ID. It is 0
         for a process that /proc hides.
     :ivar has_exited: whether it is a zombie, and has no thread that still runs.
+    :ivar name: the name of its program, or an empty string for a process that /proc hides.
     """
 
     pid: int
@@ -29,6 +30,7 @@ class ProcessInfo:
     group: int
     started: int = 0
     has_exited: bool = False
+    name: str = ""
 
     @property
     def is_child(self) -> bool:
@@ -49,9 +51,11 @@ def read_processes() -> list[ProcessInfo]:
     found = []
     for name in filter(str.isdecimal, os.listdir("/proc") if _has_own_proc() else ()):
         with suppress(OSError, ValueError, IndexError), open(f"/proc/{name}/stat", "rb", buffering=0) as file:
-            fields = file.read().rpartition(b")")[2].split()
+            start, _, rest = file.read().rpartition(b")")
+            fields, program = rest.split(), os.fsdecode(start.partition(b"(")[2])
             parent, group, threads, started = (int(fields[index]) for index in (1, 2, 17, 19))
-            found.append(ProcessInfo(int(name), parent, group, started, fields[0] in (b"Z", b"X") and threads <= 1))
+            has_exited = fields[0] in (b"Z", b"X") and threads <= 1
+            found.append(ProcessInfo(int(name), parent, group, started, has_exited, program))
     return found
 
 

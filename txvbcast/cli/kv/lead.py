@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from txvbcast.cli.child.kill_after import kill_after_option
+from txvbcast.cli.child.kill_after import locked_kill_after_option
 from txvbcast.cli.kv.lock import lock_arguments, ttl_option
 from txvbcast.cli.session import CommandSession, patient_node_command
 
@@ -24,7 +24,7 @@ class _LeadCommand(click.Command):
 @click.command(cls=_LeadCommand)
 @click.option("--runs-on", metavar="MEMBER", help="Name or id of the member on this machine. Default: never step down.")
 @ttl_option
-@kill_after_option
+@locked_kill_after_option
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @patient_node_command
@@ -40,9 +40,12 @@ def lead(
     lock is lost, they are stopped within the time that vbcast kv lock allows. In both cases, this process contends
     again.
 
-    CMD must stay in the foreground: when it ends by itself, its remaining processes are ended, and this process exits
-    with CMD's exit code. A terminating signal, including SIGHUP and SIGUSR1, ends CMD, releases the lock and exits, so
-    send reload signals to the program itself. Messages go to stderr, and with --json, so does CMD's output.
+    CMD must stay in the foreground. When it exits by itself, its process group gets --kill-after to finish, and its
+    remaining processes are ended. This process then exits with CMD's exit code, but with 1 instead of 0 if that group
+    had to be signalled.
+
+    A terminating signal, including SIGHUP and SIGUSR1, ends CMD, releases the lock and exits, so send reload signals to
+    the program itself. Messages go to stderr, and with --json, so does CMD's output.
 
     CMD gets $VBCAST_LOCK_KEY and the fencing token $VBCAST_LOCK_TOKEN: see vbcast kv lock.
     """
