@@ -278,17 +278,17 @@ class LockTests(KeyCase):
             self.assertEqual((await child.done, child.out, self.keys()), (code, output, []))
             self.assertEqual(b"vbcast: the job may be incomplete: " in child.err, bool(code))
 
-    async def start_filter(self, path: str) -> Child:
+    async def start_filter(self, path: str, ttl: str) -> Child:
         """Start a command that exits with 0, and leaves a process in its group until the file ``path`` exists."""
         wait = f"while kill -0 $$ 2>&-; do sleep 0.05; done; echo alone; until [ -e {path} ]; do sleep 0.05; done"
-        words = ("--ttl", "3s", "--kill-after", "never", "backup", "/bin/sh", "-c", f"({wait}; echo finished) &")
+        words = ("--ttl", ttl, "--kill-after", "never", "backup", "/bin/sh", "-c", f"({wait}; echo finished) &")
         child = self.start("kv", "lock", *words)
         await until(lambda: child.out or child.err)
         return child
 
     async def test_lock_is_held_and_renewed_while_the_group_finishes(self) -> None:
         path = Path(self.mktemp()).absolute()
-        child = await self.start_filter(str(path))
+        child = await self.start_filter(str(path), "9s")
         self.node.leases.kept.clear()
         await until(lambda: self.node.leases.kept or child.err)
         self.assertEqual(len(self.keys()), 1)
@@ -296,7 +296,7 @@ class LockTests(KeyCase):
         self.assertEqual((await child.done, child.out, child.err, self.keys()), (0, b"alone\nfinished\n", b"", []))
 
     async def test_loss_while_the_group_finishes_ends_it_and_fails(self) -> None:
-        child = await self.start_filter("/no/such/file")
+        child = await self.start_filter("/no/such/file", "3s")
         self.node.leases.holding = True
         self.assertEqual((await child.done, child.out), (1, b"alone\n"))
         self.assertRegex(child.err, rb"(?s)the job may be incomplete: .*the lock backup was lost")
