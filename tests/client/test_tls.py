@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import pickle
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -94,6 +95,13 @@ class TlsOnlyTests(TlsCase):
                 put, get = await connecting(tls=credentials)
                 await put(name, value)
                 self.assertEqual((await get(name)).value, value)
+
+    async def test_all_clients_work_with_unpickled_credentials(self) -> None:
+        await self.start()
+        for name, connecting in (await self.connections()).items():
+            for credentials in (program(self.there), program(self.there, None, TOKEN)):
+                put, _ = await connecting(tls=pickle.loads(pickle.dumps(credentials)))
+                self.assertTrue(await put(name, b""))
 
     def break_another_socket(self) -> None:
         """Leave a socket's error in OpenSSL's queue, which Python reports for the thread's other connections."""

@@ -86,9 +86,6 @@ class ConditionFailed(Aborted):
         super().__init__(reason)
         self.result = result
 
-    def __reduce__(self) -> tuple[type[ConditionFailed], tuple[str, KvResult | TxnResult]]:
-        return type(self), (self.reason, self.result)
-
 
 def checked(result: KvResult, check: bool) -> KvResult:
     """Return the result of a put or delete.

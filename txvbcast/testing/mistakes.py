@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+
+from txvbcast.errors import reduce_error
 
 
 class ManagerMistake(AssertionError):
@@ -17,6 +19,9 @@ class ManagerMistake(AssertionError):
         super().__init__(f"the resource manager {_MISTAKES[kind]}: {evidence}; to repeat this run, pass seeds=[{seed}]")
         self.kind = kind
         self.seed = seed
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_error(self)
 
 
 _MISTAKES: Final = {
