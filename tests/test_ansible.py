@@ -18,7 +18,6 @@ import yaml
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts, container, test_debian
-from tests.blackbox import machine
 from tests.released.trees import LAST_RELEASE, extract
 from tests.tiers import extended, thorough
 from tests.tools import tool
@@ -96,7 +95,7 @@ class GuardTests(AnsibleCase):
         called = self.folder / "called"
         for roles, ending in (
             (["member", "learner"], ""),
-            (["member", "member", "learner"], "--wait 30s --force"),
+            (["member", "member", "learner"], "--wait 5m --force"),
             (["member", "member", "witness"], "--wait 5m"),
         ):
             called.write_text("")
@@ -187,8 +186,7 @@ class HostsCase(AnsibleCase):
 
     def setUp(self) -> None:
         super().setUp()
-        # The last release builds its package with Debian's Python.
-        if missing := test_debian.lack() or machine.failure(["/usr/bin/python3", "-c", "import ensurepip, venv"]):
+        if missing := test_debian.lack():
             raise unittest.SkipTest(missing)
         extract(self.folder / "released", LAST_RELEASE)
         self.old, self.new = self.build(self.folder / "released", "old"), self.build(ROOT, "new")

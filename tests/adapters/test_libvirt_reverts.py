@@ -69,7 +69,7 @@ class RevertTests(WatcherCase):
         return watcher
 
     def reverts_in_history(self):
-        """Ask node 1 too, because it keeps running here. With 0.12.0, only it records an unconfirmed absence."""
+        """Ask node 1 too, because it keeps running here."""
         histories = (self.cluster[k].api.get("/v1/inactive/history").objects("absences") for k in (1, 2, 3))
         return [each for history in histories for each in history if " revert" in each["source"]]
 
@@ -88,14 +88,8 @@ class RevertTests(WatcherCase):
 
 
 @extended
-class ReleasedNodeTests(WatcherCase):
-    closed = False
-    revert, reverts_in_history = RevertTests.revert, RevertTests.reverts_in_history
+class ReleasedNodeTests(RevertTests):
+    """The watcher reports to nodes of the last release."""
 
-    def test_last_release_misses_the_report_and_gets_the_announcement(self):
-        self.make(program=tree_of(LAST_RELEASE))
-        self.run_cluster()
-        watcher = self.revert()
-        self.wait_logged(watcher, "it may need an upgrade", 2)
-        self.wait_until("the history has it", self.reverts_in_history)
-        self.wait_home()
+    def make(self):
+        return super().make(program=tree_of(LAST_RELEASE))

@@ -101,7 +101,7 @@ class WatcherTests(WatcherCase):
         host = self.host()
         self.create(host)
         watcher = self.watch(host)
-        self.admin("inactive", "begin", "--member", "node1", "--kind", "freeze", "--expect", "20m", "--keep-vote")
+        self.admin("inactive", "begin", "--member", "node1", "--kind", "freeze", "--expect", "20m")
         self.cluster[2].freeze()
         self.addCleanup(self.cluster[2].thaw)
         self.do(host, "suspend")
@@ -187,7 +187,6 @@ class ReleasedNodeTests(WatcherCase):
         self.wait_logged(watcher, "announced suspend", 2)
         self.wait_home()
 
-        # These nodes reject the field ``copying``.
         other = self.host("b")
         destination = self.watch(other)
         migrate(host, other, 1)

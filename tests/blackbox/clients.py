@@ -83,7 +83,6 @@ class Clients:
     :param tls: the operator's TLS context.
     :param pause_s: the mean pause between two requests of a client.
     :param lull: while it is set, the clients refrain from new requests.
-    :param has_exact_versions: whether the clients may rely on the version that a put returns.
     :ivar history: all operations, in the order in which they finished.
     :ivar era: the number that selects the current hot keys.
     :ivar value_bytes: the size to which the value of one unconditional write in 30 is padded.
@@ -97,9 +96,7 @@ class Clients:
         seed: int,
         pause_s: float,
         lull: threading.Event,
-        has_exact_versions: bool = True,
     ) -> None:
-        self.has_exact_versions = has_exact_versions
         self.addresses = dict(addresses)
         self.tls = tls
         self.pause_s = pause_s
@@ -190,7 +187,7 @@ class Client:
         action = self._chance.random()
         if action < 0.5:
             await self._read(key)
-        elif 0.7 <= action < 0.8 and self._clients.has_exact_versions:
+        elif 0.7 <= action < 0.8:
             await self._put_twice(key)
         elif action < 0.8:
             size_bytes = self._clients.value_bytes if action < 0.51 else 0

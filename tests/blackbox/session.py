@@ -115,7 +115,6 @@ class Session:
             self._plan.seed,
             self.client_pause_s,
             lab.lull,
-            has_exact_versions=self._plan.upgrade_from is None,
         )
         try:
             try:

@@ -165,7 +165,7 @@ class ClusterCase(unittest.TestCase):
 
     :ivar submissions: the test's transactions, except for those submitted by :meth:`load`.
     :ivar has_other_clients: whether the cluster receives transactions that the test does not record.
-    :ivar closed: whether the cluster is TLS-only. False for tests of plaintext traffic and of earlier versions.
+    :ivar closed: whether the cluster is TLS-only. False for tests of plaintext traffic.
     :ivar tolerates_stalls: whether the nodes use the long heartbeat timeout. False for exclusive tests of the default.
     """
 

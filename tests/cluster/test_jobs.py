@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests import ROOT
-from tests.cluster.running import ClusterCase, environment_of_clients
+from tests.cluster.running import ClusterCase
 from tests.cluster.test_freeze_hook import LONG_ABSENCE, address
 from tests.released.trees import LAST_RELEASE, tree_of
 from tests.tiers import extended
@@ -30,15 +30,13 @@ class JobTests(ClusterCase):
         words = [sys.executable, "-c", MAIN, "--node", nodes, "inactive", "run", "--kind", "snapshot"]
         words += ["--member", "3", "--wait", "60s", *options, "--", "sh", "-c", "echo began; cat"]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        # A command of 0.12.0 has no local access.
-        credentials = {} if code == ROOT else environment_of_clients(self.cluster)
-        environment = {**os.environ, **credentials, "PYTHONPATH": str(code)}
+        environment = {**os.environ, "PYTHONPATH": str(code)}
         job = self.enterContext(subprocess.Popen(words, env=environment, text=True, **pipes))
         self.addCleanup(job.kill)
         return job
 
     def running(self, through: tuple[int, ...], *options: str) -> subprocess.Popen[str]:
-        job = self.job(through, "--keep-vote", *options)
+        job = self.job(through, *options)
         self.assertEqual(job.stdout.readline(), "began\n")
         return job
 

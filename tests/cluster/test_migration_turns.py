@@ -163,9 +163,26 @@ class NoTurnTests(TurnCase):
         self.run_cluster()
         self.assert_passes_at_once("quorum")
 
-    def test_nodes_of_the_last_release_get_an_ordinary_absence_for_a_copy_and_none_from_the_hook(self) -> None:
+    def test_guest_passes_at_once_while_a_member_holds_the_level_back(self) -> None:
+        cluster = self.make(3)
+        for k in 1, 2:
+            cluster[k].start()
+        self.wait_until("a quorum", lambda: (cluster[1].status() or {}).get("quorum", {}).get("ok", False))
+        self.assert_passes_at_once("until all nodes are upgraded")
+        cluster[3].start()
+        self.wait_home()
+
+
+@extended
+class ReleasedNodeTests(TurnCase):
+    def test_nodes_of_the_last_release_give_the_hook_a_turn(self) -> None:
         self.make(3, program=tree_of(LAST_RELEASE))
         self.run_cluster()
-        self.assert_passes_at_once("until all nodes are upgraded")
         words = "inactive", "run", "--member", "2", "--kind", "migrate_out", "--copying", "--wait", "60s"
         self.assertEqual(self.vbcast(*words, "--", "echo", "ran"), "ran\n")
+        self.configure()
+        self.install("--veto")
+        self.assertEqual(self.result(self.migrate("web2", UUID)), (0, ""))
+        self.assertEqual([each["member"] for each in self.listed("changes")], [2])
+        self.vbcast("inactive", "end", "--member", "2", "--source", SOURCE)
+        self.wait_home()

@@ -1,4 +1,4 @@
-"""A rolling upgrade of a real cluster from the last release, with a rollback before the last node."""
+"""A rolling upgrade of a real cluster from the last release, with rollbacks."""
 
 from __future__ import annotations
 
@@ -47,6 +47,10 @@ class RollingUpgradeTests(ClusterCase):
         upgraded = self.common_history()
         self.assertEqual(upgraded[: len(rolled_back)], rolled_back)
         self.assertGreaterEqual(len(upgraded), len(rolled_back) + len(rest) * 100)
+        if LEVEL == RELEASED_LEVEL:  # only then can a cluster roll back after its last node
+            for node in released.values():
+                self.exchange(node)
+            self.assertEqual(self.common_history()[: len(upgraded)], upgraded)
 
     def common_history(self) -> list[object]:
         """Return the key history, which must be equal on all nodes."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -24,28 +23,11 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER = {
-    "LINK-20",
-    "LINK-21",
-    "ABS-11",
-    "ABS-32",
-    "CLIENT-25",
-    "ELECT-19",
-    "MEMB-12",
-    "REVERT-17",
-    "REVERT-18",
-    "REVERT-19",
-}
+STRICTER: set[str] = set()
 #: The cases of new requirements that the last release fails.
-FAILED_BY_LAST_RELEASE = {
-    "test_node_with_an_empty_log_rejects_a_peer_below_level_16",
-    "test_old_log_rises_and_takes_transactions_only_once_all_members_are_linked",
-    "test_follower_of_an_old_log_proposes_and_forwards_nothing_until_the_level_has_risen",
-    "test_refusal_has_the_code_of_its_cause",
-    "test_no_vote_is_taken_without_a_floor",
-}
+FAILED_BY_LAST_RELEASE: set[str] = set()
 #: The cases that need a higher feature level than that of the last release.
-SKIPPED_BY_LAST_RELEASE = {"test_request_with_a_fingerprint_counts_as_applied"}
+SKIPPED_BY_LAST_RELEASE: set[str] = set()
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")
 
@@ -96,8 +78,6 @@ class StricterRequirementTests(unittest.SynchronousTestCase):
         """A requirement is stricter if it is new, applies to more nodes, or says MUST more often than it did."""
         tree = Path(self.mktemp()).absolute()
         extract(tree, LAST_RELEASE, "docs/protocol")
-        for page in (tree / "docs/protocol").iterdir():  # 0.12.0 gives a level after the profile
-            page.write_text(re.sub(r", level \d+\)", ")", page.read_text()))
         released = load_requirements(tree / "docs/protocol")
         gained = {
             name

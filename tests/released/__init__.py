@@ -1,1 +1,1 @@
-"""Tests that the programs of the last release work with this version."""
+"""Tests that the programs and nodes of the last release work with this version."""

@@ -1,4 +1,4 @@
-"""The client library and the ``vbcast`` command of the last release work with today's nodes, over TLS."""
+"""The client library and the ``vbcast`` command of the last release work with today's nodes, and the reverse."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests import ROOT
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
-from tests.released.trees import LAST_RELEASE, tree_of
+from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, tree_of
 from tests.tiers import extended
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import TIMEOUT_S
@@ -20,12 +20,21 @@ PROGRAM = Path(__file__).with_name("client_program.py")
 
 @extended
 class ReleasedClientTests(ClusterCase):
+    """The clients of the last release use today's nodes, over TLS."""
+
     timeout = 300
     has_other_clients = True
+    level = LEVEL
+
+    def versions(self):
+        """Return the directories of the clients' version and the nodes'. For today's nodes, that is None."""
+        return tree_of(LAST_RELEASE), None
 
     def setUp(self):
         super().setUp()
-        self.start()
+        self.tree, nodes = self.versions()
+        self.make(program=nodes)
+        self.run_cluster()
 
     def python(self, tree, *words, stdin="", status=0):
         """Run Python with the package in ``tree``, and return its output."""
@@ -48,8 +57,7 @@ class ReleasedClientTests(ClusterCase):
             library = self.python(tree, PROGRAM, f"{number}/", self.cluster.admin, *endpoints)
             self.assertEqual(Path(library.strip()).parents[1], tree)
 
-    def test_released_command_uses_and_operates_the_cluster(self):
-        self.tree = tree_of(LAST_RELEASE)
+    def test_command_uses_and_operates_the_cluster(self):
         self.check_keys()
         self.check_users()
         self.check_operations()
@@ -84,7 +92,7 @@ class ReleasedClientTests(ClusterCase):
         self.assertRegex(self.vbcast("user", "list"), "eve .*shop")
 
     def check_operations(self):
-        self.assertEqual(self.result("status")["level"], LEVEL)
+        self.assertEqual(self.result("status")["level"], self.level)
         for words in (("status",), ("members", "list")):
             self.assertIn("node3", self.vbcast(*words))
         self.vbcast("inactive", "run", "--kind", "freeze", "--expect", "20s", "--", "true")
@@ -93,3 +101,12 @@ class ReleasedClientTests(ClusterCase):
         self.assertIn("node_inactive", self.vbcast("--json", "events"))
         backup = self.mktemp()
         self.assertEqual(self.result("backup", backup)["seq"], self.result("verify", backup)["seq"])
+
+
+class ReleasedNodeTests(ReleasedClientTests):
+    """Today's clients use nodes of the last release."""
+
+    level = RELEASED_LEVEL
+
+    def versions(self):
+        return ROOT, tree_of(LAST_RELEASE)

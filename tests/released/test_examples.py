@@ -11,11 +11,10 @@ from tests import ROOT, child_timeouts
 from tests.adapters import test_command_adapter, test_example_adapter
 from tests.client import test_example_client
 from tests.cluster import test_votes
-from tests.cluster.running import ClusterCase, ProgramNode
+from tests.conformance import test_minimal_follower
 from tests.docs import test_development
 from tests.released.trees import LAST_RELEASE, tree_of
 from tests.tiers import extended
-from txvbcast.wire.messages import LEVEL_MIN
 
 
 @extended
@@ -64,30 +63,14 @@ class WebNodeTests(Released, test_development.WebNodeTests):
     """``web_node.tac``."""
 
 
-class MinimalFollowerTests(Released, ClusterCase):
-    """``minimal_follower.py``, which states feature level 2."""
+class MinimalFollowerTests(Released, test_minimal_follower.ThirdMemberCase):
+    """``minimal_follower.py``."""
 
-    closed = False
+    def start_nodes(self):
+        self.follower.words = (str(self.examples / "minimal_follower.py"), *self.follower.words[1:])
+        super().start_nodes()
 
-    def test_follower_is_refused_with_advice_and_a_current_node_is_accepted(self):
-        node = self.make()[3]
-        words = (str(self.examples / "minimal_follower.py"), "--config", str(node.config))
-        self.cluster.nodes[3] = ProgramNode(3, node.config, node.data_dir, node.log, node.api, words=words)
-        for each in self.cluster.nodes.values():
-            each.start()
-
-        def objections(node_id):
-            return (self.cluster[node_id].status() or {}).get("objections", [])
-
-        self.wait_until("both nodes refuse the follower", lambda: objections(1) and objections(2))
-        for node_id in 1, 2:
-            (objection,) = objections(node_id)
-            advice = f"node 3 supports only feature level 2, but node {node_id} needs at least {LEVEL_MIN}: upgrade"
-            self.assertEqual(objection["node_id"], 3)
-            self.assertIn(advice, objection["reason"])
-            self.assertFalse(self.cluster[node_id].status()["members"][2]["linked"])
-            self.wait_until("the follower logs the advice", lambda advice=advice: advice in node.log.read_text())
-        self.cluster[3].stop()
-        self.cluster.nodes[3] = node
-        node.start()
-        self.wait_home()
+    def test_follower_stores_the_transactions_of_every_mode(self):
+        for mode in test_minimal_follower.MODES:
+            self.put(1, mode)
+        self.assert_follower_has_log_of(1)

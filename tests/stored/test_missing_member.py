@@ -116,7 +116,7 @@ class _RemovalTests:
 
         self.wait("nodes 1 and 2 are linked", is_linked)
         self.vbcast("members", "replace", 3)
-        self.assert_recovered(PRESENT, LEVEL_MIN)  # node 3 may yet return with the last release
+        self.assert_recovered(PRESENT, LEVEL_MIN)  # node 3 may yet return with an earlier release
         self.assertTrue(self.new_members_entries()[0].founding)
 
 

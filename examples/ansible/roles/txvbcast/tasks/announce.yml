@@ -3,14 +3,13 @@
   register: txvbcast_listed
   changed_when: false
 
-# A pair may need both votes, so its absence is forced. The wait is short, because a node of 0.12.0 spends all of it
-# asking a later master for a turn.
+# A pair may need both votes, so its absence is forced.
 - name: Announce the restart
   vars:
     txvbcast_voters: "{{ (txvbcast_listed.stdout | from_json).members | rejectattr('role', 'eq', 'learner') | list }}"
   ansible.builtin.command:
     argv: >-
-      {{ ['vbcast', 'inactive', 'begin', '--kind', 'reboot', '--keep-vote', '--source', 'ansible',
-          '--expect', txvbcast_timeout]
-         + (['--wait', txvbcast_timeout] if txvbcast_voters | length > 2 else ['--wait', '30s', '--force']) }}
+      {{ ['vbcast', 'inactive', 'begin', '--kind', 'reboot', '--source', 'ansible',
+          '--expect', txvbcast_timeout, '--wait', txvbcast_timeout]
+         + ([] if txvbcast_voters | length > 2 else ['--force']) }}
   when: txvbcast_voters | length > 1

@@ -1,4 +1,4 @@
-"""The changelog's checklist upgrades a busy cluster of the last release, and rolls it back.
+"""The manual's procedure upgrades a busy cluster of the last release, and rolls it back.
 
 Three hosts each run a node with an SQL manager, instances of two external managers, ``kv lead`` and a freeze hook. A
 hypervisor runs a watcher, and a libvirt guest without an operating system that stands for the first host. The last
@@ -25,6 +25,7 @@ from tests.adapters.libvirt_daemons import GUEST, GUEST_UUID, Daemon, guest_xml
 from tests.cluster.forked import POLL_INTERVAL_S
 from tests.cluster.load import COMMITTED, UNKNOWN, Load, Submission, put
 from tests.cluster.running import set_long_heartbeat_timeout
+from tests.docs.pages import DOCS
 from tests.patience import WAIT_S
 from tests.released.hosts import Host
 from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, tree_of
@@ -40,21 +41,19 @@ NODES = (1, 2, 3)
 EXTERNAL = ("orders", "mail")
 MANAGERS = ("kv", "ledger", *EXTERNAL)
 
-# The checklist's commands and changes to the configuration.
+# The procedure's commands.
 STATUS = "vbcast --json status"
 CHECK = "vbcast check-corruption"
 BACKUP = "vbcast backup FILE"
 WAIT = "vbcast wait --all --timeout 10m"
-NO_VOTE = "options: {default_mode: broadcast}"
 
-MAIL = "name: mail, plugin: program"
-SETTINGS = f"""
+SETTINGS = """
 snapshot_every: 40KiB
 resource_managers:
-  - {{name: kv, plugin: kv}}
-  - {{name: ledger, plugin: ledger, options: {{url: "sqlite://DATABASE"}}}}
-  - {{name: orders, plugin: program}}
-  - {{{MAIL}}}
+  - {name: kv, plugin: kv}
+  - {name: ledger, plugin: ledger, options: {url: "sqlite://DATABASE"}}
+  - {name: orders, plugin: program}
+  - {name: mail, plugin: program, options: {default_mode: broadcast}}
 """
 #: The leader's command. The kernel's lock on a file shows an overlap, and the slow exit widens one.
 JOB = """\
@@ -76,15 +75,15 @@ def write_to(rm, k):
 
 
 class TextTests(unittest.SynchronousTestCase):
-    def test_checklist_has_the_tested_steps_in_their_order(self):
-        rest = (ROOT / "CHANGELOG.md").read_text().partition("### Upgrading from ")[2].partition("\n### ")[0]
-        for step in STATUS, CHECK, BACKUP, "kv lead", WAIT, NO_VOTE, STATUS:
-            _, found, rest = rest.partition(f"`{step}`")
+    def test_manual_has_the_tested_steps_in_their_order(self):
+        rest = (DOCS / "operations/upgrading.md").read_text().partition("## Rolling upgrade")[2].partition("\n#")[0]
+        for step in f"`{STATUS}`", "take a backup", f"`{WAIT}`":
+            _, found, rest = rest.partition(step)
             self.assertTrue(found, step)
 
 
 @thorough
-class ChecklistTests(unittest.SynchronousTestCase):
+class RollingUpgradeTests(unittest.SynchronousTestCase):
     def test_upgrade_loses_no_write_and_runs_one_leader(self):
         with self.busy():
             self.prepare()
@@ -96,6 +95,10 @@ class ChecklistTests(unittest.SynchronousTestCase):
             self.assertEqual(self.level(), LEVEL)
             self.upgrade_other_machines()
             self.pause_hosts()
+            if LEVEL == RELEASED_LEVEL:  # only then can a cluster roll back after its last node
+                for k in NODES:
+                    self.change_version(k, self.released)
+                self.pause_hosts()
 
     def test_rollback_works_until_all_nodes_run_this_version_together(self):
         with self.busy():
@@ -108,30 +111,28 @@ class ChecklistTests(unittest.SynchronousTestCase):
             self.assertEqual(self.level(), RELEASED_LEVEL)
             self.pause_hosts()
 
-    # --- the checklist ---
+    # --- the procedure ---
 
     def prepare(self):
-        """Take steps 2 and 3. The programs need no change in step 1."""
+        """Check the cluster, and take a backup."""
         self.assertEqual(self.level(), RELEASED_LEVEL)
         self.hosts[1].run(CHECK)
         self.assertNotIn("Warning", self.hosts[1].run(BACKUP).stderr)
 
     def change_version(self, k, tree):
-        """Take step 4 on a host, or roll it back."""
-        host, config = self.hosts[k], self.config(k)
+        """Upgrade a host, or roll it back."""
+        host = self.hosts[k]
         host.stop("lead")
         host.stop("node")
         self.wait_for_writes()
         host.install(tree)
-        plain = config.read_text().replace(f", {NO_VOTE}", "")
-        config.write_text(plain.replace(MAIL, f"{MAIL}, {NO_VOTE}") if tree == ROOT else plain)
         self.start_node(k)
         host.run(WAIT)
         self.start_lead(k)
         self.wait_for_writes()
 
     def upgrade_other_machines(self):
-        """Take step 5."""
+        """Restart the watcher and the instances with this version."""
         self.hypervisor.install(ROOT)
         self.hypervisor.stop("watcher")
         self.start_watcher()
