@@ -25,7 +25,7 @@ def main(path: str = "/proc/meminfo") -> None:
         time.sleep(POLL_INTERVAL_S)
         now = total_bytes(path)
         if now != known:
-            begin = {"event": "begin", "kind": "memory", "keep_vote": True}
+            begin = {"event": "begin", "kind": "memory"}
             event = {"event": "update"} if unchanged < SETTLED else begin
             number += event is begin
             emit(number=number, facts={"memory_bytes": now, "memory_delta_bytes": now - known}, **event)

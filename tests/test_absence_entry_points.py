@@ -27,7 +27,7 @@ from txvbcast.admin_client.http_client import Api
 from txvbcast.api.http.health import why_not_ready
 from txvbcast.config import CHANGE_KINDS, PluginConfig
 from txvbcast.node.absence import extension
-from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, PLATFORM, VMOTION
+from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, VMOTION
 from txvbcast.wire.messages import NO_TRAITS
 
 #: The time for which each member waits. The first gets the slot, and the second is forced or refused.
@@ -36,13 +36,13 @@ MAIN = "from txvbcast.cli.main import main; main()"
 _API = {"url": "https://127.0.0.1:1", "vm": "vm-1"}
 #: The policy and options of each platform's adapter. None of them is started.
 ADAPTERS = {
-    "aws": (PLATFORM, {}),
-    "azure": (PLATFORM, {}),
-    "gce": (PLATFORM, {}),
-    "logind": (PLATFORM, {}),
-    "libvirt": (PLATFORM, {}),
-    "cgroup": (PLATFORM, {"path": "/nonexistent"}),
-    "qmp": (PLATFORM, {"socket": "unix:/nonexistent"}),
+    "aws": (OPERATOR, {}),
+    "azure": (OPERATOR, {}),
+    "gce": (OPERATOR, {}),
+    "logind": (OPERATOR, {}),
+    "libvirt": (OPERATOR, {}),
+    "cgroup": (OPERATOR, {"path": "/nonexistent"}),
+    "qmp": (OPERATOR, {"socket": "unix:/nonexistent"}),
     "vmware": (VMOTION, {}),
     "proxmox": (COPY, {**_API, "vm": 100, "token_file": "/nonexistent"}),
     "vcenter": (COPY, {**_API, "user": "u", "password_file": "/nonexistent"}),
@@ -109,37 +109,37 @@ class EntryPointTests(EmbeddedCase):
                 await self.services[2].begin_change("custom", 600.0, holdable=False)
                 await self.until(lambda: len(master.view.table.normal) == 1)
                 recorded = len(master.view.table.voters), (master.view.table[2].traits or NO_TRAITS).keeps_votes
-            self.assertEqual((*recorded, absence.notice.policy), (3, policy.keep_vote, policy), announce)
+            self.assertEqual((*recorded, absence.notice.policy), (3, False, policy), announce)
             for driver in (second, third):
                 for each in driver.absences.in_progress():
                     driver.absences.end(each["change_id"])
             await self.until(self.settled)
 
-    async def test_apis_take_no_vote_and_send_keep_vote_on_request(self) -> None:
+    async def test_apis_take_no_vote_and_ignore_keep_vote(self) -> None:
         ways = self.begin_change, self.block, self.post, self.command_adapter
         await self.check(
-            *((way, OPERATOR) for way in ways), *((partial(way, keep_vote=True), PLATFORM) for way in ways)
+            *((way, OPERATOR) for way in ways), *((partial(way, keep_vote=True), OPERATOR) for way in ways)
         )
 
     @extended
-    async def test_platform_adapters_send_keep_vote(self) -> None:
+    async def test_platform_adapters_send_their_policies(self) -> None:
         self.assertEqual(ADAPTERS.keys(), BUILT_IN.keys() - {"command", "pause"})
         installed = [name for name in ADAPTERS if name != "libvirt" or find_spec("libvirt")]
         await self.check(*((partial(self.platform, name), ADAPTERS[name][0]) for name in installed))
 
     @extended
-    async def test_hooks_send_keep_vote_and_commands_do_on_request(self) -> None:
+    async def test_hooks_and_commands_send_their_policies_and_ignore_keep_vote(self) -> None:
         options = "--kind snapshot --expect 10m --wait {wait} --force"
         job = "-- sh -c 'while [ -e {file} ]; do sleep 0.1; done'"
         rows = (
             ("hook freeze --wait {wait}", HOOK),
             ("hook libvirt --bound 3s --expect 10m --state {file}.d guest migrate begin -", HOOK),
             (f"inactive begin {options}", OPERATOR),
-            (f"inactive begin {options} --keep-vote", PLATFORM),
+            (f"inactive begin {options} --keep-vote", OPERATOR),
             (f"inactive run {options} {job}", OPERATOR),
-            (f"inactive run {options} --keep-vote {job}", PLATFORM),
-            (f"inactive begin {options} --keep-vote --copying", COPY),
-            (f"inactive run {options} --keep-vote --copying {job}", COPY),
+            (f"inactive run {options} --keep-vote {job}", OPERATOR),
+            (f"inactive begin {options} --copying", COPY),
+            (f"inactive run {options} --copying {job}", COPY),
         )
         await self.check(*((partial(self.vbcast, words), policy) for words, policy in rows))
 

@@ -22,7 +22,7 @@ class RecordingSink:
     :ivar calls: the calls in order, each as a tuple that starts with the method's name.
     :ivar begun: the Deferred that ``begin`` returned, by source ID. Fire it with a Clearance to let the platform
         proceed.
-    :ivar flags: the flags, such as ``keep_vote``, of each call of ``begin``.
+    :ivar flags: the flags, such as ``extend``, of each call of ``begin``.
     """
 
     def __init__(self) -> None:

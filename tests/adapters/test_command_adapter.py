@@ -88,7 +88,7 @@ class EventTests(CommandCase):
         sink = self.make(
             """
 say(event="begin", id="a", kind="migrate_out", facts={"remaining_bytes": 5, "host": "h2"}, holdable=True, hold="1500ms",
-    sequence=2**60, member="node2", keep_vote=True)
+    sequence=2**60, member="node2", keep_vote=True, extend=True)
 say(event="update", id="a", facts={"remaining_bytes": 3}, sequence=2**60 + 1)
 say(event="end", id="a", outcome="failed", sequence=2**60 + 2)
 say(event="begin", id="b", kind="freeze")
@@ -107,7 +107,7 @@ time.sleep(100)
                 ("end", "b", "done"),
             ],
         )
-        self.assertEqual(sink.flags, [{"keep_vote"}, set()])
+        self.assertEqual(sink.flags, [{"extend"}, set()])
         self.assertEqual(sink.of("connected"), [(f"the program {sys.executable}",)])
         self.assertEqual(sink.of("lost"), [])
 

@@ -184,7 +184,7 @@ class WrappedJobs(_Absences):
 
         def run(absent: LabNode, flag: Path) -> dict[str, Any]:
             words = f"--json --node {endpoint(proxy.node_id, 'http')} inactive run --member {absent.node_id}".split()
-            words += f"--kind snapshot --fact expected_s=8 --keep-vote --force --wait {_LONG_S}s".split()
+            words += f"--kind snapshot --fact expected_s=8 --force --wait {_LONG_S}s".split()
             words += ["sh", "-c", 'touch "$0"; while [ -e "$0" ]; do sleep 0.1; done', str(flag)]
 
             def attempt() -> Any:
@@ -254,4 +254,4 @@ class Evacuation(SoleFault):
 class PlatformEvacuation(Evacuation):
     """An evacuation that is announced as a platform's adapter would, without any wait."""
 
-    fields: ClassVar[Mapping[str, object]] = {"keep_vote": True, "wait_ms": 1}
+    fields: ClassVar[Mapping[str, object]] = {"wait_ms": 1}

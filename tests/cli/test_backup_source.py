@@ -15,7 +15,6 @@ from tests.node.test_backup_format import pieces, title
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.api.http import backup
 from txvbcast.api.http.app import HttpApi
-from txvbcast.api.http.parsing import read_query
 from txvbcast.cli.backups.backup_progress import LINE_BYTES_MAX, ProgressReader
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import NoQuorum, StoreError
@@ -100,7 +99,7 @@ class BackupSourceTests(BackupCase):
         self.assertRaises(StoreError, read, b"txvbcast backup 2\n")
         self.assertRaises(StoreError, read, bytes(LINE_BYTES_MAX + 1))
 
-    async def assert_refused_unless_forced(self) -> None:
+    async def test_stale_or_incomplete_backup_leaves_the_earlier_file_unless_forced(self) -> None:
         incomplete = BackupNode(3, True)
         incomplete.wait.risk = "the dump is old"
         for node, reason in ((BackupNode(3, False), "no quorum"), (incomplete, "the dump is old")):
@@ -112,14 +111,6 @@ class BackupSourceTests(BackupCase):
             self.assertEqual([each.read_bytes() for each in self.folder.iterdir()], [b"earlier"])
             self.assertEqual((await self.run_here("backup", "--force", path, node=address))[0], 0)
             self.assertEqual((await self.to_json("verify", path))["seq"], 3)
-
-    async def test_stale_or_incomplete_backup_leaves_the_earlier_file_unless_forced(self) -> None:
-        await self.assert_refused_unless_forced()
-
-    async def test_command_itself_refuses_if_the_node_refuses_nothing_and_does_not_know_force(self) -> None:
-        """A node of 0.12.0 behaves like that."""
-        self.patch(backup, "read_query", lambda uri, *allowed: read_query(uri, "progress") | {"force": "true"})
-        await self.assert_refused_unless_forced()
 
     async def test_without_any_quorum_the_node_that_has_applied_most_is_used(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(9, False), BackupNode(5, False))

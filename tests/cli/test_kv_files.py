@@ -23,9 +23,7 @@ from tests.patience import WAIT_S
 from tests.polling import until
 from tests.tiers import extended
 from txvbcast.admin_client.http_client import Api
-from txvbcast.api.http import kv
 from txvbcast.api.http.app import HttpApi
-from txvbcast.api.http.parsing import read_query
 from txvbcast.api.listeners.http_channel import ApiChannel
 from txvbcast.cli.kv import bulk_writer
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown
@@ -68,14 +66,6 @@ class ExportTests(CliCase):
         for line in expected.splitlines():
             item = {name: each for name, each in json.loads(line).items() if not name.startswith("export_")}
             self.assertEqual(await self.to_json("kv", "get", item["key"]), {**item, "applied": 2})
-
-    async def test_node_that_cannot_list_binary_keys_is_exported_with_a_warning(self) -> None:
-        self.put(a=b"1")
-        self.patch(kv, "read_query", lambda uri, *names: read_query(uri, *set(names) - {"binary_keys"}))
-        code, out, err = await self.run_here("kv", "export")
-        self.assertEqual((code, json.loads(out)["key"]), (0, "a"))
-        self.assertIn("omits leases, and keys that are not UTF-8", err)
-        self.assertEqual(await self.text("kv", "list", "--keys-only"), "a\n")
 
     async def test_only_linearizable_export_uses_a_read_barrier(self) -> None:
         self.node.asked.clear()

@@ -1,4 +1,4 @@
-"""What a client concludes from ``Refused``: by its code, or by its wording if a node of version 0.12.0 sent it."""
+"""What a client concludes from ``Refused``, which it does by the code alone."""
 
 from __future__ import annotations
 
@@ -28,10 +28,6 @@ class RefusalTests(SessionCase):
         failures = self.barrier_failures(Refused("reworded", NODES, "witness", node_id=3))
         self.assertEqual(failures, ["member node3 is a witness and has no data"])
 
-    def test_witness_without_a_code_is_recognized_by_its_wording(self) -> None:
-        failures = self.barrier_failures(Refused(WITNESS_TEXT, NODES))
-        self.assertEqual(failures, ["member node3 is a witness and has no data"])
-
     def test_other_witness_at_the_address_does_not_fail_the_barrier(self) -> None:
         self.assertEqual(self.barrier_failures(Refused(WITNESS_TEXT, NODES, "witness", node_id=2)), [])
 
@@ -40,9 +36,6 @@ class RefusalTests(SessionCase):
 
     def test_successor_is_recognized_by_its_code(self) -> None:
         self.assertEqual(self.successor(Refused("reworded", code="other-cluster", cluster_id="c/8")), "c/8")
-
-    def test_successor_without_a_code_is_recognized_by_its_wording(self) -> None:
-        self.assertEqual(self.successor(Refused(SUCCESSOR_TEXT)), "c/7")
 
     def test_wording_of_a_successor_is_ignored_beside_another_code(self) -> None:
         self.assertEqual(self.successor(Refused(SUCCESSOR_TEXT, code="future", cluster_id="c/7")), "")

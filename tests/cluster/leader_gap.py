@@ -56,7 +56,7 @@ def measure(cluster, node_id, flavour, announces=True, hands_over=True):
         pids = f"{cluster[node_id].pid} {holder.pid}"
         command = ["sh", "-c", f"kill -STOP {pids}; sleep {FREEZE_S}; kill -CONT {pids}"]
         if announces:
-            run = f"inactive run --member node{node_id} --kind freeze --expect 30s --keep-vote --".split()
+            run = f"inactive run --member node{node_id} --kind freeze --expect 30s --".split()
             command = [sys.executable, "-m", "txvbcast.cli.main", "--node", cluster[STANDBY].api.url, *run, *command]
         first = len(jobs(cluster)) - 1
         subprocess.run(command, env=environment_of_clients(cluster), check=True, capture_output=True)

@@ -33,7 +33,7 @@ class LeaderTests(ClusterCase):
         return result.stdout.strip()
 
     def announce(self, node_id):
-        self.vbcast(f"inactive begin --member node{node_id} --kind freeze --expect 2m --keep-vote")
+        self.vbcast(f"inactive begin --member node{node_id} --kind freeze --expect 2m")
 
     def freeze_leader(self, node_id, flavour):
         with leaders(self.cluster, node_id, flavour) as holder:

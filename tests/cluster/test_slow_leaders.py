@@ -85,7 +85,7 @@ class SlowLeaderCase(ClusterCase):
         holder, standby = self.contend(forms[0], node_id, node_id), self.contend(forms[1], STANDBY, node_id)
         token = self.steps()[0][1]
         if announces:
-            self.vbcast(f"inactive begin --member node{node_id} --kind freeze --expect 2m --keep-vote --wait 20s")
+            self.vbcast(f"inactive begin --member node{node_id} --kind freeze --expect 2m --wait 20s")
         self.signal_machine(node_id, holder, signal.SIGSTOP)
         try:
             self.wait_until("the standby works", lambda: self.steps()[-1][1] > token)

@@ -60,11 +60,6 @@ class ChangesTests(unittest.TestCase):
         self.changes.id_count, self.context.incarnation = 0, 2**32 + 1
         self.assertNotEqual(self.changes.next_id(), before)
 
-    def test_one_change_that_keeps_votes_is_enough(self) -> None:
-        self.begin()
-        self.changes.begin(ChangeBegan(0, "freeze", 10.0, {}, False, "platform", keep_vote=True))
-        self.assertTrue(self.changes.traits.keeps_votes)
-
     def test_missing_duration_is_estimated_and_every_duration_is_capped(self) -> None:
         self.assertEqual(self.begin(None, "reboot").ends_s, 1040.0)
         facts = {"remaining_bytes": 60, "bandwidth_bytes_per_s": 2}

@@ -10,18 +10,18 @@ from tests.tiers import extended
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import PLATFORM, STALL, Policy
+from txvbcast.node.absence.policy import OPERATOR, STALL, Policy
 
 
 class SourceTests(JobCase):
-    def hold(self, through: int, source: str, owner: str = "", policy: Policy = PLATFORM) -> Absence:
+    def hold(self, through: int, source: str, owner: str = "", policy: Policy = OPERATOR) -> Absence:
         notice = Notice("storage", {}, source, True, 5.0, 3, 10.0, owner=owner, policy=policy)
         absence = self.absences(through).hold(notice)
         self.until(lambda: absence.confirmed, "the confirmation")
         return absence
 
     def test_only_the_policy_makes_an_absence_a_stalled_disk(self) -> None:
-        for policy, expected in ((STALL, (0, 1)), (PLATFORM, (1, 1))):
+        for policy, expected in ((STALL, (0, 1)), (OPERATOR, (1, 1))):
             self.hold(3, "disk", policy=policy).end("done")
             self.world.run(1)
             pauses = self.world.nodes[3].driver.recent_pauses()

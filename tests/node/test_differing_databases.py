@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import attrs
-from msgspec import UNSET
-from msgspec.structs import replace
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.node.database import StreamingTable
@@ -13,7 +11,6 @@ from tests.node.test_database_snapshots import NodeOrWitness
 from txvbcast.cli.diagnostics.data_checks import of_data
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.base.membership_table import NEW_DISK
-from txvbcast.core.replication import database_results
 from txvbcast.core.replication.database_results import DatabaseResults
 from txvbcast.errors import Aborted, Committed, StateDiffers
 from txvbcast.store.memory import Disk
@@ -219,23 +216,6 @@ class OutvotedTests(DifferingCase):
         self.world.restart(3)
         self.assert_repaired((1, 2, 3), [b"initial"])
         self.assertEqual(self.stops, {})
-
-    def test_blamed_node_refuses_under_a_master_of_0_12_and_stops_under_the_next(self):
-        compared = database_results._compared
-
-        def as_in_0_12(*arguments):
-            result = compared(*arguments)
-            found = result.difference and replace(result.difference, majority=UNSET, outvoted=UNSET)
-            return replace(result, difference=found)
-
-        old = self.patch(database_results, "_compared", as_in_0_12)
-        self.damage(3)
-        self.check()
-        self.assert_refuses((3,), "differs on node 3")
-        self.assertEqual(self.stops, {})
-        old.restore()
-        self.until(lambda: self.stops)
-        self.assertEqual(list(self.stops), [3])
 
 
 class SnapshotTests(DifferingCase):

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.node.test_database_cluster import COMPACTING, DatabaseCase
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import PLATFORM, STALL, Policy
+from txvbcast.node.absence.policy import OPERATOR, STALL, Policy
 from txvbcast.wire.messages import Mode
 
 
@@ -36,7 +36,7 @@ class FaultTests(FaultCase):
         self.assertEqual((self.seen("fault"), self.seen("absent_ms")), ([None] * 3, [None] * 3))
 
     def test_only_the_nodes_own_report_is_a_fault(self) -> None:
-        for policy, fault in ((STALL, "disk"), (PLATFORM, None)):
+        for policy, fault in ((STALL, "disk"), (OPERATOR, None)):
             absence = self.announce("disk", policy)
             self.assertEqual(self.seen("fault"), [fault] * 3)
             absence.end("done")
@@ -45,7 +45,7 @@ class FaultTests(FaultCase):
     def test_planned_change_neither_hides_a_fault_nor_prolongs_it(self) -> None:
         for through in (3, 1):
             self.stop_databases(3)
-            absence = self.announce("backup", PLATFORM, through)
+            absence = self.announce("backup", OPERATOR, through)
             self.assertEqual(self.seen("fault"), ["database"] * 3)
             self.databases[3].come_back()
             self.until(lambda: self.seen("fault") == [None] * 3, 5)
@@ -54,7 +54,7 @@ class FaultTests(FaultCase):
             self.settle()
 
     def test_restarted_member_learns_of_a_fault_that_overlaps_a_planned_change(self) -> None:
-        self.announce("backup", PLATFORM)
+        self.announce("backup", OPERATOR)
         self.announce("disk", STALL)
         self.world.crash(2)
         self.world.restart(2)
@@ -81,7 +81,7 @@ class FaultTests(FaultCase):
 
 class CatchUpTests(FaultCase):
     def return_with_a_lag(self) -> None:
-        absence = self.announce("backup", PLATFORM)
+        absence = self.announce("backup", OPERATOR)
         self.databases[3].held.add("commit")
         self.write(1, 3)
         absence.end("done")

@@ -13,7 +13,7 @@ from txvbcast.errors import NoQuorum
 from txvbcast.node.absence import extension
 from txvbcast.node.absence.absence_key import AbsenceKey
 from txvbcast.node.absence.deferrable_changes import Notice
-from txvbcast.node.absence.policy import PLATFORM
+from txvbcast.node.absence.policy import OPERATOR
 
 
 class JobCase(AbsencesCase):
@@ -24,7 +24,7 @@ class JobCase(AbsencesCase):
 
     def begin(self, through: int, expected_s: float | None = None, source: str = "job") -> AbsenceKey:
         self.patch(extension, "JOB_STEP_S", 2.0)
-        notice = Notice("device", {}, source, True, 5.0, self.member, expected_s, policy=PLATFORM)
+        notice = Notice("device", {}, source, True, 5.0, self.member, expected_s, policy=OPERATOR)
         absence = self.absences(through).hold(notice)
         self.until(lambda: absence.confirmed, "the confirmation")
         return self.absences(through).key_of(absence)

@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.interfaces import Refused
 from txvbcast.node.absence.deferrable_changes import Notice
-from txvbcast.node.absence.policy import PLATFORM
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.testing import MemoryCluster
 
 
@@ -81,8 +81,8 @@ class SeatsCase(SynchronousTestCase):
     def until(self, condition, every_s=0.001):
         self.world.run_until(condition, 30, "the test's condition", every_s)
 
-    def announce(self, node, policy=PLATFORM):
-        notice = Notice("migrate_out", {}, "application", False, expected_s=60.0, policy=policy)
+    def announce(self, node):
+        notice = Notice("migrate_out", {}, "application", False, expected_s=60.0, policy=OPERATOR)
         return self.world.node(node).driver.absences.hold(notice)
 
     def replica(self, node):

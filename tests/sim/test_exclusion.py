@@ -8,7 +8,6 @@ import attrs
 from tests.sim.seat_sales import SeatsCase
 from txvbcast.config import QuorumConfig
 from txvbcast.errors import Aborted, Committed
-from txvbcast.node.absence.policy import OPERATOR, PLATFORM
 
 
 class RivalTests(SeatsCase):
@@ -22,17 +21,17 @@ class RivalTests(SeatsCase):
                 changes = []
                 for k in random.sample(range(1, nodes + 1), nodes):
                     cluster.advance(random.uniform(0.00001, 0.0003))
-                    changes.append(self.announce(k, PLATFORM))
+                    changes.append(self.announce(k))
                 results = [self.result(each) for each in rivals]
                 self.assertEqual({each.reason for each in results if not isinstance(each, Committed)}, {"taken"})
                 for change in changes:
                     change.end("done")
                 cluster.recover()
 
-    def evacuate(self, policy=PLATFORM):
+    def evacuate(self):
         changes = []
         for k in sorted(self.world.nodes, reverse=True):
-            changes.append(self.announce(k, policy))
+            changes.append(self.announce(k))
             self.cluster.advance(0.5)
         self.assertEqual(self.cluster.master, 1)
         return changes
@@ -66,7 +65,7 @@ class RivalTests(SeatsCase):
         self.until(lambda: self.replica(1).journal.writing, 0.00001)
         self.world.crash(1, keep=1.0)
         cluster.restart(1)
-        self.announce(1, OPERATOR)
+        self.announce(1)
         self.assertIsInstance(self.result(self.buy(1, b"7 bob")), Aborted)
         self.assertIsInstance(self.result(self.buy(1, b"8 bob")), Committed)
         self.assertEqual(cluster.read(1).sales, ["7 ann", "8 bob"])

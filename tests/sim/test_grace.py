@@ -15,7 +15,7 @@ from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, MemberChange, Mode, Standing
 
-PAUSE = Notice("suspend", {}, "host", holdable=False, expected_s=60.0, policy=policy.PLATFORM)
+PAUSE = Notice("suspend", {}, "host", holdable=False, expected_s=60.0, policy=policy.OPERATOR)
 GRACE_S = 4.0
 #: A step that takes no more than this has not waited for the grace.
 PROMPT_S = 1.0

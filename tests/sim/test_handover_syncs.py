@@ -32,7 +32,7 @@ class HandoverSyncTests(unittest.SynchronousTestCase):
         self.began_s = world.clock.seconds()
 
     def announce(self, node_id=1):
-        self.world.nodes[node_id].sink.begin("snapshot", {"expected_s": 900}, "job", True, keep_vote=True)
+        self.world.nodes[node_id].sink.begin("snapshot", {"expected_s": 900}, "job", True)
 
     def put(self, node_id):
         return self.world.submit(node_id, b"k=%d" % len(self.world.outcomes), Mode.BROADCAST)

@@ -49,7 +49,7 @@ class SuccessorTests(HealthCase):
     def test_normal_member_goes_before_a_healthy_one_that_is_being_copied(self):
         self.start()
         self.measure(3, SHORT)
-        self.world.nodes[2].sink.begin("migrate_out", {"expected_s": 900}, "job", False, keep_vote=True, copying=True)
+        self.world.nodes[2].sink.begin("migrate_out", {"expected_s": 900}, "job", False, copying=True)
         self.world.run(0.2)
         self.announce(1)
         self.world.run(0.2)

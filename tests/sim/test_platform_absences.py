@@ -368,7 +368,7 @@ class TurnTests(PlatformCase):
     def test_other_callers_wait_for_a_copy(self):
         self.start()
         self.begin(COPY, 3)
-        self.assertNoResult(self.begin(attrs.evolve(HOOK, policy=policy.PLATFORM), 2, gap_s=3.0)[2].go)
+        self.assertNoResult(self.begin(attrs.evolve(HOOK, policy=policy.OPERATOR), 2, gap_s=3.0)[2].go)
 
     def test_hook_waits_if_the_copied_member_alone_is_no_quorum(self):
         world = self.start()

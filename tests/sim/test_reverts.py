@@ -18,7 +18,7 @@ from txvbcast.wire.messages import ChangeMember, Entries, MemberChange, Mode, Ro
 
 
 def announce(world, node_id=3):
-    world.nodes[node_id].sink.begin("snapshot", {"expected_s": 300.0}, "backup", False, keep_vote=True)
+    world.nodes[node_id].sink.begin("snapshot", {"expected_s": 300.0}, "backup", False)
     world.run(0.2)
 
 

@@ -29,9 +29,7 @@ class VerdictTests(unittest.SynchronousTestCase):
             self.world.clock.post(after_s + seconds, self.world.thaw, node_id)
 
     def announce(self, node_id, copying=False):
-        self.world.nodes[node_id].sink.begin(
-            "snapshot", {"expected_s": 900}, "job", False, keep_vote=True, copying=copying
-        )
+        self.world.nodes[node_id].sink.begin("snapshot", {"expected_s": 900}, "job", False, copying=copying)
         self.verdict.absent.add(node_id)
 
     def assert_rejects(self, text):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import msgspec
 from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -50,10 +49,6 @@ class MarkTests(SynchronousTestCase):
         for content in (b"", b'["own"]', b'{"\xff": 1}', b"{}", b"\0" * 9):
             self.path.write_bytes(content)
             self.assertIsNone(read(self.directory), content)
-
-    def test_earlier_release_cannot_read_the_record_and_so_replaces_it(self) -> None:
-        save(self.directory, RECORD)
-        self.assertRaises(msgspec.DecodeError, msgspec.json.decode, self.path.read_bytes(), type=set[str])
 
     def test_failed_write_leaves_no_outdated_record(self) -> None:
         save(self.directory, RECORD)

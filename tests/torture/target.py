@@ -105,7 +105,7 @@ class Target:
     @contextmanager
     def absent(self) -> Iterator[None]:
         """Announce an absence of the node."""
-        self.command("inactive", "begin", "--kind=freeze", "--expect=2m", "--keep-vote")
+        self.command("inactive", "begin", "--kind=freeze", "--expect=2m")
         yield
         self.command("inactive", "end", f"--member={self.node.id}")
 

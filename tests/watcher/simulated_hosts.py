@@ -32,13 +32,11 @@ from txvbcast.watcher.sink import GuestSink
 class HttpNetwork:
     """The connections from the watchers to the nodes. A request that is late or lost ends in a timeout.
 
-    :ivar old: the nodes that reject ``copying``, like those of 0.12.0.
     :ivar loss: the probability that a request is lost, and again that its response is.
     """
 
     world: World
     random: Random
-    old: set[int] = attrs.field(factory=set)
     delay_s: float = 0.01
     loss: float = 0.0
 
@@ -72,8 +70,6 @@ class HttpNetwork:
         return result
 
     def _handle(self, node_id: int, method: str, path: str, query: Any, body: Any) -> Any:
-        if node_id in self.old and "copying" in (body or {}):
-            raise Problem("bad-request", "unknown field", {"field": "copying"})
         request = DummyRequest([])
         request.uri, request.content = f"{path}?{urlencode(query)}".encode(), BytesIO(json.dumps(body).encode())
         request.auth, request.is_audited = AuthContext(Trust.ADMITTED), False

@@ -16,9 +16,9 @@ from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended
 from tests.watcher.simulated_hosts import HttpNetwork, SimulatedHost
 
 OPERATIONS = ("suspend", "save", "snapshot", "migrate", "flicker", "shut_down")
-FAULTS = ("none", "old_nodes", "slow_http", "lossy_http", "watcher_restart", "platform_outage", "node_crash")
+FAULTS = ("none", "slow_http", "lossy_http", "watcher_restart", "platform_outage", "node_crash")
 #: The faults under which the member must stay inactive for the whole of an operation.
-HARMLESS = ("none", "old_nodes", "watcher_restart", "platform_outage", "node_crash")
+HARMLESS = ("none", "watcher_restart", "platform_outage", "node_crash")
 STEP_S = 0.1
 #: The time in which the member must be normal again. An absence that nobody ends lasts longer.
 RETURN_S = 12.0
@@ -66,8 +66,7 @@ class WatcherRun(unittest.SynchronousTestCase):
             for view in (each for each in self.views() if each.master == each.node_id):
                 self.assertEqual(view.standing_of(self.member).name, "INACTIVE")
                 self.assertIn(view.absence_kind_of(self.member), kinds)
-                if not self.network.old.issuperset(self.others):
-                    self.assertEqual(view.absence_traits_of(self.member).copying, is_copy)
+                self.assertEqual(view.absence_traits_of(self.member).copying, is_copy)
 
     def is_back(self) -> bool:
         nodes = self.world.nodes.values()
@@ -160,8 +159,6 @@ class WatcherRun(unittest.SynchronousTestCase):
 
     def perform(self, operation: str, fault: str) -> None:
         self.fault, network = fault, self.network
-        if fault == "old_nodes":
-            network.old = set(self.others[: self.random.randint(1, len(self.others))])
         network.delay_s, network.loss = 0.3 if fault == "slow_http" else 0.01, 0.3 if fault == "lossy_http" else 0.0
         getattr(self, operation)()
         self.hold(1.0)
@@ -169,11 +166,6 @@ class WatcherRun(unittest.SynchronousTestCase):
         self.world.run_until(self.is_back, RETURN_S, "the member's return", STEP_S)
         self.hold(3.0)  # any lost request has timed out by now
         self.world.run_until(self.is_back, RETURN_S, "the end of late announcements", STEP_S)
-        for node_id in sorted(network.old):  # the upgrade
-            network.old.remove(node_id)
-            self.world.crash(node_id)
-            self.world.restart(node_id)
-            self.world.run_until(self.is_back, RETURN_S, "the upgrade", STEP_S)
         self.hold(1.5)
 
 

@@ -66,8 +66,6 @@ class ScriptedApi:
             raise UNREACHABLE
         self.test.requests.append((method, self.url, (body or query).get("source")))
         self.test.bodies.append(body)
-        if self.url in self.test.old and "copying" in (body or {}):
-            raise CommandError("bad-request", "unknown field", {"field": "copying"})
         if failure := self.test.failures.get((method, self.url)):
             raise failure
         return self._response({"key": "1.1.1.1.1.1", "state": self.test.key_state, "ended": True})
@@ -86,7 +84,7 @@ class WatcherCase(unittest.TestCase):
         self.rows = {k: {"standing": "normal"} for k in (1, 2, 3, 4)}
         self.down, self.failures, self.statuses, self.aliases = set(), {}, {}, {}
         self.requests, self.bodies, self.hung = [], [], []
-        self.key_state, self.old = "held", set()
+        self.key_state = "held"
         self.logged = self.enterContext(capturedLogs())
 
     def start(self, given="1"):
@@ -144,7 +142,7 @@ class AnnouncingTests(WatcherCase):
     def test_pause_is_announced_at_once_through_another_node_and_ended_there(self):
         self.start_running()
         self.begin(facts={"memory_bytes": 1 << 30, "bandwidth_bytes_per_s": 1 << 30})
-        expected = {"kind": "suspend", "member": 1, "source": SUSPENSION, "facts": {}, "keep_vote": True}
+        expected = {"kind": "suspend", "member": 1, "source": SUSPENSION, "facts": {}}
         self.assertEqual(self.bodies[-1], {**expected, "wait_ms": 1, "on_timeout": "announce"})
         self.advance(600, step_s=60)
         self.end()
@@ -566,21 +564,6 @@ class CopyingTests(WatcherCase):
         self.assertEqual(self.flags("migrate_out"), [("2", "copying")])
         self.assertEqual(self.flags("migrate_in"), [("2", "copying", "during_copies")])
         self.assertEqual([self.flags("snapshot"), self.flags("suspend")], [[("2",)], [("2",)]])
-
-    def test_rolling_upgrade_uses_each_node_that_accepts_copying(self):
-        self.old = {"2", "3", "4"}
-        self.start_running()
-        self.assertEqual(self.flags("migrate_out"), [("2", "copying"), ("3", "copying"), ("4", "copying"), ("2",)])
-        self.assertEqual(self.flags("migrate_in"), [("2",)])
-        self.old, self.statuses["4"] = {"2", "3"}, {"incarnation": 2}
-        self.advance(2)
-        self.assertEqual(self.flags("migrate_out"), [("4", "copying")])
-        self.assertEqual(self.lines("cannot"), [])
-
-    def test_old_node_is_preferred_to_new_one_without_quorum(self):
-        self.old, self.statuses = {"3"}, {k: {"quorum": {"ok": False}} for k in "24"}
-        self.start_running()
-        self.assertEqual(self.flags("migrate_out"), [("3", "copying"), ("3",)])
 
 
 class SinkTests(WatcherCase):

@@ -49,7 +49,7 @@ class _Begin(msgspec.Struct, frozen=True, tag_field="event", tag="begin", forbid
     hold: str | None = None
     sequence: int | None = None
     member: str | None = None
-    keep_vote: bool = False
+    keep_vote: bool = False  # ignored, but existing programs send it
     extend: bool = False
 
 
@@ -200,7 +200,7 @@ class CommandAdapter(RelayingAdapter):
         hold_s = None if event.hold is None else parse_duration(event.hold)
         member = None if event.member is None else self._members[event.member]
         change = event.kind, event.facts, event.id, event.holdable, event.sequence, hold_s, member
-        return self._sink.begin(*change, keep_vote=event.keep_vote, extend=event.extend)
+        return self._sink.begin(*change, extend=event.extend)
 
     def _on_clearance(self, clearance: Clearance, source_id: str) -> None:
         if self._process is not None:

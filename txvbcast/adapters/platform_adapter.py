@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.extension import POLL_INTERVAL_S, Extension
-from txvbcast.node.absence.policy import PLATFORM, Policy
+from txvbcast.node.absence.policy import OPERATOR, Policy
 
 #: The length of each extension of a guess, and the age after which a VM change gets no more.
 STEP_S, LIMIT_S = 30.0, 1800.0
@@ -20,7 +20,7 @@ REVERT: Final = "revert"
 class PlatformAdapter:
     """A built-in adapter. Its sink gives ``policy`` to every VM change that it reports."""
 
-    policy: ClassVar[Policy] = PLATFORM
+    policy: ClassVar[Policy] = OPERATOR
 
     def extension(self, source_id: str, notice: Notice, is_connected: bool) -> Extension | None:
         """Return how to extend a VM change in progress, or None to leave its estimate as it is."""

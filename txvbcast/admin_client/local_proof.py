@@ -33,7 +33,7 @@ _RESPONSE_BYTES_MAX: Final = 1 << 13
 
 
 def proven(connection: socket.socket, timeout_s: float) -> socket.socket:
-    """Present the node's secret, if this process can read it. A node of 0.12.0 has none, and needs none.
+    """Present the node's secret, if this process can read it.
 
     :param connection: a new connection to a local socket. The caller must use only the result afterwards.
     :return: a connection to the same socket, on which HTTP can begin.

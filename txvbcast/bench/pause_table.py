@@ -261,7 +261,6 @@ def _announced(nodes: LocalNodes, pids: Sequence[int], pause_s: float, overlaps:
         "kind": "freeze",
         "expected_ms": round(pause_s * 1000),
         "wait_ms": round(CONFIRM_S * 1000),
-        "keep_vote": True,
     }
     if overlaps:
         body |= {"kind": "migrate_out", "expected_ms": round((pause_s + COPY_EXPECTED_S) * 1000), "wait_ms": 1}

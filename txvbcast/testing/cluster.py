@@ -12,7 +12,7 @@ from txvbcast.config import ProtocolConfig, QueueConfig, QuorumConfig
 from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.errors import Committed, Unsafe
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
-from txvbcast.node.absence.policy import OPERATOR, PLATFORM
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
@@ -142,7 +142,7 @@ class MemoryCluster[M]:
             "freeze", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True, policy=OPERATOR
         )
         if force:
-            notice = attrs.evolve(notice, holdable=False, refusable=False, policy=PLATFORM)
+            notice = attrs.evolve(notice, holdable=False, refusable=False)
         change = running.driver.absences.hold(notice)
         if (reason := self.wait(change.go).unsafe) and not force:
             raise Unsafe(reason)

@@ -33,7 +33,5 @@ def _on_response(label: str, node_id: int, result: dict[str, Any] | Failure) -> 
     if not isinstance(result, Failure):
         log.info("reported the revert of {guest} to node {node}", guest=label, node=node_id)
         return
-    error = error_of(result)
-    advice = "; it may need an upgrade" if error.kind == "not-found" else ""
-    text = "cannot report the revert of {guest} to node {node}: {error}{advice}"
-    log.warn(text, guest=label, node=node_id, error=error.message, advice=advice)
+    text = "cannot report the revert of {guest} to node {node}: {error}"
+    log.warn(text, guest=label, node=node_id, error=error_of(result).message)

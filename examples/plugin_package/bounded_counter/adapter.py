@@ -48,7 +48,7 @@ class Markers:
         self.sink.connected(str(self.folder))
         began, ended, self.known = markers - self.known, self.known - markers, markers
         for path in began:
-            go = self.sink.begin("custom", {}, path.name, holdable=True, hold_s=30, keep_vote=True, extend=True)
+            go = self.sink.begin("custom", {}, path.name, holdable=True, hold_s=30, extend=True)
             go.addCallback(self.allow, path)
         for path in ended:
             path.with_suffix(".go").unlink(missing_ok=True)

@@ -15,7 +15,6 @@ from tests.simulation.bookings.copies import ManagerCopies
 from tests.simulation.bookings.strikes import Strikes
 from tests.simulation.faults.injection import FaultInjector
 from txvbcast.node.absence.deferrable_changes import Absence
-from txvbcast.node.absence.policy import OPERATOR, PLATFORM
 from txvbcast.wire.messages import Mode
 
 #: The strikes that take a stand-in master away.
@@ -46,7 +45,7 @@ class Races:
     def _evacuate(self) -> None:
         """Ask all nodes for the same seat, and let all announce an absence before the proposals arrive."""
         world, random = self._world, self._random
-        hop_s, policy = world.network.conditions.delay_max_s, random.choice([PLATFORM, PLATFORM, OPERATOR])
+        hop_s = world.network.conditions.delay_max_s
         seat, spread_s = self._callers.new_seat(), random.choice([0.1, 0.5]) * hop_s
         own_vote_s, absent_s = 0.0, 0.05 + 10 * hop_s
         if random.random() < 0.7:  # announcements are also datagrams, which overtake stalled links
@@ -58,7 +57,7 @@ class Races:
         for node_id in world.serving:
             self._callers.buy_patiently(seat, node_id)
         for node_id in world.present:
-            self._later(own_vote_s + spread_s * random.random(), self._strikes.announce, node_id, policy, absent_s)
+            self._later(own_vote_s + spread_s * random.random(), self._strikes.announce, node_id, absent_s)
         world.run(absent_s)
 
     def _replace_instances(self) -> None:
@@ -105,7 +104,7 @@ class Races:
         world, random, strikes, callers = self._world, self._random, self._strikes, self._callers
         timeout_s = world.config.heartbeat.timeout_s
         for node_id in random.sample(list(world.present), len(world.present)):
-            strikes.announce(node_id, PLATFORM, 6 * timeout_s)
+            strikes.announce(node_id, 6 * timeout_s)
             world.run(strikes.moment_s())
         world.run(timeout_s / 2)
         master = world.master() or random.choice(list(world.present))

@@ -9,7 +9,7 @@ from typing import Final
 from tests.simulation.bookings.copies import ManagerCopies
 from tests.simulation.faults.injection import FAULTS, QUEUED_S, FaultInjector
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import OPERATOR, PLATFORM, Policy
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.node import SimNode
 
 #: The faults of other runs that also serve as strikes.
@@ -45,18 +45,17 @@ class Strikes:
         hops = self._random.choice([0.0, 0.3, 1.0, 4.0]) * self._random.random()
         return hops * self._world.network.conditions.delay_max_s
 
-    def announce(self, node_id: int, policy: Policy, seconds: float) -> None:
+    def announce(self, node_id: int, seconds: float) -> None:
         """Report a VM change that cannot be deferred, and end it after ``seconds``. The node keeps running."""
         node = self._world.nodes[node_id]
         if node.able and not self._injector.faults_stopped:
-            notice = Notice("migrate_out", {}, "told", False, expected_s=QUEUED_S, policy=policy)
+            notice = Notice("migrate_out", {}, "told", False, expected_s=QUEUED_S, policy=OPERATOR)
             absence = node.driver.absences.hold(notice)
             self._absences.append((node, absence))
             node.clock.callLater(seconds, absence.end, "done")
 
     def _announce(self, node_id: int) -> None:
-        random = self._random
-        self.announce(node_id, random.choice([PLATFORM, PLATFORM, OPERATOR]), random.choice([0.02, 0.3, 1.0, 2.5]))
+        self.announce(node_id, self._random.choice([0.02, 0.3, 1.0, 2.5]))
 
     def _all_announce(self, node_id: int) -> None:
         for each in self._world.present:

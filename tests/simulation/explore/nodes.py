@@ -630,7 +630,7 @@ def _submit(step: NodeStep, number: int) -> None:
 
 def _leave(step: NodeStep, holdable: int) -> None:
     copied, me = step.scope.copied, step.replica.context.me
-    step.do(inputs.ChangeBegan(0, step.scope.kind, FAR_S, {}, bool(holdable), "operator", bool(copied), me in copied))
+    step.do(inputs.ChangeBegan(0, step.scope.kind, FAR_S, {}, bool(holdable), "operator", me in copied))
 
 
 def _end(step: NodeStep, change_id: int) -> None:

@@ -301,7 +301,7 @@ class ReplayNode:
 
     def on_leave(self, holdable: int) -> None:
         """Make this node announce an absence, as if a VM change were imminent."""
-        policy = requested_policy(bool(self._copied), self.node_id in self._copied)
+        policy = requested_policy(self.node_id in self._copied)
         self.driver.absences.begin(self._scope.kind, FAR_S, holdable=bool(holdable), policy=policy)
 
     def on_end(self, change_id: int) -> None:

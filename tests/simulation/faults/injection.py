@@ -189,8 +189,8 @@ class FaultInjector:
         """Return the IDs of all nodes except ``node_id``."""
         return [peer for peer in self.world.nodes if peer != node_id]
 
-    def draw_trait(self) -> bool:
-        """Return whether an announcement gets one of the traits of a platform's."""
+    def draw_copying(self) -> bool:
+        """Return whether an announcement is that of a guest that is only being copied."""
         return self.has_traits and self.random.random() < 0.6
 
     def announce(
@@ -209,7 +209,7 @@ class FaultInjector:
                 holdable=holdable,
                 wait_s=1.0,
                 member=member,
-                policy=requested_policy(self.draw_trait(), self.draw_trait()),
+                policy=requested_policy(self.draw_copying()),
             )
             begun.addCallback(then)
             begun.addErrback(_swallow, NoQuorum)
@@ -578,7 +578,7 @@ def watched(injector: FaultInjector, node_id: int) -> None:
     if not injector.knows(proxy, node_id) or not injector.able(node_id):
         return
     ends_s, lag_s = random.choice([0.0, 0.01, 0.5, 1.0]), random.choice([0.2, 1.0, 3.0, 5.0, 5.0])
-    outcome, policy = random.choice(CHANGE_OUTCOMES), requested_policy(injector.draw_trait(), injector.draw_trait())
+    outcome, policy = random.choice(CHANGE_OUTCOMES), requested_policy(injector.draw_copying())
     notice = Notice("suspend", {}, source, False, member=node_id, expected_s=random.choice([2.0, 6.0]), policy=policy)
     held = world.nodes[proxy].driver.absences.hold(notice)
     injector.held.append(held)

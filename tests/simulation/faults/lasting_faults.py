@@ -254,7 +254,7 @@ class LastingFaults:
         holdable, copying, name = random.random() < 0.3, random.random() < 0.5, str(self._world.clock.calls)
         self._world.note(f"{'copy' if copying else 'announced'} at node {node_id}")
         if self._injector.has_traits:
-            begin = partial(node.sink.begin, hold_s=1.0, keep_vote=True, copying=copying, during_copies=holdable)
+            begin = partial(node.sink.begin, hold_s=1.0, copying=copying, during_copies=holdable)
             node.deliver(begin, "migrate_out", {"expected_s": ABSENCE_S}, name, holdable)
             self._ends[node_id] = partial(node.deliver, node.sink.end, name, "done")
         else:

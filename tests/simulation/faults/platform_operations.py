@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.faults.injection import QUEUED_S, FaultInjector
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import COPY, HOOK, PLATFORM, VMOTION
+from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, VMOTION
 from txvbcast.sim.base.violations import Violation
 
 #: The time within which writes must resume after a crash or a pause, with the default heartbeat.
@@ -41,7 +41,7 @@ class PlatformOperations:
             return
         member = random.choice(list(nodes))
         asked = random.choice([member, member, *nodes])
-        policy = random.choice([COPY, COPY, PLATFORM, HOOK, VMOTION])
+        policy = random.choice([COPY, COPY, OPERATOR, HOOK, VMOTION])
         self._world.note(f"{'copy' if policy.copying else 'backup'} at node {member}")
         notice = Notice("snapshot", {}, "platform", policy.during_copies, 1.0, member, QUEUED_S, policy=policy)
         absence = nodes[asked].driver.absences.hold(notice)

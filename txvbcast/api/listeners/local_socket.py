@@ -37,7 +37,7 @@ UNKNOWN_UID: Final = 65534
 SECRET_NAME: Final = "local-secret"
 SECRET_BYTES: Final = 64
 
-#: The delimiters of a proof. HTTP servers, and so nodes of 0.12.0, reject such a line at once.
+#: The delimiters of a proof. No HTTP request begins with such a line.
 PROOF_START: Final = b"?"
 PROOF_END: Final = b"\r\n"
 

@@ -39,7 +39,6 @@ _ANNOUNCEMENT: Final = {
     "kind": "migrate_in",
     "source": SOURCE,
     "expected_ms": to_ms(HOLD_S),
-    "keep_vote": VMOTION.keep_vote,
     "copying": VMOTION.copying,
     "during_copies": VMOTION.during_copies,
     "on_timeout": "refuse",

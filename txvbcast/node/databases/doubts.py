@@ -8,7 +8,7 @@ or has a new disk. It also runs one if the databases began with different rows a
 upgrade.
 
 A node that is blamed, but not outvoted in the latest check, refuses its votes on that manager's transactions until the
-next one. That happens under a master of 0.12.0, and for a moment after a blamed member's return.
+next one. That happens for a moment after a blamed member's return.
 """
 
 from __future__ import annotations
