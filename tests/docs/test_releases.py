@@ -54,7 +54,7 @@ class FeatureLevelTests(unittest.SynchronousTestCase):
         self.assertEqual(re.findall(r"\d+\.\d+\.\d+", " ".join(row[1] for row in table))[-1], __version__)
 
     def test_upgrade_guide_asks_for_the_lowest_level_of_a_peer(self) -> None:
-        self.assertIn(f"must show `level` {LEVEL_MIN}.", UPGRADING.read_text())
+        self.assertIn(f"must show `level` {LEVEL_MIN} or higher.", UPGRADING.read_text())
         self.assertIn(f"### Waiting for level {LEVEL_MIN}\n", UPGRADING.read_text())
 
 
