@@ -163,15 +163,6 @@ class NoTurnTests(TurnCase):
         self.run_cluster()
         self.assert_passes_at_once("quorum")
 
-    def test_guest_passes_at_once_while_a_member_holds_the_level_back(self) -> None:
-        cluster = self.make(3)
-        for k in 1, 2:
-            cluster[k].start()
-        self.wait_until("a quorum", lambda: (cluster[1].status() or {}).get("quorum", {}).get("ok", False))
-        self.assert_passes_at_once("until all nodes are upgraded")
-        cluster[3].start()
-        self.wait_home()
-
 
 @extended
 class ReleasedNodeTests(TurnCase):

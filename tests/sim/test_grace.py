@@ -172,7 +172,7 @@ class NoOtherWaitTests(GraceCase):
         world = self.start()
         self.begin_grace()
         for node_id in (2, 1):
-            self.announce(node_id, through=node_id)
+            self.announce(node_id, through=node_id, kind="snapshot")  # a stand-in records an absence with traits
             world.run(0.1)
         self.assert_commits(1)
         self.assertEqual((self.table.normal, self.table[3].standing), (frozenset(), Standing.INACTIVE))
