@@ -17,7 +17,7 @@ from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire.messages import Forward, Mode
 
-POLICY = Policy(keep_vote=False, copying=False, during_copies=False, stalled_disk=False)
+POLICY = Policy(copying=False, during_copies=False, stalled_disk=False)
 
 
 class KeyedTable(Table):

@@ -16,7 +16,7 @@ from txvbcast.wire.status import MemberStatus
 
 
 def freeze(holdable: bool) -> Notice:
-    policy = Policy(keep_vote=False, copying=False, during_copies=False, stalled_disk=False)
+    policy = Policy(copying=False, during_copies=False, stalled_disk=False)
     return Notice("freeze", {}, "operator", holdable, expected_s=10.0, policy=policy)
 
 
