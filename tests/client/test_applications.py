@@ -22,7 +22,7 @@ from tests.client.test_session import SessionCase
 from tests.patience import WAIT_S
 from tests.tiers import extended
 from txvbcast.client import BadRequest, ClientClosed, Unreachable, blocking, connect
-from txvbcast.client.effects import DeliverFailed
+from txvbcast.client.effects import DeliverFailed, Dial
 from txvbcast.client.session import Session
 from txvbcast.config import LimitsConfig
 from txvbcast.errors import Aborted, NoQuorum
@@ -290,15 +290,17 @@ class SessionLimitTests(SessionCase):
         self.do(self.session.close(self.now_s, "the client is closed"))
         self.assertIsInstance(self.reported.failed[1, 0].error(), ClientClosed)
 
-    def test_restart_after_fork_keeps_the_cluster_and_drops_outstanding_requests(self) -> None:
+    def test_restart_keeps_the_cluster_and_drops_outstanding_requests(self) -> None:
         self.connect()
         self.submit(3)
-        self.session.restart_after_fork("other")
+        self.session.restart("other")
         self.assertEqual((self.session.name, self.session.node_id, self.session.unanswered), ("other", 0, 0))
         self.assertEqual(self.session.cluster_id, "c")
         self.log.clear()
         self.do(self.session.start(self.now_s))
-        self.welcome(1, 1)
+        (dial,) = self.of(Dial)
+        self.assertGreater(dial.link, 1)  # late events of the old link must not count for it
+        self.welcome(dial.link, 1)
         ((_, submit),) = self.sent(wire.Submit, self.submit(1, ticket=2))
         self.assertEqual((submit.first, self.sent(wire.ClientHello)[0][1].session), (1, "other"))
 

@@ -293,7 +293,7 @@ class ReplacementTests(LeadCase):
 
     def test_call_ends_after_its_work_once_only_a_later_generation_responds(self):
         holder, waiter, pinned = self.start(1, slow_to_stop), self.start(None), self.cluster.client()
-        pinned._session.restart_after_fork("child")  # which then names its cluster, and is refused by the nodes
+        pinned._session.restart("child")  # which then names its cluster, and is refused by the nodes
         self.set_generation(7)
         pinned._run_effects(pinned._session.start(pinned._now_s()))
         newcomer = Program(pinned, "node2")

@@ -98,13 +98,17 @@ class BlockingExternalManager:
             yield _Wait(lambda: time.monotonic() >= until_s, until_s)
         elif isinstance(step, SubmitStep):
             ids = None if step.request_id is None else [step.request_id]
-            with self._driver.submitting(step.rm, [step.payload], step.mode, step.timeout_s, ids) as outcomes:
-                yield _Wait(lambda: outcomes.complete)
-            outcome = outcomes[0]
+            submission = self._driver.begin_submit(step.rm, [step.payload], step.mode, step.timeout_s, ids)
+            yield _Wait(lambda: not submission.unanswered)
+            outcome = submission.outcomes()[0]
         else:
             assert isinstance(step, QueryStep)
-            with self._driver.asking(step.message, step.timeout_s) as query:
+            query = self._driver.begin_query(step.message, step.timeout_s)
+            try:
                 yield _Wait(lambda: query.answer is not None)
+            except BaseException:
+                self._driver.forget(query.ticket)
+                raise
             outcome = query.answer
         if isinstance(outcome, SubmissionError):
             raise outcome

@@ -55,8 +55,7 @@ class EventCursor:
 
     def move(self) -> Place:
         """Prepare for a failover, and return the position from which the next node should resume."""
-        self.since, self.place = self.place, replace(self.place, life="")
-        self.by_clock = True
+        self.since, self.place, self.by_clock = self.place, replace(self.place, life=""), True
         return self.since
 
     def on_following(self, message: Following) -> None:

@@ -2,6 +2,9 @@
 
 Parent and child share sockets and epoll instances. The child must not read from such a socket, shut it down or remove
 it from an epoll instance, because that would also affect the parent.
+
+A server such as uWSGI forks without running Python's fork handlers. Whatever belongs to one process therefore records
+:func:`current_process`, and compares it at each use. The handler only makes the clean-up prompt.
 """
 
 from __future__ import annotations
@@ -17,23 +20,45 @@ class Forkable(Protocol):
     """A client that must be notified in the child after a fork."""
 
     def on_forked(self) -> None:
-        """Abandon the parent's connections. Called in the child before any other thread runs."""
+        """Abandon the parent's connections."""
 
 
-_watched: weakref.WeakSet[Forkable] = weakref.WeakSet()
+_forks = 0  # tells a child from an ancestor with the same process ID, as in another PID namespace
+
+
+def current_process() -> int:
+    """Return a number that differs between this process and each of its ancestors."""
+    return _forks << 32 | os.getpid()
+
+
+_owners: weakref.WeakKeyDictionary[Forkable, int] = weakref.WeakKeyDictionary()
+_notified = current_process()
 
 
 def watch(client: Forkable) -> None:
     """Register ``client`` to be notified in the child after every future fork."""
-    _watched.add(client)
+    _owners[client] = current_process()
 
 
-def _notify_clients() -> None:
-    for client in tuple(_watched):
-        client.on_forked()
+def notice() -> None:
+    """If this process is a forked child, notify the clients that it has inherited, once."""
+    global _notified
+    process = current_process()
+    if process != _notified:
+        for client, owner in list(_owners.items()):
+            if owner != process:
+                client.on_forked()
+                _owners[client] = process
+        _notified = process
 
 
-os.register_at_fork(after_in_child=_notify_clients)
+def _after_fork() -> None:
+    global _forks
+    _forks += 1
+    notice()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def disown(sock: socket.socket) -> None:

@@ -19,6 +19,9 @@ STOP_AT: Final = 0.95
 #: A timer that is late by this fraction of the TTL indicates that the holder was paused.
 PAUSE_MIN: Final = 0.1
 
+#: The reason why a forked child sees a lease as lost.
+INHERITED: Final = "this process is a forked child, and the lease belongs to its parent; get a new lease or lock here"
+
 
 def check_ttl(ttl: object) -> int:
     """Validate a lease's TTL, and return it in seconds.
@@ -89,6 +92,10 @@ class LeaseKeepAlive:
         """Record that the cluster no longer has the lease, or the key of its lock."""
         self._renewed_s = None
         self._lose(reason)
+
+    def on_stopped(self, error: BaseException) -> None:
+        """Record that an exception has ended the renewals."""
+        self._lose(f"the renewals of the lease were stopped by {error!r}")
 
     def _lose(self, reason: str) -> None:
         if not (self.lost or self.is_released):

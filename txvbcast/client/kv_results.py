@@ -8,6 +8,7 @@ from typing import Union
 import attrs
 
 from txvbcast.client.failures import HistoryCompacted
+from txvbcast.client.subscriptions import take_first
 from txvbcast.errors import Aborted
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -123,17 +124,22 @@ class WatchCursor:
         :raises HistoryCompacted: the requested changes are no longer in the key history.
         """
         asked = self.question
-        self.question = wire.AskChanges(1, asked.rm, asked.prefix, answer.next, answer.told)
+        question = wire.AskChanges(1, asked.rm, asked.prefix, answer.next, answer.told)
         if answer.lost:
-            self._part = ()
-            raise HistoryCompacted(asked.first or 0, answer.next)
+            error = HistoryCompacted(asked.first or 0, answer.next)
+            self.question, self._part = question, ()
+            raise error
+        part, complete = self._part, []
         for entry in answer.entries:
-            keys, self._part = (*self._part, *map(key_info, entry.keys)), ()
+            keys, part = (*part, *map(key_info, entry.keys)), ()
             if entry.seq == answer.next:
-                self._part = keys
+                part = keys
             elif keys:
-                self._waiting.append(ChangedKeys(entry.seq, keys))
+                complete.append(ChangedKeys(entry.seq, keys))
+        # These lines call nothing, so an exception from a signal handler cannot separate them.
+        self._waiting += complete
+        self.question, self._part = question, part
 
     def take(self) -> ChangedKeys | None:
         """Return the changes of the next received log entry, or None if there is none."""
-        return self._waiting.popleft() if self._waiting else None
+        return take_first(self._waiting)

@@ -66,7 +66,7 @@ class NativeRequests:
     def with_lock[T](self, work: Callable[[Lock], Awaitable[T]], held: recipes.HeldLock, lease: Lease) -> Awaitable[T]:
         """Call an application's ``work`` with the :class:`Lock` for a claim that has acquired it."""
         lock = self._client.lock(held.claim.name, lease.ttl)
-        lock._on_acquired(lease, held.claim, held.token)
+        lock._adopt(lease, held)
         return work(lock)
 
     def new_lease(self, ttl_s: int) -> Lease:

@@ -10,6 +10,7 @@ that come after the position reached so far, which :mod:`txvbcast.client.event_c
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Callable
 from typing import Any, Final
@@ -73,6 +74,20 @@ class Queries:
         query = Query(ticket, wire.Follow(1, after, wire.Place()), None, progress=progress)
         query.replays_until_s = 0.0 if after is None else wall_s
         self._begin(now_s, query, link)
+
+    def find(self, ticket: int) -> Query:
+        """Return an open query or subscription."""
+        return self._open[ticket]
+
+    def resume(self, subscription: Query, delivered: effects.Event | None) -> None:
+        """Take over an earlier session's subscription, to be sent when a node is available.
+
+        :param delivered: the last event that has reached the subscriber.
+        """
+        if subscription.latest is not None and subscription.latest[0] is not delivered:
+            subscription.progress, subscription.latest = subscription.latest[1], None
+        subscription.asked, subscription.retry_s = 0, None
+        self._open[subscription.ticket] = subscription
 
     def _begin(self, now_s: float, query: Query, link: NodeLink | None) -> None:
         self._open[query.ticket] = query
@@ -182,11 +197,13 @@ class Queries:
         query = link.queries.get(message.query)
         if query is None:
             return False
-        event = _event(link, message)
-        if query.progress.on_event(event):
-            self._out.append(DeliverEvent(query.ticket, event))
-            return as_event(event.document)["kind"] == "quorum_lost" and event.time_s >= query.replays_until_s
-        return False
+        event, progress = _event(link, message), copy.copy(query.progress)  # an exception must not leave half a step
+        if not progress.on_event(event):
+            query.progress = progress
+            return False
+        query.latest, query.progress = (event, query.progress), progress
+        self._out.append(DeliverEvent(query.ticket, event))
+        return as_event(event.document)["kind"] == "quorum_lost" and event.time_s >= query.replays_until_s
 
     # --- time --------------------------------------------------------------------------------------
 

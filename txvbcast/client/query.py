@@ -6,6 +6,7 @@ from typing import Union
 
 import attrs
 
+from txvbcast.client.effects import Event
 from txvbcast.client.event_cursor import EventCursor
 from txvbcast.wire import client_messages as wire
 
@@ -34,6 +35,7 @@ class Query:
     :ivar retry_s: the time at which it is sent again because a node had no quorum, or None.
     :ivar replays_until_s: the wall-clock time before which a subscription's events are history that it asked for.
     :ivar progress: a subscription's position in the event stream.
+    :ivar latest: the last event that was passed on, and the position before it.
     """
 
     ticket: int
@@ -44,6 +46,7 @@ class Query:
     retry_s: float | None = None
     replays_until_s: float = 0.0
     progress: EventCursor = attrs.field(factory=EventCursor)
+    latest: tuple[Event, EventCursor] | None = None
 
     @property
     def awaited(self) -> bool:

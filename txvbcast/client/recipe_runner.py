@@ -7,12 +7,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from txvbcast.client import forks
 from txvbcast.client.recipes import Flow, RecipeStep
 from txvbcast.errors import SubmissionError
 
 
 class RecipeRunner(ABC):
-    """The part of a client that a lease needs to renew itself: an event loop, a clock, and a way to execute steps."""
+    """The part of a client that a lease needs to renew itself: an event loop, a clock, and a way to execute steps.
+
+    :ivar _cancellation: the exception that a cancelled coroutine receives.
+    """
+
+    _cancellation: type[BaseException]
 
     async def _run[T](self, flow: Flow[T]) -> T:
         """Run a multi-step operation from :mod:`txvbcast.client.recipes`, and return its result.
@@ -53,10 +59,13 @@ class RecipeRunner(ABC):
     def _begin_task(self, task: Coroutine[Any, Any, None]) -> Callable[[], object]:
         """Run ``task`` in the background. Return a function that cancels it."""
 
-    # --- replaced on virtual time -----------------------------------------------------------------
+    # --- replaced in a simulation -----------------------------------------------------------------
 
     def _monotonic_s(self) -> float:
         return time.monotonic()
+
+    def _current_process(self) -> int:
+        return forks.current_process()
 
     def _wall_s(self) -> float:
         return time.time()

@@ -10,19 +10,24 @@ once, because its request ID consists of the session's name and a number.
 
 from __future__ import annotations
 
+import copy
+import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+import msgspec
+
 from txvbcast.client.barriers import Barriers, MemberBarriers
-from txvbcast.client.effects import Effect, SetTimer, Using
-from txvbcast.client.failures import BadRequest
+from txvbcast.client.effects import DeliverFailed, Effect, Event, SetTimer, Using
+from txvbcast.client.failures import BadRequest, CallFailure
 from txvbcast.client.link import LinkState, NodeLink
 from txvbcast.client.link_pool import LinkPool
 from txvbcast.client.queries import Queries
-from txvbcast.client.query import Barrier, QueryMessage
+from txvbcast.client.query import Barrier, Query, QueryMessage
 from txvbcast.client.targets import DialTargets
-from txvbcast.client.transactions import Transactions
+from txvbcast.client.transactions import Numbering, Transactions
 from txvbcast.errors import RemoteProtocolError
+from txvbcast.runtime.requests_in_doubt import RequestsInDoubt
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, VERSION
@@ -36,6 +41,16 @@ LATE_S: Final = 0.1
 
 _REVERTED: Final = "the cluster has already seen this client's request numbers, so its VM may have been reverted"
 _UNANSWERED: Final = "no response; is this a node's native client port (listen.client)?"
+
+
+class Submission(msgspec.Struct, frozen=True):
+    """The validated arguments of a submit call."""
+
+    rm: str
+    payloads: tuple[bytes, ...]
+    mode: Mode
+    timeout_s: float
+    request_ids: tuple[str, ...] | None
 
 
 class Session:
@@ -78,6 +93,8 @@ class Session:
         self._limits = waiting_max, waiting_bytes_max
         self._payload_bytes_max: int | None = None  # None until a node has reported it
         self._closed = ""
+        self._in_doubt = RequestsInDoubt()
+        self._link_numbers = itertools.count(1), itertools.count(-1, -1)  # a closed link's late events match no other
         self._begin(session, arguments.text("cluster_id", cluster_id), DialTargets(addresses, session, are_http))
 
     def _begin(self, name: str, cluster_id: str, targets: DialTargets) -> None:
@@ -93,18 +110,22 @@ class Session:
             require_quorum=True,
             wants_applied=True,
         )
-        self._links = LinkPool(targets, hello, self._silence_timeout_s, self._out)
-        self._transactions = Transactions(name, *self._limits, self._out)
+        self._links = LinkPool(targets, hello, self._silence_timeout_s, self._link_numbers[0], self._out)
+        self._transactions = Transactions(name, *self._limits, self._in_doubt, self._out)
         self._queries = Queries(self._out)
-        self._barriers = Barriers(self._links, self._out)
+        self._barriers = Barriers(self._links, self._link_numbers[1], self._out)
         self._timer_s: float | None = None
 
-    def restart_after_fork(self, name: str) -> None:
-        """Drop all links and outstanding requests, which belong to the parent process after a fork.
-
-        :param name: the new session name.
-        """
+    def restart(self, name: str) -> None:
+        """Drop all links and outstanding requests, without any effect, and continue under the new name ``name``."""
         self._begin(name, self.cluster_id, self._links.targets)
+
+    def copy(self, name: str) -> Session:
+        """Return a session with the new name ``name``, which knows the same nodes and has no links or requests."""
+        other = copy.copy(self)
+        other._closed = ""
+        other._begin(name, self.cluster_id, copy.deepcopy(self._links.targets))
+        return other
 
     # --- properties ----------------------------------------------------------------------------
 
@@ -160,7 +181,13 @@ class Session:
         timeout_s: float = 5.0,
         request_ids: Sequence[str] | None = None,
     ) -> list[Effect]:
-        """Submit transactions. Each gets exactly one DeliverCommitted or DeliverFailed effect with ``ticket``.
+        """Submit transactions: :meth:`check_submission`, followed by :meth:`accept`."""
+        return self.accept(now_s, ticket, self.check_submission(rm, payloads, mode, timeout_s, request_ids))
+
+    def check_submission(
+        self, rm: str, payloads: Sequence[bytes], mode: Mode, timeout_s: float, request_ids: Sequence[str] | None
+    ) -> Submission:
+        """Validate the arguments of a submit call, and change nothing.
 
         :param payloads: the payloads, which the caller has already checked to be bytes.
         :param request_ids: one request ID for each payload. By default, IDs consist of the session name and a number.
@@ -171,17 +198,42 @@ class Session:
         wait_s = arguments.seconds("the timeout", timeout_s)
         many = tuple(payloads)
         names = arguments.many_texts("request_ids", request_ids) if request_ids is not None else None
-        self._check(many, names)
-        self._transactions.submit(now_s, ticket, arguments.text("rm", rm), mode, wait_s, many, names)
+        if not many:
+            raise ValueError("no transactions to submit: the list of payloads is empty")
+        if names is not None and len(names) != len(many):
+            raise ValueError(f"got {len(names)} request IDs for {len(many)} payloads")
+        self.check_lengths(max(map(len, many)), names or ())
+        return Submission(arguments.text("rm", rm), many, mode, wait_s, names)
+
+    def accept(self, now_s: float, ticket: int, new: Submission) -> list[Effect]:
+        """Submit transactions. Each gets exactly one DeliverCommitted or DeliverFailed effect with ``ticket``."""
+        self._transactions.submit(now_s, ticket, new.rm, new.mode, new.timeout_s, new.payloads, new.request_ids)
         self._transactions.send(now_s)
         return self._effects_with_timer(now_s, self._links.in_use_check_s(), self._transactions.next_s())
 
-    def _check(self, payloads: tuple[bytes, ...], names: tuple[str, ...] | None) -> None:
-        if not payloads:
-            raise ValueError("no transactions to submit: the list of payloads is empty")
-        if names is not None and len(names) != len(payloads):
-            raise ValueError(f"got {len(names)} request IDs for {len(payloads)} payloads")
-        self.check_lengths(max(map(len, payloads)), names or ())
+    def numbering(self) -> Numbering:
+        """Return what :meth:`give_up` needs to know about the transactions that are accepted next."""
+        return self._transactions.numbering()
+
+    def give_up(
+        self,
+        ticket: int,
+        places: tuple[int, ...],
+        numbering: Numbering | None,
+        request_ids: Sequence[str] | None,
+        reason: str,
+    ) -> DeliverFailed:
+        """Return the failure of transactions that an earlier session has left without an outcome.
+
+        :param places: their offsets in the submission.
+        :param numbering: None if no session has seen them.
+        """
+        if numbering is None:
+            return DeliverFailed(ticket, places, CallFailure(wire.FailureKind.NO_QUORUM, f"{reason}: nothing was sent"))
+        session, first, since = numbering
+        names = tuple(request_ids[place] if request_ids else f"{session}#{first + place}" for place in places)
+        since = min(self._in_doubt.add(name, since) for name in names)
+        return DeliverFailed(ticket, places, CallFailure(wire.FailureKind.OUTCOME_UNKNOWN, reason), names, since)
 
     def check_lengths(self, payload_bytes: int, request_ids: Iterable[str]) -> None:
         """Check the lengths of a payload and its request ID before sending them.
@@ -227,6 +279,15 @@ class Session:
         """
         since = None if after is None else arguments.count("after", after)
         self._queries.subscribe(now_s, wall_s, ticket, since, self._links.in_use)
+        return self._effects(now_s)
+
+    def subscription(self, ticket: int) -> Query:
+        """Return the record of a subscription that has just begun, for :meth:`resume`."""
+        return self._queries.find(ticket)
+
+    def resume(self, now_s: float, subscription: Query, delivered: Event | None) -> list[Effect]:
+        """Continue an earlier session's subscription after the event ``delivered``. No link may be in use yet."""
+        self._queries.resume(subscription, delivered)
         return self._effects(now_s)
 
     def forget(self, now_s: float, ticket: int) -> list[Effect]:

@@ -141,9 +141,8 @@ class DialTargets:
 
     def redirect(self, target: DialTarget, address: str) -> None:
         """Replace the address of an HTTP port with that of the same node's native port."""
-        self._all.pop(target.address, None)
-        target.address, target.is_http = address, False
-        self._all[address] = target
+        others = {known: each for known, each in self._all.items() if known != target.address}
+        target.address, target.is_http, self._all = address, False, others | {address: target}
 
     def learn(self, lines: Sequence[NodeLine]) -> None:
         """Replace the discovered addresses with the member addresses that a node has just reported.

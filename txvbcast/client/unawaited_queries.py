@@ -40,7 +40,7 @@ class _Query:
     number: int
     message: QueryMessage
     has_queued_writes: bool
-    gate: Deferred[None] = attrs.field(factory=Deferred)
+    gate: Deferred[None]
     footprint: footprints.Footprint | None = None
 
 
@@ -58,17 +58,16 @@ class UnawaitedQueries:
         self._unprotected: list[_Query] = []
         self._reads: deque[tuple[int, _Query]] = deque()  # each with the last ticket that it follows
 
-    def add(self, number: int, message: QueryMessage, has_queued_writes: bool) -> Deferred[None]:
-        """Return a Deferred that fires when ``message`` is due.
+    def add(self, number: int, message: QueryMessage, gate: Deferred[None], has_queued_writes: bool) -> None:
+        """Fire ``gate`` when ``message`` is due.
 
         :param number: the query's position among the client's calls.
         :param has_queued_writes: whether earlier writes are waiting for the end of this reactor turn too.
         """
-        query = _Query(number, message, has_queued_writes)
+        query = _Query(number, message, has_queued_writes, gate)
         self._new.append(query)
         if isinstance(message, _READS):
             self._unprotected.append(query)
-        return query.gate
 
     def protect_reads(self) -> None:
         """Make later writes wait for the new reads that nobody has awaited yet."""
@@ -82,6 +81,13 @@ class UnawaitedQueries:
         """Start this reactor turn's queries and writes, except for the reads that have to wait."""
         self.protect_reads()
         new, self._new = self._new, []
+        try:
+            self._start_all(new, send_writes)
+        except BaseException:  # the next turn starts the rest
+            self._new[:0] = new
+            raise
+
+    def _start_all(self, new: list[_Query], send_writes: Callable[[], None]) -> None:
         for query in new:
             if query.gate.called:
                 continue

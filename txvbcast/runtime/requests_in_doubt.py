@@ -19,11 +19,13 @@ class RequestsInDoubt:
     def __init__(self) -> None:
         self._sinces: OrderedDict[str, int] = OrderedDict()
 
-    def add(self, request_id: str, since: int) -> None:
-        """Record an attempt whose outcome is unknown."""
-        self._sinces[request_id] = min(since, self._sinces.pop(request_id, since))
+    def add(self, request_id: str, since: int) -> int:
+        """Record an attempt whose outcome is unknown, and return the ``since`` of the request's first such attempt."""
+        first = self._sinces[request_id] = min(since, self._sinces.get(request_id, since))
+        self._sinces.move_to_end(request_id)
         if len(self._sinces) > DOUBTS_MAX:
             self._sinces.popitem(last=False)
+        return first
 
     def since(self, request_id: str) -> int | None:
         """Return the ``since`` of a request's first attempt in doubt, or None if it has none."""

@@ -7,6 +7,8 @@ from typing import Any
 
 from twisted.internet import tcp
 
+from txvbcast.runtime.system_errors import system_reason
+
 #: The maximum size of one read, and the amount of buffered output at which a transport pauses its producer. Twisted
 #: uses one setting for both.
 READ_BYTES = 1 << 18
@@ -47,7 +49,8 @@ def _send_some(transport: Any, data: bytes) -> bytes:
     """Write to the socket of an idle transport, and return the bytes that do not fit."""
     try:
         return data[transport.getHandle().send(data) :]
-    except OSError:
+    except OSError as error:
+        system_reason(error)
         return data  # an error recurs, and is reported, when the reactor writes
 
 

@@ -143,6 +143,9 @@ class MemoryClient(Client):
     def _monotonic_s(self) -> float:
         return self._now_s()
 
+    def _current_process(self) -> int:
+        return 0  # a forked child has its own copy of the cluster
+
     def _wall_s(self) -> float:
         return self._now_s()
 
