@@ -74,6 +74,7 @@ EXEMPT = {
         kv.manager ROW_BYTES
         kv.past UPDATE_STEPS
         kv.past_cache INDEX_KEY_BYTES
+        kv.pinned_ranges VALUE_OVERHEAD_BYTES
         kv.sorted_keys ADDING_COST BLOCKS_PER_RUN SCATTERED_COST
         kv.watches.cursor EVENT_BYTES MARKUP_BYTES SEARCH_EVENTS
         kv.watches.delivery BYTES_PER_WORK ENCODE_WORK
@@ -125,6 +126,10 @@ EXEMPT = {
         core.absences.proxy_announcements OWNERS_MAX
         kv.reader KEYS_MAX VALUES_BYTES_MAX
         node.absence.absences UNFINISHED_MAX
+    """,
+    "No simulated client pages or streams a range. tests/api/native/test_listings.py uses small values instead.": """
+        kv.paged_listings LISTINGS_MAX
+        kv.pinned_ranges BLOCK_KEYS KEPT_BYTES_MAX STEP_KEYS
     """,
     "Only real sockets or processes reach it, and the simulator has neither.": """
         node.peer_traffic UNANSWERED_MAX
