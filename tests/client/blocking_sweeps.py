@@ -49,11 +49,7 @@ class Sweeps:
                 self._sweep.disarm()
         except self._sweep.error:
             return
-        assert not self._sweep.where or self._may_swallow(), "the exception was swallowed"
-
-    def _may_swallow(self) -> bool:
-        """Return whether Python, or a test for a missing file, has dropped the exception."""
-        return bool(unraisable) or self._sweep.error is interruptions.Alarm and "_stamp" in self._sweep.where
+        assert not self._sweep.where or unraisable, "the exception was swallowed"  # Python drops those of finalizers
 
     def _check_next_call(self) -> None:
         """Check that the client works, in another thread and in this one."""

@@ -1,0 +1,90 @@
+"""A lease or a lock belongs to one block in one process."""
+
+from __future__ import annotations
+
+import sys
+
+from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThread
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests import ROOT, child_timeouts
+from tests.client.test_single_node import SingleNodeCase
+from tests.patience import WAIT_S
+from tests.tiers import extended
+from txvbcast.testing import KeyValueCluster
+
+
+class SecondEntryTests(SynchronousTestCase):
+    def setUp(self):
+        self.cluster = KeyValueCluster()
+        self.client = self.cluster.client()
+
+    def assert_refused(self, entered, advice):
+        failure = self.failureResultOf(Deferred.fromCoroutine(entered.__aenter__()), RuntimeError)
+        self.assertIn(advice, str(failure.value))
+
+    def test_lock_is_refused_while_it_is_acquired_or_held_and_works_again_afterwards(self):
+        lock, tokens = self.client.lock("job"), []
+        for _ in range(2):
+            entering = Deferred.fromCoroutine(lock.__aenter__())
+            self.assert_refused(lock, "call client.lock() for each block")
+            tokens.append(self.cluster.wait(entering).token)
+            self.assert_refused(lock, "call client.lock() for each block")
+            self.assert_refused(lock.lease, "call client.lease() for each block")
+            self.assertIsNotNone(self.cluster.wait(self.client.get(lock.key)))
+            self.cluster.wait(lock.__aexit__())
+            self.assertEqual(self.cluster.wait(self.client.items("job/")), [])
+        self.assertLess(*tokens)
+
+    def test_refused_entry_leaves_a_lease_renewed(self):
+        lease = self.cluster.wait(self.cluster.wait(self.client.lease(3)).__aenter__())
+        self.assert_refused(lease, "call client.lease() for each block")
+        self.cluster.advance(10)
+        self.cluster.wait(lease.keep_alive())
+
+    def test_leader_cannot_enter_its_own_lock(self):
+        async def work(lock):
+            self.assert_refused(lock, "call client.lock() for each block")
+            return lock.lost
+
+        self.assertEqual(self.cluster.wait(self.client.lead("job", work)), "")
+
+
+@extended
+class BlockingTests(SingleNodeCase):
+    async def test_second_thread_is_refused_and_the_lock_is_released(self):
+        await self.start()
+        client = await self.blocking_client()
+        lock = client.lock("job", timeout=WAIT_S)
+        for _ in range(2):
+            await deferToThread(lock.__enter__)
+            for entered in lock, lock.lease:
+                with self.assertRaises(RuntimeError):
+                    await deferToThread(entered.__enter__)
+            self.assertIsNotNone(await deferToThread(client.get, lock.key, timeout=WAIT_S))
+            await deferToThread(lock.__exit__)
+            self.assertEqual(await deferToThread(client.items, "job/", timeout=WAIT_S), [])
+
+
+@extended
+class ForkTests(SingleNodeCase):
+    """A child has its own session, sees its parent's lease as lost, and neither renews nor revokes it."""
+
+    timeout = 3 * WAIT_S
+
+    async def check(self, kind):
+        await self.start()
+        for fork in "python", "libc":
+            command = [sys.executable, "-m", "tests.client.inheriting_program", kind, fork, self.endpoint(1)]
+            done = await deferToThread(child_timeouts.run, command, WAIT_S, env={"PYTHONPATH": str(ROOT)}, text=True)
+            self.assertEqual((done.returncode, done.stderr), (0, ""), fork)
+
+    async def test_blocking_child_leaves_the_lock_to_its_parent(self):
+        await self.check("blocking")
+
+    async def test_asyncio_child_leaves_the_lock_to_its_parent(self):
+        await self.check("asyncio")
+
+    async def test_twisted_child_leaves_the_lock_to_its_parent(self):
+        await self.check("twisted")
