@@ -97,6 +97,7 @@ class BlockingLinks:
         self._on_changed = on_changed
         self._links: dict[int, _Link] = {}
         self._dropped: list[socket.socket] = []  # a descriptor stays open while a thread may poll it
+        self._buffer = memoryview(bytearray(_READ_BYTES))  # recv() would allocate this much for each message
         self._wake_reader, self._wake_writer = socket.socketpair()
         for end in (self._wake_reader, self._wake_writer):
             end.setblocking(False)
@@ -146,7 +147,7 @@ class BlockingLinks:
 
     def _on_woken(self) -> None:
         with suppress(BlockingIOError):  # a call from a signal handler has already read the data
-            self._wake_reader.recv(_READ_BYTES)
+            self._wake_reader.recv_into(self._buffer)
         for link in tuple(self._links.values()):
             if link.sock is None and link.addresses is not None and link.number in self._links:
                 self._dial_next(link)
@@ -223,7 +224,7 @@ class BlockingLinks:
 
     def _on_readable(self, link: _Link) -> None:
         try:
-            data = link.connected.recv(_READ_BYTES)
+            data = self._buffer[: link.connected.recv_into(self._buffer)].tobytes()
         except BlockingIOError:
             return
         except OSError as error:

@@ -32,7 +32,7 @@ def current_process() -> int:
 
 
 _owners: weakref.WeakKeyDictionary[Forkable, int] = weakref.WeakKeyDictionary()
-_notified = current_process()
+_notified_pid = os.getpid()
 
 
 def watch(client: Forkable) -> None:
@@ -42,19 +42,19 @@ def watch(client: Forkable) -> None:
 
 def notice() -> None:
     """If this process is a forked child, notify the clients that it has inherited, once."""
-    global _notified
-    process = current_process()
-    if process != _notified:
+    global _notified_pid
+    if os.getpid() != _notified_pid:
+        process = current_process()
         for client, owner in list(_owners.items()):
             if owner != process:
                 client.on_forked()
                 _owners[client] = process
-        _notified = process
+        _notified_pid = os.getpid()
 
 
 def _after_fork() -> None:
-    global _forks
-    _forks += 1
+    global _forks, _notified_pid
+    _forks, _notified_pid = _forks + 1, 0
     notice()
 
 

@@ -268,7 +268,7 @@ class Session:
             self._links.targets.adopt_home()
             moved = self._update_links(now_s)
         self._queries.ask(now_s, ticket, message, wait_s, self._links.in_use)
-        return moved + self._effects(now_s)
+        return moved + self._effects_with_timer(now_s, self._links.in_use_check_s(), self._queries.next_s())
 
     def subscribe(self, now_s: float, wall_s: float, ticket: int, after: int | None = None) -> list[Effect]:
         """Subscribe to events, starting now or after the event with ID ``after`` on the connected node.

@@ -8,7 +8,8 @@ from typing import Final
 
 from txvbcast.security.client_credentials import ClientCredentials
 
-_READ_BYTES: Final = 256 * 1024
+#: The most plaintext that one TLS record holds, and therefore one read returns.
+_READ_BYTES: Final = 16 * 1024
 
 
 class TlsChannel:
@@ -38,7 +39,7 @@ class TlsChannel:
                 self._tls.do_handshake()
                 self._credentials.check(self._tls)
                 self.is_open = True
-            while chunk := self._tls.read(_READ_BYTES):
+            while self._incoming.pending and (chunk := self._tls.read(_READ_BYTES)):
                 plaintext.append(chunk)
         return b"".join(plaintext)
 

@@ -79,6 +79,9 @@ class UnawaitedQueries:
 
     def end_turn(self, send_writes: Callable[[], None]) -> None:
         """Start this reactor turn's queries and writes, except for the reads that have to wait."""
+        if not self._new:
+            send_writes()
+            return
         self.protect_reads()
         new, self._new = self._new, []
         try:
