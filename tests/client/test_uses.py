@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 from twisted.internet.defer import Deferred
@@ -12,6 +13,7 @@ from tests import ROOT, child_timeouts
 from tests.client.test_single_node import SingleNodeCase
 from tests.patience import WAIT_S
 from tests.tiers import extended
+from txvbcast.client.blocking_links import BlockingLinks
 from txvbcast.testing import KeyValueCluster
 
 
@@ -43,12 +45,36 @@ class SecondEntryTests(SynchronousTestCase):
         self.cluster.advance(10)
         self.cluster.wait(lease.keep_alive())
 
+    def test_lock_stays_held_if_its_exit_method_is_dropped_outside_a_with_statement(self):
+        """``ExitStack.pop_all`` does that on Python 3.15."""
+        lock = self.client.lock("job", ttl=3)
+        method = lock.__aexit__
+        self.cluster.wait(lock.__aenter__())
+        del method
+        self.cluster.advance(10)
+        self.assertIsNotNone(self.cluster.wait(self.client.get(lock.key)))
+
     def test_leader_cannot_enter_its_own_lock(self):
         async def work(lock):
             self.assert_refused(lock, "call client.lock() for each block")
             return lock.lost
 
         self.assertEqual(self.cluster.wait(self.client.lead("job", work)), "")
+
+
+class DescriptorTests(SynchronousTestCase):
+    def test_disowned_descriptors_are_never_touched_again(self):
+        """A daemon closes what it has inherited, and its own files then get the same numbers."""
+        links = BlockingLinks(None, None, lambda: None)
+        numbers = [sock.fileno() for sock in links._sockets()]
+        links.disown()
+        with open(os.devnull) as file:
+            for number in numbers:
+                os.dup2(file.fileno(), number)
+                self.addCleanup(os.close, number)
+            links.disown()
+            links.close()
+            self.assertTrue(all(os.path.sameopenfile(file.fileno(), number) for number in numbers))
 
 
 @extended

@@ -327,6 +327,7 @@ class BlockingLinks:
         for sock in self._sockets():
             if sock.fileno() >= 0:
                 forks.disown(sock)
+                sock.detach()  # the child may close the descriptor, and reuse its number
 
     def _sockets(self) -> list[socket.socket]:
         connected = [link.sock for link in self._links.values() if link.sock is not None]

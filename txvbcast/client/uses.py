@@ -7,6 +7,8 @@ A weak reference to it therefore shows whether the block is still running.
 
 from __future__ import annotations
 
+import dis
+import inspect
 import threading
 import weakref
 from collections.abc import Callable
@@ -86,6 +88,14 @@ class Uses:
             self._claims.remove(use)
 
 
+def _is_with_statement() -> bool:
+    """Return whether a ``with`` statement has called the function that calls this one."""
+    frame = inspect.currentframe()
+    caller = frame and frame.f_back and frame.f_back.f_back
+    del frame  # a frame that refers to itself waits for the garbage collector
+    return caller is not None and dis.opname[caller.f_code.co_code[caller.f_lasti]] == "LOAD_SPECIAL"
+
+
 class _BlockExit:
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -94,7 +104,8 @@ class _BlockExit:
         if instance is None:
             return self._function
         method = MethodType(self._function, instance)
-        instance._uses.on_exit_looked_up(method)
+        if _is_with_statement():  # other callers, such as ExitStack, may drop the method and keep the lock
+            instance._uses.on_exit_looked_up(method)
         return method
 
 
