@@ -18,13 +18,13 @@ class WriteOrderTests(SingleNodeCase):
         self.patch(self.registers[0], "prepare", lambda tx: self.vote)
         await self.start()
         client, self.sent = await self.client(), []
-        submit = client._submit
+        submit = client._send_submission
 
-        def record(call, rm, payloads, *rest):
-            self.sent += payloads if rm == "kv" else ()
-            submit(call, rm, payloads, *rest)
+        def record(call, checked):
+            self.sent += checked.payloads if checked.rm == "kv" else ()
+            submit(call, checked)
 
-        self.patch(client, "_submit", record)
+        self.patch(client, "_send_submission", record)
         return client
 
     def hold_reads(self, client):
