@@ -313,7 +313,9 @@ class StopTests(CommandCase):
     @inlineCallbacks
     def check(self, program: str, stop: str) -> Any:
         """Check that stopping the adapter terminates ``program``, and return how long that took."""
-        sink = self.make(program + f"\nsay(**{{**{BEGIN!r}, 'id': str(os.getpid())}}); time.sleep(100)", stop=stop)
+        # If a signal arrives just before a sleep, Python runs its handler only after that sleep.
+        sleeps = "\nfor _ in range(1000): time.sleep(0.1)"
+        sink = self.make(program + f"\nsay(**{{**{BEGIN!r}, 'id': str(os.getpid())}})" + sleeps, stop=stop)
         yield sink.until_called("begin")
         pid = int(sink.of("begin")[0][2])
         self.assertFalse(self.is_gone(pid))
