@@ -10,7 +10,7 @@ def submit(client: blocking.Client, payload: str) -> str:
     try:
         committed = client.submit("seats", payload.encode(), "2pc", timeout=30)
         return f"committed ({read_result(committed.result).decode()})"
-    except Aborted as aborted:
-        return f"aborted ({aborted.reason})"
     except Veto as veto:
         return f"failed ({veto})"
+    except Aborted as aborted:
+        return f"aborted ({aborted.reason})"

@@ -108,7 +108,7 @@ class StatementTests(SeatsCase):
         with cluster.client() as client:
             first, second = client.submit_many("seats", [b"book ann 1", b"book bob 2 1"], "2pc", WAIT_S)
             self.assertEqual(read_result(first.result), b"total 30")
-            self.assertRaises(Veto, read_result, second.result)
-            self.patch(client, "submit", lambda *_, **__: second)
+            self.assertIsInstance(second, Veto)
+            self.patch(client, "submit_many", lambda *_, **__: [second])
             self.assertEqual(submit(client, "book bob 2 1"), "failed (seat 1 is held by ann)")
         self.assertEqual(cluster.read(1, "SELECT holder FROM seats WHERE seat <= 2 ORDER BY seat"), [("ann",), (None,)])

@@ -63,7 +63,7 @@ def _request(connection: HTTPSConnection, payload: bytes, mode: str, timeout_s: 
     except (OSError, HTTPException) as error:
         connection.close()
         return "unreachable" if isinstance(error, ConnectionRefusedError) else UNKNOWN, b""
-    if response.status != 200:
+    if "result" not in document:  # the error for a failed commit has one too
         return document["type"].rpartition(":")[2], document["detail"].encode()
     return COMMITTED, document["result"].encode()
 

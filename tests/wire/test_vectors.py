@@ -37,6 +37,7 @@ LATER_FIELDS = {
     "DatabaseResult.scan_seqs",
     "EndChanges.owner",
     "Failed.applied",
+    "Committed.failed",
     "Failed.code",
     "Failed.veto",
     "Fetch.empty_databases",

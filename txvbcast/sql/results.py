@@ -2,19 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from txvbcast.errors import VbcastError
-
-_OK: Final = b"ok:"
-_FAILED: Final = b"failed:"
-
-
-class Veto(VbcastError):
-    """The rejection of a payload, with the reason as its argument. The payload has no effect on any node.
-
-    ``keys`` and ``apply`` raise it to reject a payload, and :func:`read_result` raises it for a failed result.
-    """
+from txvbcast.errors import Veto as Veto
+from txvbcast.wire.sql_results import FAILED, OK, reason_of
+from txvbcast.wire.sql_results import is_failure as is_failure
 
 
 class ResultUnavailable(VbcastError):
@@ -28,10 +19,10 @@ def read_result(result: bytes) -> bytes:
     :raises ResultUnavailable: the result is empty, because the node's database had already applied the transaction.
     :raises ValueError: the result is not from a ``SqlManager``.
     """
-    if result.startswith(_OK):
-        return result[len(_OK) :]
-    if result.startswith(_FAILED):
-        raise Veto(result[len(_FAILED) :].decode(errors="replace"))
+    if result.startswith(OK):
+        return result[len(OK) :]
+    if is_failure(result):
+        raise Veto(reason_of(result))
     if not result:
         raise ResultUnavailable("the node no longer has this transaction's result; read the database to learn it")
     raise ValueError(f"the result {result[:40]!r} is not from an SqlManager; expected the prefix 'ok:' or 'failed:'")
@@ -40,17 +31,12 @@ def read_result(result: bytes) -> bytes:
 def success(value: object) -> bytes:
     """Frame the return value of ``apply``."""
     if value is None:
-        return _OK
+        return OK
     if not isinstance(value, bytes | bytearray | memoryview):
         raise TypeError(f"apply() returned a {type(value).__name__}; it must return bytes or None")
-    return _OK + bytes(value)
+    return OK + bytes(value)
 
 
 def failure(reason: str) -> bytes:
     """Frame the reason why a transaction failed."""
-    return _FAILED + reason.encode(errors="backslashreplace")
-
-
-def is_failure(result: bytes) -> bool:
-    """Return whether a result comes from :func:`failure`."""
-    return result.startswith(_FAILED)
+    return FAILED + reason.encode(errors="backslashreplace")

@@ -210,6 +210,7 @@ class Committed(msgspec.Struct, frozen=True):
     :ivar seq: the seq of the log entry.
     :ivar index: the index of the first of these transactions in the log entry.
     :ivar results: one result per transaction.
+    :ivar failed: true if each result is an SQL manager's ``failed:``, so that the transactions have changed nothing.
     """
 
     batch: Positive
@@ -217,6 +218,7 @@ class Committed(msgspec.Struct, frozen=True):
     seq: Positive
     index: Count
     results: tuple[bytes, ...]
+    failed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Failed(msgspec.Struct, frozen=True):

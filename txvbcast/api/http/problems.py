@@ -77,6 +77,10 @@ def problem_from(error: errors.SubmissionError) -> Problem:
     """Convert a submission error to an HTTP :class:`Problem`."""
     if isinstance(error, CommandFailed):
         return Problem(report_of(error.failure).problem, str(error), {"seq": error.seq})
+    if isinstance(error, errors.FailedInCommit):
+        entry = error.committed
+        details = {"seq": entry.seq, "index": entry.index, "result": entry.result.decode(errors="replace")}
+        return Problem("aborted", str(error), {"who": [], "veto": True, **details})
     if isinstance(error, errors.Vetoed):
         return Problem("aborted", str(error), {"who": list(error.who), "veto": True})
     kinds: dict[type[errors.SubmissionError], ProblemKind] = {
