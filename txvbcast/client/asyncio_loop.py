@@ -15,9 +15,10 @@ class AsyncioLoop:
     _cancellation: type[BaseException] = asyncio.CancelledError
     _loop: asyncio.AbstractEventLoop
 
-    def _promise(self, on_cancel: Callable[[], None] = lambda: None) -> asyncio.Future[Any]:
+    def _promise(self, on_cancel: Callable[[], None] | None = None) -> asyncio.Future[Any]:
         promise: asyncio.Future[Any] = self._loop.create_future()
-        promise.add_done_callback(lambda done: on_cancel() if done.cancelled() else None)
+        if on_cancel is not None:
+            promise.add_done_callback(lambda done: on_cancel() if done.cancelled() else None)
         return promise
 
     def _answer(self, promise: asyncio.Future[Any], answer: object) -> None:
