@@ -14,13 +14,14 @@ from pathlib import Path
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ROOT, ClusterCase
 from tests.docs.pages import DOCS, blocks, with_more_asyncio_work
+from tests.patience import WAIT_S
 from tests.tiers import extended, thorough
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import LocalNode
 
 #: Replacing SOUND with BROKEN makes the example's ``commit`` raise for the account "bob".
-SOUND = "        name, amount = parse(tx.payload)\n        balance"
-BROKEN = '        name, amount = parse(tx.payload)\n        assert name != "bob", "no bob"\n        balance'
+SOUND = "        name, amount = parse(tx.payload)\n        balance = max"
+BROKEN = '        name, amount = parse(tx.payload)\n        assert name != "bob", "no bob"\n        balance = max'
 
 
 class ManagerCase(ClusterCase):
@@ -123,7 +124,7 @@ class FailingCommitTests(ManagerCase):
     def wait_for_halt(self, times: int) -> None:
         """Wait until a majority has exited and logged why. The last node may never learn of the commit."""
         nodes = self.cluster.nodes.values()
-        until_s = time.monotonic() + 60
+        until_s = time.monotonic() + WAIT_S
         while sum(node.process is not None and node.process.poll() is not None for node in nodes) < 2:
             self.assertLess(time.monotonic(), until_s)
             time.sleep(0.1)
