@@ -84,12 +84,14 @@ class DatagramTests(unittest.TestCase):
         groups = tuple(wire.ChecksumGroup(self.checksum, (k,)) for k in ids)
         lags = tuple(wire.Lag(k, most) for k in ids)
         fields = *[most] * 5, wire.Standing.CATCHING_UP, most, most, "x" * 16, True
-        self.assert_fits(wire.Heartbeat(*fields, self.checksum, groups, most, lags, most, True, ids, (), most, True))
+        self.assert_fits(
+            wire.Heartbeat(*fields, self.checksum, groups, most, lags, most, True, ids, (), most, True, ())
+        )
 
     def test_heartbeat_reply_fits(self):
         most = self.most
         fields = *[most] * 5, wire.Standing.CATCHING_UP, most, "x" * 200, self.checksum, self.checksum
-        self.assert_fits(wire.HeartbeatReply(*fields, True, most, True, most, most, most, most, ()))
+        self.assert_fits(wire.HeartbeatReply(*fields, True, most, True, most, most, most, most, (), ()))
 
     def test_datagram_that_is_filled_with_optional_content_fits(self):
         self.assertLessEqual(DATAGRAM_FILL_BYTES + OVERHEAD_BYTES + UDP_HEADER + IPV6_HEADER, MTU)

@@ -26,6 +26,10 @@ CHECK_MARKER = "(corruption check)"
 CHECK_DATABASES = b"databases"
 #: The payload if a periodic check is to compare them.
 SCAN_DATABASES = b"scan"
+#: The suffixes of any such payload if the check also compares the managers that provide only ``snapshot()``: all of
+#: them, or those whose call is quick. They need ``PLAIN_CHECK_LEVEL``. Other checks call no ``snapshot()``.
+WITH_ALL_PLAIN = b"+plain"
+WITH_QUICK_PLAIN = b"+quick"
 #: A resource manager's **internal name** is this prefix followed by its name. The ports reject internal names, so a
 #: manager that receives a transaction under its internal name knows that a node created it.
 INTERNAL_PREFIX = "(internal)"
