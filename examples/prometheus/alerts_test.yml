@@ -299,6 +299,19 @@ tests:
               action: 'run vbcast doctor to identify the nodes; see docs/operations/repair.md'
   - interval: 15s
     input_series:
+      - {series: 'txvbcast_manager_snapshots_differ{job="txvbcast",instance="192.0.2.1:8412",rm="pool"}', values: '_ _ 1x30 stale'}
+      - {series: 'txvbcast_manager_snapshots_differ{job="txvbcast",instance="192.0.2.2:8412",rm="pool"}', values: '_ _ 1x30 stale'}
+    alert_rule_test:
+      - alertname: TxvbcastManagerSnapshotsDiffer
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', rm: 'pool'}
+            exp_annotations:
+              summary: "txvbcast: snapshot() of pool differs between nodes: either the manager's state differs, or equal states give different bytes"
+              action: 'run vbcast doctor to identify the nodes; see docs/operations/repair.md'
+      - {alertname: TxvbcastManagerSnapshotsDiffer, eval_time: 10m}
+  - interval: 15s
+    input_series:
       - {series: 'txvbcast_snapshot_failing{job="txvbcast",instance="192.0.2.1:8412"}', values: '0 1x80'}
     alert_rule_test:
       - {alertname: TxvbcastSnapshotsFail, eval_time: 14m}

@@ -52,7 +52,8 @@ CONDITIONS: dict[str, list[str]] = {
     "doctor._snapshots": ["snapshot_failing"],
     "doctor._disk": ["disk_standing_seconds", "disk_free_bytes disk_full_in_seconds"],
     "data_checks.of_corruption_check": [
-        "corruption_detected", Exempt("This describes one past check, and is no condition of the node."),
+        "corruption_detected manager_snapshots_differ",
+        Exempt("This describes one past check, and is no condition of the node."),
     ],
     "doctor._database": ["database_available", "database_pending_seconds"],
     "doctor._store": ["kv_alarm", "kv_size_bytes kv_quota_bytes"],

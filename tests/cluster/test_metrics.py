@@ -21,7 +21,7 @@ from tests.tiers import extended, sensitive
 from txvbcast.api.http.metrics import METRICS
 
 #: Metrics that have no samples unless a disk is filling up, an external resource manager, a database or a file of
-#: the etcd port is configured, or an action has run.
+#: the etcd port is configured, an action has run, or a manager's snapshots differ.
 RARE = {
     "txvbcast_etcd_certificate_valid_seconds",
     "txvbcast_etcd_client_ca_valid_seconds",
@@ -31,6 +31,7 @@ RARE = {
     "txvbcast_database_comparison_overdue",
     "txvbcast_database_incidents_total",
     "txvbcast_database_pending_seconds",
+    "txvbcast_manager_snapshots_differ",
     "txvbcast_action_failed",
     "txvbcast_action_pending_runs",
     "txvbcast_action_dropped_runs",

@@ -112,6 +112,7 @@ EXEMPT = {
         core.queue.catchup REASON_CHARS_MAX
         core.replication.database_results DATABASES_MAX
         core.replication.missed_scans OVERDUE_SCANS
+        core.replication.plain_results MANAGERS_MAX RESULTS_PER_BEAT
         kv.lessor KEYS_NAMED
         node.absence.absence_records ABSENCES_KEPT PAUSES_KEPT
         node.absence.pause_history STORED_PER_DAY_MAX

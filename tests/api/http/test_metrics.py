@@ -139,7 +139,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
         expected = {each.name for each in METRICS if "absences" in each.name or "_action_" in each.name}
         expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
-        expected |= {"txvbcast_database_comparison_overdue"}
+        expected |= {"txvbcast_database_comparison_overdue", "txvbcast_manager_snapshots_differ"}
         expected |= {f"txvbcast_database_{name}" for name in ("available", "pending_seconds", "incidents_total")}
         expected |= {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining", "absent")}
         self.assertEqual(lacking, expected)
@@ -172,6 +172,14 @@ class MetricsTests(unittest.SynchronousTestCase):
         for database in self.node.document["databases"]:
             database["refusal"] = refusal
         return self.samples()
+
+    def test_differing_snapshots_do_not_count_as_corruption_and_hide_none(self) -> None:
+        for is_alone in True, False:
+            check = {"seq": 5, "reason": "x", "differing_snapshots": [ODD], "only_snapshots_differ": is_alone}
+            self.node.document["corruption_check"] = check
+            found = self.samples()
+            self.assertEqual(found["txvbcast_manager_snapshots_differ", ODD], 1)
+            self.assertEqual(found["txvbcast_corruption_detected",], int(not is_alone))
 
     def test_overdue_comparison_is_reported_with_its_cause(self) -> None:
         self.node.document["database_comparisons"] = [{"name": ODD, "overdue": ["schema", "absent"]}]

@@ -66,6 +66,7 @@ from tests.simulation.checks.ended_absences import EndedAbsences
 from tests.simulation.checks.facts import Observations
 from tests.simulation.checks.histories import NoFalseAlarm, SingleHistory
 from tests.simulation.checks.levels import LevelCheck
+from tests.simulation.checks.plain_managers import EqualPlainManagers
 from tests.simulation.checks.positions import Positions
 from tests.simulation.checks.promises import Promises
 from tests.simulation.checks.reads import ReadCheck
@@ -105,5 +106,5 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[SimObserver, 
         *((Confirmations(facts), StoredEntries(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
     observers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())
-    strict_observers = (MergedSnapshots(), Positions()) if strict else ()
+    strict_observers = (MergedSnapshots(), Positions(), EqualPlainManagers()) if strict else ()
     return (Steps(facts, checks), Agreement(), *checks, *observers, *strict_observers)

@@ -70,6 +70,7 @@ _REASONS: Final = {
         SoleVoterWarning.table Ticker._omitted_due_s
         CorruptionCheck._hashed DatabaseChecksums.results DatabaseChecksums.tables DatabaseResults DatabaseScans._names
         FormerDisks.awaited CorruptionCheck._repeated_for AbsenceEnds._reported
+        CorruptionCheck._plain_hashed CorruptionCheck._plain_due_since_s PlainChecksums PlainResults
     """,
     "It is a measurement, a statistic, or a record of the past with a limit of its own.": """
         Absence AbsenceHistory.completed Absences._finished Counters EventLevels EventLog._events Health.measured

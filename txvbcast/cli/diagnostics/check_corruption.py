@@ -14,7 +14,7 @@ from txvbcast.wire.status import CheckResult
 #: The node responds when the timeout expires; the command waits this much longer for that response.
 MARGIN_S = 5.0
 
-_NOT_COMPARED = "no checksum is supported, or a database is unavailable or has other columns"
+_NOT_COMPARED = "a node has no checksum of its data, or a database is unavailable or has other columns"
 _EXITS: dict[CheckResult, ExitCode] = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
 _RESULTS = {
     "outvoted": "differs from the majority; the node stops",

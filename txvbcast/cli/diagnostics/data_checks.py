@@ -35,6 +35,12 @@ _OVERDUE_ADVICE: Final[dict[OverdueCause, str]] = {
     "unknown": "compare the schemas, and search the nodes' logs for 'out of the corruption check'",
 }
 
+_SNAPSHOT_ADVICE: Final = (
+    "if the state differs, compare the manager's code and options, and see docs/operations/repair.md; if only the "
+    "bytes do, make snapshot() sort its data, or set is_compared = False on the manager; then run "
+    "vbcast check-corruption"
+)
+
 
 def of_data(status: NodeStatus) -> list[Finding]:
     """Report the latest corruption check. The data is not ok while a database is in doubt or not compared."""
@@ -62,6 +68,8 @@ def of_corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:
         return []
     if check["reason"]:
         advice = "see docs/operations/repair.md; after the repair, run vbcast check-corruption"
+        if check.get("only_snapshots_differ"):
+            advice = _SNAPSHOT_ADVICE
         return [Finding(PROBLEM, "data", check["reason"], advice)]
     subject, left_out = f"the corruption check at seq {check['seq']}", check["not_compared"]
     if left_out is None:

@@ -10,7 +10,7 @@ import attrs
 from msgspec import UNSET, UnsetType
 
 from txvbcast.core.base.journal import Journal
-from txvbcast.wire.messages import DatabaseDifference, Role, SnapshotChecksum
+from txvbcast.wire.messages import DatabaseDifference, PlainDifference, Role, SnapshotChecksum
 from txvbcast.wire.status import CheckedNode, CorruptionCheckStatus
 
 
@@ -31,6 +31,7 @@ class Verdict(enum.Enum):
 
 
 _DIFFERENT = Verdict.OUTVOTED, Verdict.UNDECIDED
+_PLAIN_CAUSES = "no node stops, because either the manager's state differs, or equal states give different bytes"
 
 
 @attrs.frozen
@@ -149,6 +150,25 @@ class CheckReport:
             elif node["result"] == "ok" and any(node["node_id"] in each.differing for each in databases.values()):
                 node["result"] = "undecided"
         return document
+
+
+def with_plain(document: CorruptionCheckStatus, plain: Mapping[str, PlainDifference]) -> CorruptionCheckStatus:
+    """Add the differences of managers that provide only ``snapshot()``, given by name, to a check's result."""
+    if not plain:
+        return document
+    document["differing_snapshots"], document["only_snapshots_differ"] = list(plain), not document["reason"]
+    found = [
+        f"the corruption check at seq {each.seq} found that snapshot() of resource manager {name} differs "
+        f"{'from the others on' if each.others else 'between'} {list_nodes(each.differing)}"
+        for name, each in plain.items()
+    ]
+    document["reason"] = "; ".join(filter(None, [document["reason"], *found, _PLAIN_CAUSES]))
+    if document["result"] != "outvoted":
+        document["result"] = "undecided"
+    for node in document["nodes"]:
+        if node["result"] == "ok" and any(node["node_id"] in each.differing for each in plain.values()):
+            node["result"] = "undecided"
+    return document
 
 
 def list_nodes(nodes: Iterable[int]) -> str:
