@@ -17,6 +17,13 @@ def blocks(page: str, language: str = "") -> list[str]:
     return [text for marked, text in found if marked == language]
 
 
+def first_example(page: str) -> dict[str, object]:
+    """Run the first Python example of a page, and return the names that it defines."""
+    namespace: dict[str, object] = {"__name__": "example"}
+    exec(blocks((DOCS / page).read_text(), "python")[0], namespace)
+    return namespace
+
+
 def embedding_examples() -> list[str]:
     """Return the examples of an embedded node: the script, the ``.tac`` file and the asyncio program."""
     pages = DOCS / "development/embedding.md", DOCS / "reference/embedding.md"

@@ -4,14 +4,8 @@ import runpy
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.docs.pages import DOCS, EXAMPLES, blocks
+from tests.docs.pages import EXAMPLES, first_example
 from txvbcast import Mode, Tx
-
-
-def first_example(page):
-    namespace = {"__name__": "example"}
-    exec(blocks((DOCS / page).read_text(), "python")[0], namespace)
-    return namespace
 
 
 class ReservationTests(SynchronousTestCase):
