@@ -4,7 +4,7 @@ import socket
 from contextlib import closing
 
 from msgspec import UNSET
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
@@ -77,6 +77,8 @@ class DatagramTests(unittest.TestCase):
 
     def assert_fits(self, message):
         self.assertNotIn(UNSET, astuple(message), "give each field its largest value")
+        if hasattr(message, "plain"):
+            message = replace(message, plain=UNSET)  # it is added only as far as it fits, and is never empty
         self.assertLessEqual(len(encode_datagram(1, "c", message)) + OVERHEAD_BYTES + UDP_HEADER + IPV6_HEADER, MTU)
 
     def test_heartbeat_of_seven_members_fits(self):
@@ -84,12 +86,14 @@ class DatagramTests(unittest.TestCase):
         groups = tuple(wire.ChecksumGroup(self.checksum, (k,)) for k in ids)
         lags = tuple(wire.Lag(k, most) for k in ids)
         fields = *[most] * 5, wire.Standing.CATCHING_UP, most, most, "x" * 16, True
-        self.assert_fits(wire.Heartbeat(*fields, self.checksum, groups, most, lags, most, True, ids, (), most, True))
+        self.assert_fits(
+            wire.Heartbeat(*fields, self.checksum, groups, most, lags, most, True, ids, (), most, True, ())
+        )
 
     def test_heartbeat_reply_fits(self):
         most = self.most
         fields = *[most] * 5, wire.Standing.CATCHING_UP, most, "x" * 200, self.checksum, self.checksum
-        self.assert_fits(wire.HeartbeatReply(*fields, True, most, True, most, most, most, most, ()))
+        self.assert_fits(wire.HeartbeatReply(*fields, True, most, True, most, most, most, most, (), ()))
 
     def test_datagram_that_is_filled_with_optional_content_fits(self):
         self.assertLessEqual(DATAGRAM_FILL_BYTES + OVERHEAD_BYTES + UDP_HEADER + IPV6_HEADER, MTU)
