@@ -65,7 +65,15 @@ def label_of_one(rm: str, request_id: str | None, user: str = "", since: int | N
     if request_id is None:
         return Label(1, rm)
     request = Request.parse(request_id)
-    return Label(1, rm, request.session, request.number, user=user or UNSET, since=UNSET if since is None else since)
+    return Label(
+        1,
+        rm,
+        request.session,
+        request.number,
+        user=user or UNSET,
+        since=UNSET if since is None else since,
+        chosen=True if request.number else UNSET,
+    )
 
 
 def is_deduplicated(label: Label) -> bool:
@@ -158,7 +166,7 @@ def _is_valid(label: Label) -> bool:
         return False
     if not is_deduplicated(label):
         return True
-    return label.first + label.count - 1 <= INT64_MAX if label.first else label.count == 1
+    return label.first + label.count - 1 <= INT64_MAX if label.first and not label.chosen else label.count == 1
 
 
 def neighbours(numbers: Iterable[int]) -> Iterator[range]:

@@ -16,14 +16,14 @@ from txvbcast.node.managers.dedup_sessions import ClientRequests
 LARGE_DIVISOR = 16
 
 
-class ForgottenSessions:
-    """The seqs at which the latest evicted sessions were forgotten.
+class SessionSeqs:
+    """The seq at which each session has last had one kind of event, such as its eviction.
 
-    A full table evicts all the time. The names let it refuse only the requests that an eviction may concern.
+    A full table evicts all the time. The names let it refuse only the requests that such an event may concern.
 
     :param limit: the number of names to keep.
-    :ivar seqs: the seq of each eviction by the session's name, oldest first.
-    :ivar unnamed: the seq of the latest eviction whose name is no longer kept, or 0.
+    :ivar seqs: the seq of each event by the session's name, oldest first.
+    :ivar unnamed: the seq of the latest event whose name is no longer kept, or 0.
     """
 
     def __init__(self, limit: int, unnamed: int = 0, seqs: Iterable[tuple[str, int]] = ()) -> None:
@@ -32,14 +32,14 @@ class ForgottenSessions:
         self.seqs = OrderedDict(seqs)
 
     def add(self, name: str, seq: int) -> None:
-        """Record that entry ``seq`` has evicted a session."""
+        """Record a session's event at entry ``seq``."""
         self.seqs[name] = seq
         self.seqs.move_to_end(name)
         if len(self.seqs) > self._limit:
             _, self.unnamed = self.seqs.popitem(last=False)
 
     def latest(self, name: str) -> int:
-        """Return the latest seq at which a session may have been forgotten, or 0. It never decreases."""
+        """Return the latest seq at which a session may have had the event, or 0. It never decreases."""
         return self.seqs.get(name, self.unnamed)
 
 

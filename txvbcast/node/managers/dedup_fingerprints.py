@@ -1,7 +1,7 @@
-"""Recognize the request IDs without a number whose sessions the deduplication table has forgotten.
+"""Recognize the request IDs that callers have chosen, after the deduplication table has dropped their records.
 
 Each such ID leaves a **fingerprint**: a hash of the ID, and one byte that describes its record. Fingerprints are kept
-in the order of their eviction, in immutable rows, so a delta snapshot needs only the latest rows. A million Python
+in the order of their creation, in immutable rows, so a delta snapshot needs only the latest rows. A million Python
 objects would be too large, so an index of byte strings finds an ID's row. Both take 15 bytes per ID.
 """
 
@@ -36,23 +36,23 @@ def _hash(request_id: str) -> bytes:
 
 
 class Fingerprints:
-    """The fingerprints of the most recently forgotten request IDs.
+    """The fingerprints of the latest request IDs.
 
     :param limit: the number of fingerprints to keep. Older ones are dropped a row at a time.
-    :ivar horizon: the latest seq at which an ID was forgotten that has no fingerprint here, or 0.
+    :ivar horizon: the latest seq at which an ID was added or forgotten that has no fingerprint here, or 0.
     """
 
     def __init__(self, limit: int, horizon: int) -> None:
         self.horizon = horizon
         self._row_size = max(1, min(_ROW_FINGERPRINTS, limit // 4))
         self._limit = limit
-        self._rows: list[tuple[int, bytes]] = []  # each with the seq of its latest eviction
+        self._rows: list[tuple[int, bytes]] = []  # each with the seq of its latest fingerprint
         self._index: defaultdict[int, bytearray] = defaultdict(bytearray)
         self._begin = self._end = 0  # positions among all fingerprints that were ever added
         self._saved = range(0)  # the positions that the latest snapshot holds
 
     def add(self, request_id: str, mark: int, seq: int) -> None:
-        """Record that entry ``seq`` has evicted a request ID. ``mark`` is the byte that :meth:`find` returns."""
+        """Add a request ID at entry ``seq``. ``mark`` is the byte that :meth:`find` returns."""
         fingerprint = _hash(request_id) + bytes((mark,))
         number, offset = divmod(self._end, self._row_size)
         self._rows.append((seq, self._rows.pop()[1] + fingerprint if offset else fingerprint))
