@@ -90,7 +90,6 @@ class RecognitionTests(unittest.SynchronousTestCase):
     def test_group_commit_expects_the_duplicate(self):
         self.log.submit("order")
         self.log.use_sessions(2)
-        self.log.table._forget(next(iter(self.log.table._sessions)))  # a full table forecasts nothing
         forecasts = [DedupForecast(self.log.table).is_new([label_of_one("kv", n)], INT64_MAX) for n in ("order", "new")]
         self.assertEqual(forecasts, [False, True])
 

@@ -6,8 +6,9 @@ Both decide what is applied from ``SAFE_EVICTION_LEVEL`` on, so they depend only
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush
+from itertools import chain, repeat
 
 from txvbcast.node.managers.dedup_sessions import ClientRequests
 
@@ -41,6 +42,10 @@ class SessionSeqs:
     def latest(self, name: str) -> int:
         """Return the latest seq at which a session may have had the event, or 0. It never decreases."""
         return self.seqs.get(name, self.unnamed)
+
+    def coming_unnamed(self) -> Iterator[int]:
+        """Yield an upper bound for :attr:`unnamed` after each of the next events, for as many as the list holds."""
+        return chain(repeat(self.unnamed, self._limit - len(self.seqs)), self.seqs.values())
 
 
 class EvictionOrder:

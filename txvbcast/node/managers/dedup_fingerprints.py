@@ -15,6 +15,7 @@ from typing import Final
 
 from txvbcast.interfaces import Row
 from txvbcast.runtime.steps import Steps
+from txvbcast.wire.messages import INT64_MAX
 
 #: The last byte of the fingerprint of an ID that was settled as not applied.
 SETTLED_MARK: Final = 0
@@ -31,7 +32,8 @@ _ROW_FINGERPRINTS: Final = 250
 STEP_ROWS = 16
 
 
-def _hash(request_id: str) -> bytes:
+def hash_of(request_id: str) -> bytes:
+    """Return the part of a fingerprint that identifies its request ID."""
     return blake2b(request_id.encode(), digest_size=_HASH_BYTES).digest()
 
 
@@ -53,7 +55,7 @@ class Fingerprints:
 
     def add(self, request_id: str, mark: int, seq: int) -> None:
         """Add a request ID at entry ``seq``. ``mark`` is the byte that :meth:`find` returns."""
-        fingerprint = _hash(request_id) + bytes((mark,))
+        fingerprint = hash_of(request_id) + bytes((mark,))
         number, offset = divmod(self._end, self._row_size)
         self._rows.append((seq, self._rows.pop()[1] + fingerprint if offset else fingerprint))
         self._add_to_index(number, fingerprint)
@@ -64,6 +66,13 @@ class Fingerprints:
             for key, _ in _FINGERPRINT.iter_unpack(oldest):
                 del self._index[key >> _BUCKET_SHIFT][: _POINTER.size]
 
+    def horizon_after(self, count: int) -> int:
+        """Return what :attr:`horizon` will be after ``count`` more fingerprints, or INT64_MAX if they decide that."""
+        dropped = (self._end + count - self._begin - self._limit) // self._row_size
+        if dropped <= 0:
+            return self.horizon
+        return self._rows[dropped - 1][0] if dropped < len(self._rows) else INT64_MAX
+
     def _add_to_index(self, number: int, fingerprints: bytes) -> None:
         index, pack, number = self._index, _POINTER.pack, number & _ROW_MASK
         for key, tag in _FINGERPRINT.iter_unpack(fingerprints):
@@ -73,7 +82,7 @@ class Fingerprints:
         """Return the mark of a request ID, or None if it has no fingerprint."""
         if not self._rows:
             return None
-        hashed = _hash(request_id)
+        hashed = hash_of(request_id)
         key, tag = _FINGERPRINT.unpack(hashed + b"\0")
         bucket, at = self._index.get(key >> _BUCKET_SHIFT, b""), -1
         while (at := bucket.find(tag, at + 1)) >= 0:
