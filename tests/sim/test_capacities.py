@@ -27,7 +27,7 @@ EXEMPT = {
         core.absences.proxy_announcements REVISION
         core.base.epochs _NODE_BITS
         core.base.hash_chain NO_HASH
-        core.base.journal BOOTSTRAP_SEQ INCARNATION_BITS
+        core.base.journal BOOTSTRAP_SEQ INCARNATION_BITS LABEL_BYTES
         core.node_states.vm_changes IDS_PER_START ID_RANGES STARTS_PER_DISK
         core.terms.master_term ALL_MEMBERS
         core.transactions.coordinator NONCE_MAX
