@@ -122,7 +122,7 @@ class Callers(SimObserver):
         request = BookingRequest(seat, len(self._check.requests) + 1, request_id)
         request.settles = not is_patient and self._random.random() < SETTLING_SHARE
         request.since = len(self.world.applied) if isinstance(via, int) else None
-        self._check.requests[request.buyer] = request
+        self._check.add(request)
         self._submit(request, via, is_patient, mode)
         return request
 

@@ -26,8 +26,8 @@ from txvbcast.interfaces import Tx
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
-from txvbcast.wire.labels import Request, labels_of
-from txvbcast.wire.levels import FINGERPRINTS_LEVEL
+from txvbcast.wire.labels import Request, labels_of, requests
+from txvbcast.wire.levels import FINGERPRINTS_LEVEL, NUMBERED_FINGERPRINTS_LEVEL
 from txvbcast.wire.messages import INT64_MAX, Entry
 from txvbcast.wire.problems import FailureCode
 
@@ -38,19 +38,26 @@ LATE_RETURN = "a return too late for a retry"
 
 
 class SessionAges(SimObserver):
-    """A record of the seqs at which so many other sessions and IDs had been used that a request could be forgotten."""
+    """A record of the seqs at which so many other sessions and IDs had been used that a request could be forgotten.
+
+    :ivar chosen: the request IDs that the callers have chosen.
+    """
 
     def __init__(self) -> None:
+        self.chosen: set[str] = set()
         self._seq = 0
         self._recent: dict[str, None] = {}  # least recently used first
         self._outlived: dict[str, list[int]] = defaultdict(list)
-        self._unnumbered: list[tuple[int, str]] = []  # each use of an ID without a number, with its seq
+        self._traced: list[tuple[int, Request]] = []  # each use of an ID that may leave a fingerprint, with its seq
+        self._untraced: set[Request] = set()  # the numbered IDs of which a use need not leave one
         self._fingerprints_seq = INT64_MAX  # the entries after it leave fingerprints
+        self._numbered_seq = INT64_MAX  # a coordinator that has seen it marks the chosen IDs with a number
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        for effect in effects if self._fingerprints_seq == INT64_MAX else ():
+        for effect in effects if self._numbered_seq == INT64_MAX else ():
             if type(effect) is LevelReached and effect.level >= FINGERPRINTS_LEVEL:
-                self._fingerprints_seq = effect.seq
+                self._fingerprints_seq = min(self._fingerprints_seq, effect.seq)
+                self._numbered_seq = effect.seq if effect.level >= NUMBERED_FINGERPRINTS_LEVEL else INT64_MAX
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         if entry.seq <= self._seq or entry.flight is None or dead:
@@ -60,8 +67,12 @@ class SessionAges(SimObserver):
             if label.session is not None:
                 self._recent.pop(label.session, None)
                 self._recent[label.session] = None
-                if not label.first:
-                    self._unnumbered.append((entry.seq, label.session))
+            for request in filter(None, requests([label])):
+                must_be_marked = request.text in self.chosen and entry.flight.seen >= self._numbered_seq
+                if not request.number or label.chosen or must_be_marked:
+                    self._traced.append((entry.seq, request))
+                else:
+                    self._untraced.add(request)
         while len(self._recent) > self.world.dedup_limits.sessions:
             oldest = next(iter(self._recent))
             del self._recent[oldest]
@@ -71,10 +82,12 @@ class SessionAges(SimObserver):
         """Return whether the nodes were free to forget a request between two entries."""
         request = Request.parse(request_id or "")
         seqs = [seq for seq in self._outlived[request.session] if applied_seq <= seq < before_seq]
-        if not seqs or request.number or seqs[0] <= self._fingerprints_seq:
+        if not seqs or request in self._untraced or seqs[0] <= self._fingerprints_seq:
             return bool(seqs)
-        others = {name for seq, name in self._unnumbered if applied_seq <= seq < before_seq} - {request_id}
-        return len(others) >= self.world.dedup_limits.fingerprints
+        others = {each for seq, each in self._traced if applied_seq <= seq < before_seq} - {request}
+        limits = self.world.dedup_limits
+        older = limits.sessions if request.number else 0  # their fingerprints follow that of a numbered ID
+        return len(others) + older >= limits.fingerprints
 
 
 class BookingCheck(SimObserver):
@@ -97,6 +110,12 @@ class BookingCheck(SimObserver):
         self.has_rival_queues = False
         self._ages = ages
         self._returned_late: set[int] = set()
+
+    def add(self, request: BookingRequest) -> None:
+        """Record a request before its first attempt."""
+        self.requests[request.buyer] = request
+        if request.request_id is not None:
+            self._ages.chosen.add(request.request_id)
 
     def prepared(self, node_id: int, booking: Booking, tx: Tx) -> None:
         """Record that a node's copy of a manager is asked to vote."""

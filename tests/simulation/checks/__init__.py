@@ -69,7 +69,7 @@ from tests.simulation.checks.levels import LevelCheck
 from tests.simulation.checks.positions import Positions
 from tests.simulation.checks.promises import Promises
 from tests.simulation.checks.reads import ReadCheck
-from tests.simulation.checks.retention import MergedSnapshots, RetainedForAbsent
+from tests.simulation.checks.retention import CountedSizes, MergedSnapshots, RetainedForAbsent
 from tests.simulation.checks.reverts import IntactDisks
 from tests.simulation.checks.standings import StandingCheck
 from tests.simulation.checks.starvation import StarvationCheck
@@ -101,7 +101,7 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[SimObserver, 
         StarvationCheck(facts),
         ChoiceCheck(facts),
         LevelCheck(facts),
-        *((EndedAbsences(facts),) if strict else ()),
+        *((EndedAbsences(facts), CountedSizes(facts)) if strict else ()),
         *((Confirmations(facts), StoredEntries(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
     observers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())

@@ -25,7 +25,7 @@ from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.levels import FINGERPRINTS_LEVEL, SAFE_EVICTION_LEVEL
+from txvbcast.wire.levels import NUMBERED_FINGERPRINTS_LEVEL, SAFE_EVICTION_LEVEL
 from txvbcast.wire.messages import Entry
 
 
@@ -68,7 +68,7 @@ class KvCheck(SimObserver):
         return DedupTable(limits=limits), ForwardDedupTable(limits=limits)
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        for effect in () if FINGERPRINTS_LEVEL in self._levels else effects:
+        for effect in () if NUMBERED_FINGERPRINTS_LEVEL in self._levels else effects:
             if type(effect) is LevelReached and effect.level >= SAFE_EVICTION_LEVEL:
                 self._levels.setdefault(effect.level, effect.seq)
 

@@ -12,7 +12,7 @@ _REASONS: Final = {
     "It is the replicated data, or an index of it.": """
         Applier.missing CallRecord Chain._kept Chain.origin ClientRequests DedupTable._recent DedupTable._sessions
         EventIndex._segments EvictionOrder SessionSeqs ForwardDedupTable._recent ForwardDedupTable._sessions
-        Applier._first_seqs DedupTable.fingerprints Fingerprints
+        Applier._first_seqs DedupTable._untraced DedupTable.fingerprints Fingerprints
         Journal._bootstrap_seqs Journal._ordered_after Journal._runs Journal._seen Journal.marks KeyIndex
         KvStore.grants_before KvStore.held KvStore.values LimitState.written Member MembershipTable ResultBudget._ranges
         SeenFlights SortedKeys._blocks SortedKeys._existing SortedKeys._keys SortedKeys._unsorted Table.now

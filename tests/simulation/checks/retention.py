@@ -3,23 +3,57 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from tests.simulation.checks.facts import Observations
 from tests.simulation.checks.steps import Check, StepHandler
-from txvbcast.core.base.effects import Effect, Persist
+from txvbcast.core.base.effects import Effect, Persist, TakeSnapshot
 from txvbcast.core.base.inputs import Input
-from txvbcast.core.base.journal import payload_bytes
+from txvbcast.core.base.journal import label_bytes, payload_bytes
 from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.core.replication.compaction import ENTRY_BYTES, ROW_BYTES
 from txvbcast.node.formats.snapshot_format import PACKED_FRAMES, DeltaHeader, PackedRows, Unpacker
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.wire.levels import LABEL_SIZE_LEVEL
+from txvbcast.wire.messages import INT64_MAX, Entry
 
 #: An idle node keeps the log since the snapshot before its latest one. One more interval allows for large entries.
 RETAINED_INTERVALS = 3
 #: Decoding is slow, so a run compares this many merges that include the oldest file, and as many that do not.
 MERGES_COMPARED = 30
+
+
+def _sizes(facts: Observations, node: SimNode, entries: Iterable[Entry]) -> Iterator[int]:
+    """Yield the size of each entry's payloads, with its labels if the node's log has reached their level before it."""
+    changes = facts.views[node.node_id].changes
+    level_seq = next((each.seq for each in changes if each.members.level >= LABEL_SIZE_LEVEL), INT64_MAX)
+    return (payload_bytes(entry) + (label_bytes(entry) if entry.seq > level_seq else 0) for entry in entries)
+
+
+class CountedSizes(Check):
+    """A check that every node counts the same log size towards its snapshots, whatever it has started from."""
+
+    def __init__(self, facts: Observations) -> None:
+        super().__init__(facts)
+        self._totals = [0]  # by seq
+
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
+        return {TakeSnapshot: self._on_snapshot}
+
+    def _on_snapshot(self, node: SimNode, effect: TakeSnapshot) -> None:
+        self.world.count_check("retention", bool(self.world.given_up))
+        if self.world.given_up:
+            return
+        seq, counted = effect.prefix.seq, effect.prefix.payload_bytes
+        for size in _sizes(self.facts, node, self.facts.log[len(self._totals) - 1 : seq]):
+            self._totals.append(self._totals[-1] + size)
+        if counted != self._totals[seq]:
+            raise Violation(
+                f"invariant 46: node {node.node_id} counts {counted} bytes up to seq {seq} towards its snapshots, "
+                f"but the log has {self._totals[seq]}"
+            )
 
 
 class RetainedForAbsent(Check):
@@ -42,9 +76,8 @@ class RetainedForAbsent(Check):
         if not lacking or self.world.clock.seconds() > queue.max_age_s:
             return
         undispatched = map(journal.undispatched, range(journal.dispatched + 1, journal.tail + 1))
-        size = sum(
-            payload_bytes(each) + ROW_BYTES for each in (*self.facts.log[begin : journal.dispatched], *undispatched)
-        )
+        entries = (*self.facts.log[begin : journal.dispatched], *undispatched)
+        size = sum(_sizes(self.facts, node, entries)) + ROW_BYTES * len(entries)
         if size <= queue.max_bytes:
             raise Violation(
                 f"invariant 13: node {node.node_id} compacts its log up to seq {begin}, which the absent nodes "

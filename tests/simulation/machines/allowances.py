@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from tests.simulation.machines.impairments import MachineFaults, Machines
 from tests.simulation.machines.scarcity import LOAD_MAX, WRITE_TIMEOUT_S, Scarcity
 from txvbcast.core.base import epochs
-from txvbcast.core.base.journal import payload_bytes
+from txvbcast.core.base.journal import label_bytes, payload_bytes
 from txvbcast.core.replication.compaction import ROW_BYTES
 from txvbcast.sim.base.cpu import STEP_S
 from txvbcast.sim.cluster import Cluster
@@ -153,4 +153,4 @@ def _waiting_bytes(node: SimNode) -> int:
 
 def log_bytes(world: Cluster, seq: int) -> int:
     """Return the size of the committed log after ``seq``."""
-    return sum(payload_bytes(entry) + ROW_BYTES for entry in world.applied[seq:])
+    return sum(payload_bytes(entry) + label_bytes(entry) + ROW_BYTES for entry in world.applied[seq:])
