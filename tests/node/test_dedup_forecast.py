@@ -8,7 +8,7 @@ from msgspec import UNSET
 from twisted.trial import unittest
 
 from tests.node.test_dedup_eviction import Log
-from txvbcast.node.managers import dedup, dedup_fingerprints
+from txvbcast.node.managers import dedup, dedup_eviction, dedup_fingerprints
 from txvbcast.node.managers.dedup import DedupLimits, DedupTable, ForwardDedupTable
 from txvbcast.node.managers.dedup_forecast import DedupForecast
 from txvbcast.wire.labels import label_of_one
@@ -40,6 +40,16 @@ class FullTableTests(unittest.SynchronousTestCase):
         self.assertEqual(self.foreseen(self.named("order#802", "order#800", "order#797")), 3)
         lowest = self.log.kept("order", 800)[0]
         self.assertEqual(self.foreseen(self.named("order#800", "order#802", f"order#{lowest + 1}")), 2)
+
+    def test_numbers_of_an_active_client_are_foreseen_in_any_order_while_others_have_records_to_give_up(self):
+        shuffled = [Label(1, "kv", "client", number) for number in (4, 1, 6, 5, 2, 8, 7)]
+        self.log.apply(Label(1, "kv", "client", 3))
+        self.assertEqual(self.foreseen(shuffled), 7)
+        self.log = Log(LEVEL, sessions=50, results=200)
+        for job in range(30):
+            self.log.apply(Label(10, "kv", f"departed {job}", 1))
+        self.log.apply(Label(1, "kv", "client", 3))
+        self.assertEqual((self.log.table.free_space[1], self.foreseen(shuffled)), (0, 7))
 
     def test_since_that_is_older_than_all_names_matters_only_if_its_fingerprints_may_be_dropped(self):
         self.log.use_sessions(200)
@@ -97,6 +107,21 @@ class ExactnessTests(unittest.SynchronousTestCase):
             sessions = random.choice([2, 5, 9])
             table = DedupTable(limits=DedupLimits(sessions * random.choice([1, 3]), sessions, 99, random.choice([4, 16])))
             table.on_level(random.choice([14, 16, 17, LEVEL, LEVEL]), 0)
+            foreseen += self.compare(table, self.draw_entries(random, label_of))
+        self.assertGreater(foreseen, 5000)
+
+    def test_no_number_is_missed_that_the_floor_of_a_small_or_large_session_passes(self):
+        def label_of(seq, since):
+            name = random.choice([f"s{seq // period}", f"s{seq // period + 1}", f"s{random.randrange(9)}"])
+            number = unused.setdefault(name, list(range(1, 200))).pop(random.randrange(spread))
+            return Label(1, "kv", name, number, random.choice([0] * 9 + [max(0, number - spread)]))
+
+        foreseen = 0
+        for random in map(Random, range(400)):
+            unused, period, spread = {}, random.choice([2, 5, 20]), random.choice([2, 4, 9])
+            self.patch(dedup_eviction, "LARGE_DIVISOR", random.choice([1, 2, 4]))
+            table = DedupTable(limits=DedupLimits(random.choice([12, 16, 32]), 12))
+            table.on_level(random.choice([14, LEVEL, LEVEL, LEVEL]), 0)
             foreseen += self.compare(table, self.draw_entries(random, label_of))
         self.assertGreater(foreseen, 5000)
 

@@ -54,13 +54,14 @@ class EvictionOrder:
     Size alone would let the last results of departed clients fill the table, and leave an active client only a few.
 
     :param sessions: the table's sessions, by name.
+    :ivar large: the number of results above which a session is large.
     :ivar changed: the sessions whose rank may have changed. They are ranked only once the table is full.
     """
 
     def __init__(self, sessions: Mapping[str, ClientRequests], results_max: int, sessions_max: int) -> None:
         self._sessions = sessions
         self._reserved = max(1, results_max // sessions_max)
-        self._large = max(self._reserved, results_max // LARGE_DIVISOR)
+        self.large = max(self._reserved, results_max // LARGE_DIVISOR)
         self._heap: list[tuple[int, str]] = []  # includes outdated ranks
         self.changed = set(sessions)
 
@@ -77,13 +78,25 @@ class EvictionOrder:
             if rank == self._rank(name):
                 self.changed.add(name)
                 session = self._sessions[name]
-                if session.count > self._large:
-                    return name, session.count - self._large
+                if session.count > self.large:
+                    return name, session.count - self.large
                 return name, min(session.count - self._reserved, session.lowest_numbered.count)
         return None
+
+    def coming(self) -> Iterator[tuple[str, int, int]]:
+        """Yield sessions that can give up results, with how many, and a seq that no such result exceeds.
+
+        Those of large sessions come first, with the seq 0, because their age does not matter.
+        """
+        for name, session in self._sessions.items():
+            if session.count > self.large:
+                yield name, session.count - self.large, 0
+        for name, session in self._sessions.items():
+            if self._reserved < session.count <= self.large:
+                yield name, session.count - self._reserved, max(session.seqs)
 
     def _rank(self, name: str) -> int | None:
         session = self._sessions.get(name)
         if session is None or session.count <= self._reserved:
             return None
-        return -session.count if session.count > self._large else session.lowest_numbered.seq
+        return -session.count if session.count > self.large else session.lowest_numbered.seq

@@ -13,9 +13,38 @@ from msgspec import UNSET
 
 from txvbcast.node.managers import dedup_fingerprints
 from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.dedup_eviction import EvictionOrder
 from txvbcast.node.managers.dedup_sessions import ClientRequests
 from txvbcast.wire.labels import Request
-from txvbcast.wire.messages import Label
+from txvbcast.wire.messages import INT64_MAX, Label
+
+
+class _DroppedFirst:
+    """A lower bound for the number of records that a full table drops before any of an active session."""
+
+    def __init__(self, order: EvictionOrder) -> None:
+        self._large = order.large
+        self._coming = order.coming()
+        self._count = 0
+        self._seq = 0  # of the youngest record that is counted for its age
+        self._aged: dict[str, int] = {}
+
+    def on_used(self, name: str) -> None:
+        """Stop counting a session for its age, because its lowest record may now be a new one."""
+        self._count -= self._aged.get(name, 0)
+        self._aged[name] = 0
+
+    def spares(self, session: ClientRequests, added: int, drops: int) -> bool:
+        """Return whether a session with ``added`` new records keeps them all while the table drops ``drops``."""
+        while self._count < drops:
+            if (found := next(self._coming, None)) is None:
+                return False
+            name, count, seq = found
+            if not seq:
+                self._count += count
+            elif seq != INT64_MAX and name not in self._aged:
+                self._count, self._seq, self._aged[name] = self._count + count, max(self._seq, seq), count
+        return session.count + added <= self._large and min(session.seqs, default=INT64_MAX) > self._seq
 
 
 class DedupForecast:
@@ -30,6 +59,7 @@ class DedupForecast:
         self._numbers: dict[str, set[int]] = {}
         self._highest: dict[str, int] = {}
         self._floors: dict[str, int] = {}
+        self._dropped_first = None if table.eviction_order is None else _DroppedFirst(table.eviction_order)
         self._evictions = table.coming_evictions()
         self._evicted: set[str] = set()
         self._unnamed = 0  # the highest horizon that an evicted name may have left to the sessions that are not listed
@@ -88,8 +118,11 @@ class DedupForecast:
         """Return whether the floor may have passed a number. An eviction drops all lower records of a session first."""
         if number <= self._floors.get(name, 0):
             return True
-        is_highest = number > max(session.highest, self._highest.get(name, 0))
-        return not is_highest and session.ranges_below(number) < -self._free_results
+        drops = -self._free_results
+        if number > max(session.highest, self._highest.get(name, 0)) or session.ranges_below(number) >= drops:
+            return False
+        added = len(self._numbers.get(name, ()))
+        return self._dropped_first is None or not self._dropped_first.spares(session, added, drops)
 
     def _take(self, name: str, label: Label) -> None:
         self._free_sessions -= name not in self._numbers and self._table.find_session(name) is None
@@ -97,5 +130,7 @@ class DedupForecast:
         self._numbers.setdefault(name, set()).update(range(label.first, label.first + label.count))
         self._highest[name] = max(self._highest.get(name, 0), label.first + label.count - 1)
         self._floors[name] = max(self._floors.get(name, 0), label.done)
+        if self._dropped_first is not None:
+            self._dropped_first.on_used(name)
         if label.chosen:
             self._add_fingerprint(Request(name, label.first).text)
