@@ -105,7 +105,9 @@ class ExactnessTests(unittest.SynchronousTestCase):
         for random in map(Random, range(400)):
             names, spread, unnumbered = random.choice([2, 8, 30]), random.choice([3, 20]), random.choice([0, 0.4, 0.8])
             sessions = random.choice([2, 5, 9])
-            table = DedupTable(limits=DedupLimits(sessions * random.choice([1, 3]), sessions, 99, random.choice([4, 16])))
+            table = DedupTable(
+                limits=DedupLimits(sessions * random.choice([1, 3]), sessions, 99, random.choice([4, 16]))
+            )
             table.on_level(random.choice([14, 16, 17, LEVEL, LEVEL]), 0)
             foreseen += self.compare(table, self.draw_entries(random, label_of))
         self.assertGreater(foreseen, 5000)

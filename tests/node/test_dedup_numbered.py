@@ -71,6 +71,17 @@ class ChosenTests(unittest.SynchronousTestCase):
             self.log.use_sessions(1)
             self.assertEqual(self.log.submit("invoice#17"), Committed(2, 0, b"r"))
 
+    def test_duplicate_with_only_a_fingerprint_uses_its_session_but_creates_none(self):
+        self.log.submit("invoice#17")
+        self.log.use_sessions(2)
+        self.log.submit("invoice#17")
+        self.assertIsNone(self.log.table.find_session("invoice"))
+        self.log.submit("invoice#18")
+        for _ in range(3):
+            self.log.use_sessions(1)
+            self.log.submit("invoice#17")
+        self.assertEqual(self.log.kept("invoice", 18), [18])
+
     def test_settled_id_stays_rejected_and_an_unused_one_can_be_settled(self):
         self.log.settle("invoice#17", self.since)
         self.log.use_sessions(9)

@@ -29,7 +29,7 @@ class EmbeddedRequestsTests(unittest.SynchronousTestCase):
         return results[0]
 
     def use_sessions(self):
-        outcomes = [self.world.submit(1, b"other", request_id=f"other {number}") for number in range(6)]
+        outcomes = [self.world.submit(1, b"other", request_id=f"other {number}") for number in range(8)]
         self.world.run_until(lambda: all(each.kind != "waiting" for each in outcomes), 5.0, "the others", 0.001)
 
     def count_applied(self):

@@ -1,8 +1,8 @@
 """Predict that the next log entries hold no duplicate, so that a database may commit them early.
 
-A full table evicts after every entry. That makes a later request a duplicate if its session is forgotten, if its horizon
-passes its ``since`` or its vote, or if the floor passes its number. The forecast follows the evicted sessions, and has
-upper bounds for the horizons and floors.
+A full table evicts after every entry. That makes a later request a duplicate if its session is forgotten, if its
+horizon passes its ``since`` or its vote, or if the floor passes its number. The forecast follows the evicted sessions,
+and has upper bounds for the horizons and floors.
 """
 
 from __future__ import annotations
