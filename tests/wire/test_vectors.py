@@ -65,6 +65,7 @@ LATER_FIELDS = {
     "Inactive.owner",
     "KeySpan.listing",
     "KeySpan.revision",
+    "Label.chosen",
     "Label.default_vote",
     "Label.since",
     "LogSummary.tentative",
