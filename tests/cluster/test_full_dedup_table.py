@@ -135,20 +135,25 @@ class UpgradeTests(FullTableCase):
 @extended
 class ForgottenSessionTests(FullTableCase):
     def assert_refused(self, node: LocalNode, since: int) -> None:
-        for request_id, seq, code in ("order#1", since, "session-forgotten"), ("payment", None, "already-applied"):
+        attempts = [(each, None, "already-applied") for each in ("payment", "order#1")]
+        for request_id, seq, code in (self.generated, since, "session-forgotten"), *attempts:
             refusal = self.assertRaises(CommandError, self.put, node, request_id, seq)
             self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", code))
-        for body in {"request_id": "order#1", "since": since}, {"request_id": "order#1"}:
+        for body in {"request_id": self.generated, "since": since}, {"request_id": self.generated}:
             refusal = self.assertRaises(CommandError, node.api.send, "POST", "/v1/settlements", None, body, TIMEOUT_S)
             self.assertEqual((refusal.kind, refusal.document["code"]), ("outcome-unknown", "session-forgotten"))
-        settled = node.api.send("POST", "/v1/settlements", None, {"request_id": "payment"}, TIMEOUT_S)
-        self.assertEqual(settled.field("outcome", str), "committed")
+        for body in {"request_id": "payment"}, {"request_id": "order#1"}, {"request_id": "order#1", "since": since}:
+            settled = node.api.send("POST", "/v1/settlements", None, body, TIMEOUT_S)
+            self.assertEqual(settled.field("outcome", str), "committed")
 
     def test_only_resends_are_refused_also_after_restoring_the_backup_of_a_release(self) -> None:
         self.start_with_snapshots(1)
         node, keys = self.cluster[1], Path(self.mktemp()).absolute()
         seq = self.put(node, "payment", since=0)
         self.put(node, "order#1", since=0)
+        with self.connect(1) as departed:
+            departed.put("generated", "value", timeout=TIMEOUT_S)
+            self.generated = f"{departed.session}#1"
         with self.connect(1) as idle:
             self.use(f"plain-{number}" for number in range(3 * DEDUP_LIMITS.sessions))
             idle.put("idle", "value", timeout=TIMEOUT_S)

@@ -27,7 +27,7 @@ STRICTER: set[str] = set()
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE: set[str] = set()
 #: The cases that need a higher feature level than that of the last release.
-SKIPPED_BY_LAST_RELEASE: set[str] = set()
+SKIPPED_BY_LAST_RELEASE: set[str] = {"test_numbered_id_has_a_fingerprint_only_if_its_caller_chose_it"}
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")
 

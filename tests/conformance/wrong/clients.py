@@ -31,4 +31,11 @@ WRONG = (
         old="self.fingerprints.add(name, _mark(found.rm, found.digest(0)), seq)",
         new="pass",
     ),
+    WrongNode(
+        name="proposes_a_chosen_id_like_a_generated_one",
+        case="test_numbered_id_has_a_fingerprint_only_if_its_caller_chose_it",
+        module="txvbcast.wire.labels",
+        old="chosen=True if request.number else UNSET",
+        new="chosen=UNSET",
+    ),
 )
