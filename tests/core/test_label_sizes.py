@@ -13,7 +13,7 @@ from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.levels import LABEL_SIZE_LEVEL
 from txvbcast.wire.messages import Entry, Label, MembersEntry, Mode
 
-LABELS = (Label(1, "kv", "first"), Label(1, "kv", "\xfc", 17), Label(1, "kv"))
+LABELS = (Label(1, "kv", "first"), Label(1, "kv", "id", 17), Label(1, "kv"))
 PAYLOAD_BYTES, LABELS_BYTES = 3, 2 * LABEL_BYTES + 2
 
 
