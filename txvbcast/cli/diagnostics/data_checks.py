@@ -26,6 +26,10 @@ _INCIDENTS: Final[dict[Incident, tuple[str, str]]] = {
         "removals of SQLite's write-ahead log, which can hide commits from readers",
         "in the node's process, open this file only with apsw, and not with a second SQLite library such as sqlite3",
     ),
+    "rows_not_saved": (
+        "dumps that were loaded without saving the rows that they lack",
+        "rows that were written by hand are lost; see the node's log, and free up space in data_dir",
+    ),
 }
 
 _OVERDUE_ADVICE: Final[dict[OverdueCause, str]] = {

@@ -18,6 +18,7 @@ from txvbcast.cli.diagnostics.dump_checks import of_copies, of_initial_rows
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.cli.diagnostics.identity_checks import of_duplicates, of_machine_id
+from txvbcast.cli.diagnostics.replaced_rows_checks import of_replaced_rows
 from txvbcast.cli.diagnostics.security_checks import (
     of_imported_certificates,
     of_plaintext_clients,
@@ -134,6 +135,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
+    findings += of_replaced_rows(status["disk"])
     findings += of_data(status)
     findings += _adapters(status["adapters"])
     findings += _hooks(status["hooks"])
