@@ -20,6 +20,7 @@ from tests.tiers import extended
 from txvbcast.errors import StoreError
 from txvbcast.interfaces import IDatabaseContext, Refused, Tx, is_veto
 from txvbcast.sql import SqlManager, Veto, supervisor
+from txvbcast.wire.levels import ROWID_LEVEL
 from txvbcast.wire.messages import Mode
 
 SEATS = "CREATE TABLE seats (seat VARCHAR(10) PRIMARY KEY, owner VARCHAR(10) NOT NULL CHECK (owner <> 'nobody'))"
@@ -90,6 +91,9 @@ class Context:
 
     def available(self) -> None:
         self.outage = ""
+
+    def level(self) -> int:
+        return ROWID_LEVEL
 
     def coordinator_also_votes(self, tx: Tx) -> bool:
         return not tx.flight.startswith(f"{self.node_id}.")

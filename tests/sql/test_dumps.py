@@ -7,8 +7,9 @@ import json
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 from tests.polling import until
-from tests.sql.support import SOLD, SqlCase, checksum, for_dialects, replicating, rows_of, statements
+from tests.sql.support import SOLD, Context, SqlCase, checksum, for_dialects, replicating, rows_of, statements
 from txvbcast.errors import StoreError
+from txvbcast.wire.levels import ROWID_LEVEL
 
 #: For each dialect: column types, each with values as SQL.
 TYPES = {
@@ -240,6 +241,7 @@ class Dump(DumpCase):
         self.assert_logged("using the defaults for the columns ['price']")
 
     async def test_header_gives_the_order_of_the_values(self):
+        self.patch(Context, "level", lambda _: ROWID_LEVEL - 1)
         dump = await (await self.start(self.seats(SOLD))).snapshot()
         swapped = dump.replace(b'"tables":{"seats":["owner","seat"]}', b'"tables":{"seats":["seat","owner"]}')
         await (await self.start(target := self.seats(), node_id=2)).restore(swapped, 5)
@@ -284,11 +286,12 @@ class Dump(DumpCase):
         manager = await self.start(self.seats())
         dump = await manager.snapshot()
         await self.assert_fails(manager.restore(b"the state of another manager", 1), "not written by an SqlManager")
-        await self.assert_fails(manager.restore(dump[:15] + b"\2" + dump[16:], 1), "format 2", "upgrade")
+        await self.assert_fails(manager.restore(dump[:15] + b"\3" + dump[16:], 1), "format 3", "upgrade")
         other = dump.replace(self.dialect.encode(), self.dialect.upper().encode())
         await self.assert_fails(manager.restore(other, 1), "the same kind of database")
 
-    async def test_format_is_stable(self):
+    async def test_format_without_row_ids_is_stable(self):
+        self.patch(Context, "level", lambda _: ROWID_LEVEL - (self.dialect == "sqlite"))
         manager = await self.start(self.seats(SOLD))
         await manager.commit(self.tx(b"a1 ann", seq=7, index=2))
         dump, columns = await manager.snapshot(), {"seats": ["owner", "seat"]}

@@ -1,8 +1,8 @@
 """The format of a dump, which snapshots and backups store.
 
-A dump begins with the 12 bytes ``txvbcast-sql`` and its version, which is 1. Other versions are rejected. Frames
-follow, each with a table number, the length of its body, and the body. The numbers are unsigned, big-endian and 4 bytes
-long.
+A dump begins with the 12 bytes ``txvbcast-sql`` and its version, which is 2 if it has ``row_ids``, and otherwise 1.
+Other versions are rejected. Frames follow, each with a table number, the length of its body, and the body. The numbers
+are unsigned, big-endian and 4 bytes long.
 
 - The header has the table number 0, and a JSON object as its body.
 - A frame of rows has the table's place in the header, from 1, and about 256 KiB of whole rows. PostgreSQL uses the text
@@ -19,6 +19,8 @@ The header has these fields:
   columns from which it was computed.
 - ``tables``: the column names of each table, in the order of the rows' values.
 - ``types``: the type of each column, by table and column. Older dumps lack it.
+- ``row_ids``: for each table with SQLite's undeclared ``rowid``, the name in ``tables`` that stands for it. The field
+  is omitted if there is none, and below feature level 18.
 """
 
 from __future__ import annotations
@@ -36,7 +38,9 @@ from txvbcast.sql.schema import Layout, Table, layout_of
 from txvbcast.sql.session import Session
 
 MAGIC: Final = b"txvbcast-sql"
-VERSION: Final = 1
+VERSION: Final = 2
+#: A dump without row IDs keeps this version, which every release reads.
+_PLAIN_VERSION: Final = 1
 
 _START: Final = struct.Struct(f">{len(MAGIC)}sI")
 #: The number of a frame's table, counted from 1, and the length of its body.
@@ -45,23 +49,31 @@ _FRAME: Final = struct.Struct(">II")
 _NO_TABLE: Final = 0
 
 
-class Header(msgspec.Struct, frozen=True):
+class Header(msgspec.Struct, frozen=True, omit_defaults=True):
     """The first frame of a dump.
 
     :ivar types: the type of each column, by the names of its table and itself. Dumps of version 0.12.0 have none.
+    :ivar row_ids: for some tables, the name in ``tables`` that is no column, but SQLite's undeclared ``rowid``.
     """
 
     dialect: str
     position: Position
     tables: Layout
     types: dict[str, dict[str, str]] = {}
+    row_ids: dict[str, str] = {}
+
+    def columns_of(self, table: str) -> list[str]:
+        """Return the names of a table's declared columns."""
+        return [name for name in self.tables[table] if name != self.row_ids.get(table)]
 
 
-def write(session: Session, position: Position, tables: Sequence[Table]) -> Generator[bytes]:
+def write(session: Session, position: Position, tables: Sequence[Table], has_row_ids: bool) -> Generator[bytes]:
     """Yield the dump of a session's view in chunks."""
     types = {table.name: {column.name: column.type for column in table.columns} for table in tables}
-    header = Header(session.dialect, position, layout_of(tables), types)
-    yield _START.pack(MAGIC, VERSION) + _frame(_NO_TABLE, msgspec.json.encode(header))
+    row_ids = {table.name: name for table in tables if has_row_ids and (name := session.row_id_name(table.name))}
+    tables = [table.with_row_id(row_ids.get(table.name, "")) for table in tables]
+    header = Header(session.dialect, position, layout_of(tables), types, row_ids)
+    yield _START.pack(MAGIC, VERSION if row_ids else _PLAIN_VERSION) + _frame(_NO_TABLE, msgspec.json.encode(header))
     for number, table in enumerate(tables, 1):
         for block in session.dump(table):
             yield _frame(number, block)
@@ -85,8 +97,8 @@ class DumpParser:
         magic, version = _START.unpack(await self._take(_START.size))
         if magic != MAGIC:
             raise StoreError("the snapshot was not written by an SqlManager; give this manager another name")
-        if version != VERSION:
-            raise StoreError(f"the dump has format {version}, but this version reads only {VERSION}; upgrade txvbcast")
+        if version not in (_PLAIN_VERSION, VERSION):
+            raise StoreError(f"the dump has format {version}, but this version reads up to {VERSION}; upgrade txvbcast")
         try:
             header = msgspec.json.decode((await self._next_frame())[1], type=Header)
         except msgspec.DecodeError as error:

@@ -66,6 +66,10 @@ class Table:
         wanted = set(names)
         return Table(self.name, [column for column in self.columns if column.name in wanted])
 
+    def with_row_id(self, name: str) -> Table:
+        """Return this table with SQLite's undeclared ``rowid`` as the column ``name``, unless that is empty."""
+        return Table(self.name, [*self.columns, Column(name, "INTEGER")]) if name else self
+
 
 def layout_of(tables: Iterable[Table]) -> Layout:
     """Return the column names of each table."""
