@@ -1,6 +1,6 @@
 """Run the attempts of one restore, and decide what happens if the rows that it replaces cannot be saved.
 
-The node then has an outage, and keeps its rows. Only if the cluster cannot do without it does it go on, and report that.
+The node then has an outage, and keeps its rows. If the quorum may need it, it gives them up instead, and reports that.
 """
 
 from __future__ import annotations

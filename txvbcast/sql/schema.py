@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, Literal
 
 import attrs
 
@@ -17,6 +17,8 @@ EMPTY: Final = NO_ROWS
 
 #: Column names by table name.
 Layout = dict[str, list[str]]
+#: A group of types that store a literal alike. ``text`` keeps any string, and ``number`` may round it.
+Family = Literal["text", "number", "composite", "other"]
 
 
 @attrs.frozen
@@ -43,6 +45,7 @@ class Input:
     counted_values: tuple[str, ...] = ()
     clock_values: tuple[str, ...] = ()
     on_update: str = ""
+    family: Family = "other"
 
 
 def _by_name(columns: Iterable[Column]) -> tuple[Column, ...]:

@@ -10,10 +10,11 @@ from textwrap import shorten
 from typing import Final, NamedTuple
 
 from txvbcast.sql.faults import Fault, Kind
+from txvbcast.sql.given import given_by
 from txvbcast.sql.schema import Input
 from txvbcast.sql.session import Session
 from txvbcast.sql.tokens import levels_of, name_of, outline, tokenize
-from txvbcast.sql.triggers import Trigger, effects_of, read_trigger
+from txvbcast.sql.triggers import Trigger, after_triggers, effects_of, read_trigger
 from txvbcast.sql.volatile import compared_words, volatile_source
 from txvbcast.sql.writes import DEFAULT, Write, writes_in
 
@@ -143,8 +144,11 @@ class Screen:
         for write in writes:  # it grows by the writes of triggers
             rules, table = self._rules_of(session, write.table), self._tables[write.table]
             values = write.values(list(rules.inputs))
+            given = given_by(session.dialect, write, rules.inputs)
+            given, may_assign = after_triggers(rules.triggers, write.operation, values, given)
+            changes_row = write.operation == "update" and (may_assign or not write.changes_nothing)
             for trigger in rules.triggers:
-                effects = effects_of(session.dialect, trigger, write.operation, values, is_listed)
+                effects = effects_of(session.dialect, trigger, write.operation, values, given, is_listed)
                 if effects.source:
                     yield (
                         f"trigger {trigger.name!r} of table {table!r} uses {effects.source}; "
@@ -154,7 +158,11 @@ class Screen:
                 writes += [each for each in dict.fromkeys(effects.writes) if each not in writes]
             sets_row_id = session.dialect == "sqlite" and len(values) > len(rules.inputs)  # no other name is accepted
             for column in rules.inputs.values():
-                if source := _column_source(session.dialect, write, column, values, sets_row_id):
+                if column.name.lower() in values:
+                    source = _column_source(session.dialect, write, column, values[column.name.lower()], sets_row_id)
+                else:
+                    source = column.on_update if changes_row else ""
+                if source:
                     yield (
                         f"column {column.name!r} of table {table!r} gets its value from {source}; "
                         "let apply() set it to a value from the payload, or change the column on every node"
@@ -171,11 +179,8 @@ def _unlisted(write: Write) -> str:
     return f"apply() writes table {'.'.join(write.name)!r}, which backups would lack; add it to 'tables'"
 
 
-def _column_source(dialect: str, write: Write, column: Input, values: dict[str, set[str]], sets_row_id: bool) -> str:
-    """Return the volatile source from which a write fills a column, or an empty string."""
-    given = values.get(column.name.lower())
-    if given is None:
-        return column.on_update if write.operation == "update" else ""
+def _column_source(dialect: str, write: Write, column: Input, given: set[str], sets_row_id: bool) -> str:
+    """Return the volatile source from which a write fills a column that it sets, or an empty string."""
     for value in given.intersection(column.clock_values):
         return f"the clock, because it is set to {value}"
     is_counted = write.operation == "insert" or dialect == "postgresql"

@@ -11,18 +11,12 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
+from txvbcast.sql.literals import LITERAL, LITERALS, NUMBER, token_of
+
 #: A keyword or plain name in lower case, another name (see :func:`name_parts`), an operator, a literal, or the tokens
 #: within parentheses. Brackets and ``CASE`` are nested too, and keep their first token.
 type Token = str | tuple[Token, ...]
 type Tokens = tuple[Token, ...]
-
-#: The token of every literal whose value does not matter.
-LITERAL: Final = "1"
-#: The strings that PostgreSQL converts to a time by its clock.
-TIME_WORDS: Final = ("'now'", "'today'", "'tomorrow'", "'yesterday'")
-_KEPT: Final = (*TIME_WORDS, "'subsec'", "'subsecond'", "'insert'", "'update'", "'delete'")
-_STRINGS: Final = {each[1:-1]: each for each in _KEPT} | {"0": "0"}
-_STRING_CHARS_MAX: Final = max(map(len, _STRINGS))
 
 _LETTER: Final = r"[\w$@\x80-\U0010ffff]"
 #: Numbers except 0. A search is much faster if each alternative begins with one fixed character.
@@ -56,9 +50,10 @@ def outline(dialect: str, sql: str, parameters: Sequence[object] | None = None) 
         text = match[0]
         first = text[0]
         if first in "123456789":
-            return LITERAL
+            return NUMBER
         if first == "'" or (first == '"' and dialect == "mariadb"):
-            return f" {_literal(text[1:-1])} "
+            is_escape = text[1:2] == "\\"  # it may stand for white space
+            return f" {LITERAL if is_escape else token_of(text[1:-1])} "
         if first == '"':
             return text
         if first in "`[":
@@ -68,16 +63,8 @@ def outline(dialect: str, sql: str, parameters: Sequence[object] | None = None) 
     text = _MASKED[dialect].sub(mask, sql)
     if parameters is not None:
         with suppress(TypeError, ValueError):  # a placeholder is unusual, or within a literal
-            text %= tuple(map(_literal, parameters))
+            text %= tuple(map(token_of, parameters))
     return _ROWS.sub(lambda rows: "values " + ",".join(dict.fromkeys(_ROW.findall(rows[1]))), text)
-
-
-def _literal(value: object) -> str:
-    if isinstance(value, str):
-        return _STRINGS.get(value.lower(), LITERAL) if len(value) <= _STRING_CHARS_MAX else LITERAL
-    if value is None:
-        return "null"
-    return "0" if isinstance(value, int) and not value else LITERAL
 
 
 def tokenize(text: str) -> Tokens:
@@ -106,7 +93,7 @@ def _name(text: str) -> str:
 
 def name_parts(token: Token) -> list[str]:
     """Return the parts of a name in lower case and without quotes, or one empty string if the token is no name."""
-    if not isinstance(token, str) or token in (LITERAL, "0") or not (token[:1] == '"' or _PART.match(token)):
+    if not isinstance(token, str) or token in LITERALS or not (token[:1] == '"' or _PART.match(token)):
         return [""]
     return token.removeprefix('"').split("\0")
 

@@ -1,14 +1,15 @@
 """Follow a write through a trigger, to find whether a volatile value reaches the replicated rows or the result.
 
 A trigger's conditions count as true, except those that the statement decides: tests of ``TG_OP``, of whether a new
-value is ``NULL``, and of whether a column has changed.
+value is :mod:`missing <txvbcast.sql.given>`, and of whether a column has changed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from txvbcast.sql.given import Given, Truth
 from txvbcast.sql.tokens import Tokens, at, find, levels_of, name_of, name_parts, outline, split, tokenize
 from txvbcast.sql.volatile import volatile_source
 from txvbcast.sql.writes import DEFAULT, NULL, Write, WriteKind, value_of, writes_in
@@ -19,6 +20,8 @@ _Condition = tuple[Tokens, bool]
 _EQUAL: Final = (("=",), ("<=>",), ("is",), ("is", "not", "distinct"))
 _UNEQUAL: Final = (("<>",), ("!=",), ("is", "not"), ("is", "distinct"))
 _NOTICES: Final = ("debug", "log", "info", "notice", "warning")
+#: The name that stands for all columns of the new row.
+_ALL: Final = ""
 
 
 class _Step(NamedTuple):
@@ -37,6 +40,11 @@ class Trigger(NamedTuple):
     operations: frozenset[str]
     columns: frozenset[str]
     steps: tuple[_Step, ...]
+
+    def fires_for(self, operation: WriteKind, values: Mapping[str, set[str]]) -> bool:
+        """Return whether a write that sets the columns in ``values`` fires this trigger."""
+        is_other_column = operation == "update" and self.columns and self.columns.isdisjoint(values)
+        return operation in self.operations and not is_other_column
 
 
 class Effects(NamedTuple):
@@ -100,24 +108,42 @@ def _steps(code: Tokens, always: list[_Condition]) -> Iterator[_Step]:
             piece = piece[end:]
 
 
+def after_triggers(
+    triggers: Sequence[Trigger], operation: WriteKind, values: Mapping[str, set[str]], given: Given
+) -> tuple[Given, bool]:
+    """Return the facts that hold in any order of a table's triggers, and whether these may change the new row."""
+    before = [each for each in triggers if each.is_before and each.fires_for(operation, values)]
+    while True:
+        row = _Row(operation, values, given)
+        assigned = {name for trigger in before for name in row.assigned_by(trigger)}
+        kept = {} if _ALL in assigned else {name: each for name, each in given.excluded.items() if name not in assigned}
+        if len(kept) == len(given.excluded):
+            return given, bool(assigned)
+        given = Given(kept)
+
+
 def effects_of(
     dialect: str,
     trigger: Trigger,
     operation: WriteKind,
     values: Mapping[str, set[str]],
+    given: Given,
     is_listed: Callable[[Write], bool],
 ) -> Effects:
     """Return what a trigger does for a write. A condition on the rows' contents may be true, and so counts as true.
 
     :param values: see :meth:`txvbcast.sql.writes.Write.values`.
+    :param given: see :func:`after_triggers`.
     :param is_listed: returns whether a write is to a replicated table.
     """
     effects = Effects("", {}, [])
-    is_other_column = operation == "update" and trigger.columns and trigger.columns.isdisjoint(values)
-    if operation not in trigger.operations or is_other_column:
+    if not trigger.fires_for(operation, values):
         return effects
-    row = _Row(operation, values)
-    steps = [(step, writes_in(dialect, step.tokens)) for step in row.reachable(trigger.steps)]
+    row = _Row(operation, values, given)
+    reachable = row.reachable(trigger.steps, row.likely_truth)
+    # On PostgreSQL, an update without rows still fires the triggers for its statement.
+    effective = (step for step in reachable if dialect == "postgresql" or not row.updates_no_row(step.tokens))
+    steps = [(step, writes_in(dialect, step.tokens)) for step in effective]
     has_scratch_table = any(at(step.tokens, 0) == "create" for step in trigger.steps)
     unlisted = [each for _, writes in steps for each in writes if not (has_scratch_table or is_listed(each))]
     derived = {
@@ -171,14 +197,34 @@ class _Row(NamedTuple):
 
     operation: WriteKind
     values: Mapping[str, set[str]]
+    given: Given
 
-    def reachable(self, steps: tuple[_Step, ...]) -> Iterator[_Step]:
+    def reachable(self, steps: tuple[_Step, ...], truth: Truth) -> Iterator[_Step]:
+        """Yield the steps that may run, without the parts of their expressions that cannot."""
         for step in steps:
-            truths = [self._truth(("not", each) if not wanted else each) for each, wanted in step.conditions]
+            truths = [truth(self._fold(each if wanted else ("not", each))) for each, wanted in step.conditions]
             if False not in truths:
-                yield step
+                yield step._replace(tokens=self._fold(step.tokens))
                 if at(step.tokens, 0) == "return" and all(truths):
                     return
+
+    def _fold(self, tokens: Tokens) -> Tokens:
+        return self.given.fold(tokens, self.certain_truth)
+
+    def assigned_by(self, trigger: Trigger) -> Iterator[str]:
+        """Yield the columns of the new row that a trigger may change."""
+        if not trigger.steps:  # this user may not read its body
+            yield _ALL
+        for _, tokens in self.reachable(trigger.steps, self.certain_truth):
+            if at(tokens, 0) in ("call", "fetch") or (at(tokens, 0) == "execute" and "into" in tokens):
+                targets = [name_parts(each) for level in levels_of(tokens) for each in level]
+            else:
+                targets = [] if tokens[2:] == tokens[:1] else _targets(tokens)
+            yield from ([*target, _ALL][1] for target in targets if target[0] == "new")
+
+    def updates_no_row(self, tokens: Tokens) -> bool:
+        """Return whether a statement is an update whose ``WHERE`` is false."""
+        return at(tokens, 0) == "update" and self.certain_truth(tokens[find(tokens, "where") + 1 :]) is False
 
     def is_not_null(self, token: object) -> bool:
         """Return whether a token is a column of the new row that has a value. An update is assumed to find one."""
@@ -186,18 +232,20 @@ class _Row(NamedTuple):
             return False
         return self.values.get(parts[1], set()).isdisjoint((NULL, DEFAULT))
 
-    def _truth(self, tokens: Tokens) -> bool | None:
-        """Evaluate a condition, or return None if it is unknown."""
-        for operator, decisive in (("or", True), ("and", False)):
-            if operator in tokens:
-                truths = [self._truth(each) for each in split(tokens, (operator,))]
-                return decisive if decisive in truths else None if None in truths else not decisive
+    def certain_truth(self, tokens: Tokens) -> bool | None:
+        """Evaluate a condition without any assumption, or return None if it is unknown."""
+        if any("and" in level and ("xor" in level or "|" in level) for level in levels_of(tokens)):
+            return None  # on MariaDB, XOR and || bind less tightly than AND
+        return _truth(tokens, lambda test: self._compare(test) if at(test, 0) == "tg_op" else self.given.test(test))
+
+    def likely_truth(self, tokens: Tokens) -> bool | None:
+        """Like :meth:`certain_truth`, but also try with the assumption that computed values are not ``NULL``."""
+        truth = self.certain_truth(tokens)
+        return _truth(tokens, self._compare) if truth is None else truth
+
+    def _compare(self, tokens: Tokens) -> bool | None:
         first = at(tokens, 0)
-        if first == "not":
-            return None if (truth := self._truth(tokens[1:])) is None else not truth
-        if isinstance(first, tuple):
-            return self._truth(first) if len(tokens) == 1 else None
-        if len(tokens) < 3:
+        if len(tokens) < 3 or isinstance(first, tuple):
             return None
         operator_words, last = tokens[1:-1], tokens[-1]
         if operator_words not in (*_EQUAL, *_UNEQUAL, ("in",), ("not", "in")):
@@ -214,3 +262,15 @@ class _Row(NamedTuple):
         if self.operation == "update" and {row, other_row} == {"new", "old"} and column and column == other_column:
             return column[0] not in self.values  # a column that is set is assumed to change
         return None
+
+
+def _truth(tokens: Tokens, test: Truth) -> bool | None:
+    """Evaluate ``AND``, ``OR`` and ``NOT`` over the results of ``test``."""
+    for operator, decisive in (("or", True), ("and", False)):
+        if operator in tokens:
+            truths = [_truth(each, test) for each in split(tokens, (operator,))]
+            return decisive if decisive in truths else None if None in truths else not decisive
+    first = at(tokens, 0)
+    if first == "not":
+        return None if (truth := _truth(tokens[1:], test)) is None else not truth
+    return _truth(first, test) if isinstance(first, tuple) and len(tokens) == 1 else test(tokens)

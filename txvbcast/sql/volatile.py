@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
-from txvbcast.sql.tokens import LITERAL, TIME_WORDS, Token, Tokens, at, levels_of, name_of, name_parts, split
+from txvbcast.sql.literals import LITERALS, TIME_WORDS
+from txvbcast.sql.tokens import Token, Tokens, at, levels_of, name_of, name_parts, split
 
 _CLOCK: Final = "current_date current_time current_timestamp"
 #: These need no parentheses.
@@ -68,14 +69,14 @@ def volatile_source(
 
 
 def _begins_expression(before: Token) -> bool:
-    if isinstance(before, tuple) or before in (LITERAL, "0", ".", "::"):
+    if isinstance(before, tuple) or before in (*LITERALS, ".", "::"):
         return False
     return before in _BEFORE_EXPRESSION or not name_of(before)
 
 
 def _is_given(arguments: Tokens, not_null: Collection[str]) -> bool:
     first = at(arguments, 0)
-    return at(arguments, 1) in (",", "::") and (first in (LITERAL, "0") or first in not_null)
+    return at(arguments, 1) in (",", "::") and (first in LITERALS or first in not_null)
 
 
 def _is_target(tokens: Tokens, index: int) -> bool:

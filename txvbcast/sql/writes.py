@@ -5,18 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
-from txvbcast.sql.tokens import TIME_WORDS, Tokens, at, find, name_of, name_parts, split
+from txvbcast.sql.literals import NUMBER, TEXT, TIME_WORDS, ZERO
+from txvbcast.sql.tokens import Tokens, at, find, name_of, name_parts, split
 
 WriteKind = Literal["insert", "update", "delete"]
 Name = tuple[str, ...]
 
 DEFAULT: Final = "default"
 NULL: Final = "null"
-#: Any value but these two, 0 and the words for a time.
+#: The column's own value, as in ``SET id = id``.
+UNCHANGED: Final = "unchanged"
+#: Any value but these three, ``ZERO``, ``NUMBER``, ``TEXT`` and the words for a time.
 OTHER: Final = ""
 
 _UNKNOWN: Final = ("",)
 _VERBS: Final = ("insert", "replace", "update", "delete", "merge")
+#: A cast to one of these types makes no value blank.
+_EXACT_CASTS: Final = [(each,) for each in ("text", "varchar", "uuid", "date", "timestamp", "timestamptz")]
 _MODIFIERS: Final = {
     "sqlite": ("into",),
     "postgresql": ("into", "only"),
@@ -30,12 +35,19 @@ class Write(NamedTuple):
     :ivar name: the parts of the table's name.
     :ivar columns: the columns that get a value, or None if the values are in the order of the table's columns.
     :ivar rows: the distinct rows of values, or none if they are unknown.
+    :ivar ignores_errors: whether MariaDB stores a substitute for an invalid value, as with ``INSERT IGNORE``.
     """
 
     name: Name
     operation: WriteKind
     columns: tuple[str, ...] | None = ()
     rows: frozenset[tuple[str, ...]] = frozenset()
+    ignores_errors: bool = False
+
+    @property
+    def changes_nothing(self) -> bool:
+        """Whether this only assigns columns to themselves."""
+        return {value for row in self.rows for value in row} == {UNCHANGED}
 
     @property
     def table(self) -> str:
@@ -54,7 +66,9 @@ class Write(NamedTuple):
 
 def writes_in(dialect: str, tokens: Tokens) -> list[Write]:
     """Return the writes of one statement, including those in its ``WITH`` clause."""
-    return [write for write in _statement(dialect, tokens[: find(tokens, ";")]) if write.table]
+    tokens = tokens[: find(tokens, ";")]
+    ignores_errors = dialect == "mariadb" and "ignore" in tokens
+    return [write._replace(ignores_errors=ignores_errors) for write in _statement(dialect, tokens) if write.table]
 
 
 def _statement(dialect: str, tokens: Tokens) -> Iterator[Write]:
@@ -81,7 +95,8 @@ def _statement(dialect: str, tokens: Tokens) -> Iterator[Write]:
                 yield Write(table, "delete")
             for index, token in enumerate(rest):
                 if token == "update" and rest[index - 1] in ("do", "key") and at(rest, index - 2) != "no":
-                    yield _update(table, _assignments(rest[index + (2 if rest[index - 1] == "do" else 1) :]), dialect)
+                    clause = rest[index + (2 if rest[index - 1] == "do" else 1) :]
+                    yield _update(table, _assignments(clause, table), dialect)
 
 
 def _without_modifiers(dialect: str, tokens: Tokens) -> Tokens:
@@ -96,12 +111,16 @@ def _table(tokens: Tokens) -> Name:
 
 
 def value_of(tokens: Tokens) -> str:
-    """Return ``DEFAULT``, ``NULL``, ``0`` or a word for a time if an expression is just that, or else ``OTHER``."""
+    """Return ``DEFAULT``, ``NULL`` or the token of a literal if an expression is just that, or else ``OTHER``."""
     first = at(tokens, 0)
+    if tokens == ("-", NUMBER):
+        return NUMBER
+    if first in (NUMBER, TEXT) and tokens[1:2] == ("::",) and tokens[2:] in _EXACT_CASTS:
+        return str(first)
     if len(tokens) == 1 or at(tokens, 1) == "as":
         if isinstance(first, tuple):
             return value_of(first)
-        if first in (DEFAULT, NULL, "0", *TIME_WORDS):
+        if first in (DEFAULT, NULL, ZERO, NUMBER, TEXT, *TIME_WORDS):
             return first
     return OTHER
 
@@ -128,11 +147,17 @@ def _insert(table: Name, tokens: Tokens) -> Write:
         rows = [row for item in items if isinstance(row := at(item, 0), tuple)]
     cells = [split(row) for row in rows]
     known = (row for row in cells if not any(cell[-1:] == ("*",) for cell in row))
-    return Write(table, "insert", columns, frozenset(tuple(map(value_of, row)) for row in known))
+    values = {tuple(map(value_of, row)) for row in known}
+    if values and find(tokens, "union", "except", "intersect") < len(tokens):  # further rows may have any value
+        values.add((OTHER,) * max(map(len, values)))
+    return Write(table, "insert", columns, frozenset(values))
 
 
-def _assignments(tokens: Tokens) -> list[tuple[list[str], str]]:
-    """Return the name and the value of each target, given what follows ``SET``."""
+def _assignments(tokens: Tokens, table: Name = ()) -> list[tuple[list[str], str]]:
+    """Return the name and the value of each target, given what follows ``SET``.
+
+    :param table: the statement's only table, with which a column may be qualified.
+    """
     found = []
     for each in split(tokens[: find(tokens, "from", "where", "returning", "order", "limit", "on")]):
         target, value = at(each, 0), each[find(each, "=", ":=") + 1 :]
@@ -142,7 +167,9 @@ def _assignments(tokens: Tokens) -> list[tuple[list[str], str]]:
             for index, name in enumerate(split(target)):
                 found.append((name_parts(at(name, 0)), value_of(cells[index]) if index < len(cells) else OTHER))
         else:
-            found.append((name_parts(target), value_of(value)))
+            own, other = name_parts(target), name_parts(at(value, 0))
+            is_same = len(value) == 1 and all(own) and (own == other or [*table[-1:], *own] == other)
+            found.append((own, value_of(value) or (UNCHANGED if is_same else OTHER)))
     return found
 
 
@@ -154,11 +181,10 @@ def _update(table: Name, assignments: Sequence[tuple[list[str], str]], dialect: 
 
 def _updates(dialect: str, tokens: Tokens) -> Iterator[Write]:
     end = find(tokens, "set")
-    assignments = _assignments(tokens[end + 1 :])
     if find(tokens[:end], ",", "join", "straight_join") == end:
-        yield _update(_table(tokens), assignments, dialect)
+        yield _update(_table(tokens), _assignments(tokens[end + 1 :], _table(tokens)), dialect)
         return
-    tables = _aliases(tokens[:end])
+    tables, assignments = _aliases(tokens[:end]), _assignments(tokens[end + 1 :])
     for alias in dict.fromkeys(name[-2] for name, _ in assignments if len(name) > 1):
         own = [each for each in assignments if each[0][-2:-1] in ([alias], [])]
         yield _update(tables.get(alias, _UNKNOWN), own, dialect)
