@@ -15,10 +15,13 @@ from tests.sql.support import SOLD, Seats, SqlCase, Statements, for_dialects, ro
 from tests.tiers import extended
 from txvbcast import Service
 from txvbcast.cli.diagnostics.cluster_checks import of_settings
+from txvbcast.cli.diagnostics.doctor import of_status
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port, is_settled
 from txvbcast.errors import Aborted
+from txvbcast.store.replaced_rows import ReplacedRowsFolder
+from txvbcast.wire.levels import ROWID_LEVEL
 
 PRICE = "ALTER TABLE seats ADD COLUMN price INT"
 #: A transaction that a fault blocks would fail only after this long, and a passing one needs about a second.
@@ -139,6 +142,33 @@ class Rebuild(ClusterCase):
         await self.assert_converges(2)
         report = await self.nodes[0].driver.check_corruption(TIMEOUT_S)
         self.assertEqual((report["result"], report["not_compared"]), ("ok", []))
+
+    async def test_new_disk_saves_a_stray_row_once_it_has_space_and_gets_the_row_ids(self):
+        await self.form([self.seats() for _ in range(3)], Statements)
+        await until(lambda: all(node.driver.view.dispatched_table.level >= ROWID_LEVEL for node in self.nodes))
+        await self.send(1, statements("INSERT INTO seats (rowid, seat, owner) VALUES (7, 'a1', 'ann')"))
+        await self.assert_converges(1)
+        await self.nodes[2].stopService()
+        await self.send(1, statements("INSERT INTO seats VALUES ('a2', 'bob')"))
+        config, database = load(self.paths[2]), self.databases[2]
+        Path(config.data_dir).rename(self.mktemp())
+        database.query("INSERT INTO seats VALUES ('z1', 'stray')")
+        shortage = self.patch(ReplacedRowsFolder, "make_room", lambda *_: False)
+        node = self.nodes[2] = Service(config, [Statements("seats", database.url)], on_halt=self.halts.append)
+        node.startService()
+        await node.listening
+        await until(lambda: "short of space" in (node.status()["databases"][0]["outage"] or ""))
+        await self.send(1, statements("INSERT INTO seats VALUES ('a3', 'cy')"))
+        await until(node.driver.resource_managers.databases.calls["seats"].is_dispensable)
+        shortage.restore()
+        await self.assert_converges(3)
+        self.assertEqual(database.query("SELECT rowid FROM seats ORDER BY seat"), [(7,), (8,), (9,)])
+        await until(lambda: node.status()["disk"]["replaced_rows"])
+        (note,) = (each for each in of_status("", node.status()) if each.about == "replaced rows")
+        (path,) = Path(config.data_dir).glob("replaced-rows/*.sqlite")
+        self.assertEqual((note.state, str(path) in note.detail, b"stray" in path.read_bytes()), ("ok", True, True))
+        await self.nodes[1].stopService()
+        await until(lambda: not node.driver.resource_managers.databases.calls["seats"].is_dispensable())
 
 
 class GroupedStatements(Statements):

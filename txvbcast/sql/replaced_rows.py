@@ -137,7 +137,7 @@ class ReplacedRows:
             if not missing.keys().isdisjoint(hashes):
                 rows = []
                 for each, row in zip(hashes, session.unpack(block, table.names, table.names), strict=True):
-                    if missing.get(each):
+                    if each in missing and missing[each]:
                         missing[each] -= 1
                         rows.append(session.readable(row))
                 self._save(table, rows)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -24,12 +25,14 @@ def pack(rows: Iterable[Sequence[object]]) -> Iterator[bytes]:
         yield _array(count, block)
 
 
-def unpack(block: bytes, dumped: Sequence[str], wanted: Sequence[str]) -> list[list[Any]]:
+def unpack(block: bytes, dumped: Sequence[str], wanted: Sequence[str]) -> Sequence[Sequence[Any]]:
     """Return the columns ``wanted`` of a block that has the columns ``dumped``."""
-    rows = msgspec.msgpack.decode(block, type=list[list[Any]])
+    rows = msgspec.msgpack.decode(block, type=list[tuple[Any, ...]])
     if list(dumped) == list(wanted):
         return rows
     indices = [dumped.index(name) for name in wanted]
+    if len(indices) > 1:
+        return list(map(itemgetter(*indices), rows))
     return [[row[index] for index in indices] for row in rows]
 
 

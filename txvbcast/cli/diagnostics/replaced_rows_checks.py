@@ -15,4 +15,4 @@ def of_replaced_rows(disk: DiskStatus | None) -> Iterator[Finding]:
     for file in disk["replaced_rows"] if disk else ():
         size, path = format_approximate_size(file["size_bytes"]), shlex.quote(file["path"])
         detail = f"{path} ({size}) has rows that a dump lacked, because they were outdated or written by hand"
-        yield Finding(OK, "replaced rows", f"{detail}; see docs/operations/repair.md#replaced-rows")
+        yield Finding(OK, "replaced rows", f"{detail}; see docs/reference/sql.md#replaced-rows")
