@@ -50,8 +50,9 @@ def token_of(value: object) -> str:
         return TEXT if _VISIBLE_BYTE.search(value) else LITERAL
     if isinstance(value, float) and not math.isfinite(value):  # SQLite stores NULL for NaN
         return LITERAL
-    is_printed = isinstance(value, float | Decimal | UUID | datetime.date | datetime.time)
-    return token if is_printed and (token := token_of(str(value))) != ZERO else LITERAL
+    if isinstance(value, float | Decimal | UUID | datetime.date | datetime.time) and value:
+        return token_of(str(value))
+    return LITERAL
 
 
 def _is_visible(character: str) -> bool:
