@@ -14,6 +14,7 @@ from tests.sql.servers import run
 from tests.sql.support import SOLD, Seats, SqlCase, Statements, for_dialects, rows_of, statements
 from tests.tiers import extended
 from txvbcast import Service
+from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.diagnostics.cluster_checks import of_settings
 from txvbcast.cli.diagnostics.doctor import of_status
 from txvbcast.config.file import load
@@ -164,7 +165,7 @@ class Rebuild(ClusterCase):
         await self.assert_converges(3)
         self.assertEqual(database.query("SELECT rowid FROM seats ORDER BY seat"), [(7,), (8,), (9,)])
         await until(lambda: node.status()["disk"]["replaced_rows"])
-        (note,) = (each for each in of_status("", node.status()) if each.about == "replaced rows")
+        (note,) = (each for each in of_status("", complete(node.status())) if each.about == "replaced rows")
         (path,) = Path(config.data_dir).glob("replaced-rows/*.sqlite")
         self.assertEqual((note.state, str(path) in note.detail, b"stray" in path.read_bytes()), ("ok", True, True))
         await self.nodes[1].stopService()
