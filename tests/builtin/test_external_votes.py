@@ -14,9 +14,10 @@ from twisted.internet.defer import maybeDeferred
 from twisted.trial import unittest
 
 from txvbcast.builtin.external import work as external_work
-from txvbcast.builtin.external.manager import ExternalManager
+from txvbcast.builtin.external.manager import READY_BACKLOG_MAX, SNAPSHOT_RESPONSES, ExternalManager
 from txvbcast.client.external_manager import ExternalManagerRunner
 from txvbcast.interfaces import Refused, Tx, is_veto
+from txvbcast.node.manager_kinds import Abstention
 from txvbcast.wire.client_messages import CastVotes, Work
 from txvbcast.wire.external_messages import Chunk, ExternalTx, Offer, encode_state_message
 from txvbcast.wire.messages import Mode
@@ -80,6 +81,11 @@ class Sale:
     tx: Tx
     vote: object = None
     is_released: bool = False
+    is_default: bool = False
+
+    @property
+    def is_accepted(self) -> bool:
+        return self.vote is True or isinstance(self.vote, Abstention)
 
 
 class Node:
@@ -99,6 +105,11 @@ class Node:
         maybeDeferred(self.manager.prepare, sale.tx).addCallback(self.on_vote, sale)
         return sale
 
+    def ask_by_default(self, seat: str, asks_guests: bool = False) -> Sale:
+        sale = attrs.evolve(self.sale(seat), is_default=True)
+        maybeDeferred(self.manager.prepare_or_abstain, sale.tx, asks_guests).addCallback(self.on_vote, sale)
+        return sale
+
     def on_vote(self, vote: object, sale: Sale) -> None:
         sale.vote = vote
         if sale.is_released:
@@ -106,7 +117,7 @@ class Node:
 
     def release(self, sale: Sale) -> None:
         sale.is_released = True
-        if sale.vote is True:
+        if sale.is_accepted:
             self.manager.abort(sale.tx)
 
     def commit(self, sale: Sale) -> None:
@@ -402,10 +413,75 @@ class SecondAttemptTests(VotesCase):
         self.assertIsInstance(second.vote, Refused)
 
 
+class DefaultVoteTests(VotesCase):
+    def assert_abstains(self, sale: Sale) -> None:
+        self.assertIsInstance(sale.vote, Abstention)
+
+    def accept_offer(self) -> None:
+        payload = encode_state_message(Offer("upload", 0))
+        self.node.manager.on_upload_message(self.instance.registration, payload)
+        self.node.applied += 1
+        self.node.manager.state.commit(Tx("", payload, Mode.BROADCAST, "", 0, self.node.applied))
+
+    def test_instance_with_a_backlog_casts_only_required_votes(self) -> None:
+        self.node.fill()
+        self.instance.poll()
+        self.assert_abstains(self.node.ask_by_default("a"))
+        self.assert_vote(self.node.ask("b"), True)
+        self.assert_vote(self.node.ask_by_default("c"), True)
+
+    def test_instance_that_keeps_up_with_steady_load_begins_to_vote(self) -> None:
+        self.patch(external_work, "WORK_BYTES", 1 << 20)
+        for count, is_ready in (1, False), (READY_BACKLOG_MAX + 1, False), (READY_BACKLOG_MAX, True):
+            self.node.fill(count)
+            self.instance.poll()
+            self.assertEqual(self.instance.registration.is_ready, is_ready)
+
+    def test_instance_that_lags_after_it_has_reached_the_end_keeps_its_veto(self) -> None:
+        self.instance.run()
+        self.node.fill(2 * READY_BACKLOG_MAX)
+        self.node.commit(self.node.sale("a"))
+        self.instance.poll()
+        self.assert_vote(self.node.ask_by_default("a"), TAKEN)
+
+    def test_snapshot_ends_the_wait_for_default_votes_but_not_for_required_ones(self) -> None:
+        self.node.fill()
+        self.instance.run()
+        default, required = self.node.ask_by_default("a"), self.node.ask("b")
+        self.accept_offer()
+        self.assert_abstains(default)
+        self.assertIsNone(required.vote)
+        for _ in range(SNAPSHOT_RESPONSES):
+            self.assertTrue(self.instance.poll())
+        self.assertFalse(self.instance.registration.is_ready)
+        self.assert_vote(required, True)
+        self.assert_vote(self.node.ask_by_default("c"), True)
+
+    def test_guest_first_prepares_what_its_node_has_accepted_without_it(self) -> None:
+        self.instance.is_guest = True
+        self.instance.run()
+        self.assert_abstains(self.node.ask_by_default("a"))
+        self.assert_vote(self.node.ask_by_default("a", asks_guests=True), TAKEN)
+
+    def test_guest_is_not_asked_beside_an_instance_at_home(self) -> None:
+        guest = Instance(self.node)
+        guest.is_guest = True
+        guest.run()
+        self.instance.run()
+        self.assert_vote(self.node.ask_by_default("a", asks_guests=True), True)
+
+    def test_node_abstains_if_its_instance_leaves_before_it_has_voted(self) -> None:
+        self.instance.run()
+        sale = self.node.ask_by_default("a")
+        self.instance.disconnect()
+        self.assert_abstains(sale)
+
+
 class World:
     """A node with up to three instances, and rivals for a few seats at a time."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, has_default_votes: bool = False) -> None:
+        self.has_default_votes = has_default_votes
         self.random = Random(seed)
         self.node = Node(waits=self.random.random() < 0.8)
         self.instances = [Instance(self.node) for _ in range(self.random.randint(1, 3))]
@@ -418,12 +494,21 @@ class World:
             self.sales.append(self.node.ask(str(len(self.committed) + self.random.randrange(-1, 2))))
             self.undecided.append(self.sales[-1])
 
+    def ask_by_default(self) -> None:
+        if len(self.undecided) < 4:
+            self.sales.append(self.node.ask_by_default(f"free {len(self.sales)}", self.random.random() < 0.5))
+            self.undecided.append(self.sales[-1])
+
+    def excuse(self, instance: Instance) -> None:
+        if instance.registration is not None:
+            self.node.manager.votes.excuse(instance.registration)
+
     def decide(self) -> None:
         for sale in self.random.sample(self.undecided, min(1, len(self.undecided))):
             if sale.vote is None and self.random.random() < 0.9:
                 return
             self.undecided.remove(sale)
-            if sale.vote is True and self.random.random() < 0.7:
+            if sale.is_accepted and self.random.random() < 0.7:
                 self.committed.append(sale)
                 (self.node.commit if self.random.random() < 0.8 else self.node.install)(sale)
             else:
@@ -451,6 +536,8 @@ class World:
         actions = {self.ask: 4.0, self.decide: 4.0, self.node.fill: 0.3, self.node.compact: 0.3}
         for instance in self.instances:
             actions |= {partial(self.work, instance): 30.0, partial(self.disturb, instance): 1.5}
+        if self.has_default_votes:
+            actions |= {self.ask_by_default: 3.0} | {partial(self.excuse, each): 1.0 for each in self.instances}
         for action in self.random.choices(list(actions), list(actions.values()), k=STEPS):
             action()
             self.check()
@@ -469,9 +556,9 @@ class World:
 class ModelTests(VotesCase):
     def test_no_seat_is_promised_twice_and_every_vote_ends(self) -> None:
         committed = 0
-        for seed in range(SEEDS):
+        for seed in range(2 * SEEDS):
             self.patch(external_work, "WORK_BYTES", 1 if seed % 2 else 2000)
-            world = World(seed)
+            world = World(seed % SEEDS, has_default_votes=seed >= SEEDS)
             try:
                 world.run()
             except BaseException as error:

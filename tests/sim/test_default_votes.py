@@ -60,18 +60,19 @@ class Hosting(SimObserver):
         world.further_managers = self.make_managers
 
 
-class ExternalTests(SynchronousTestCase):
-    def create(self, make_managers=external):
+class ExternalCase(SynchronousTestCase):
+    def create(self, make_managers=external, **options):
         self.links = ClientLinks(Random(1), ClientConditions())
-        self.world = World(1, 3, observers=[Hosting(make_managers), self.links])
+        self.world = World(1, 3, observers=[Hosting(make_managers), self.links], **options)
 
-    def start(self, make_managers=external):
-        self.create(make_managers)
+    def start(self, make_managers=external, **options):
+        self.create(make_managers, **options)
         self.until(self.world.settled)
 
     def stay_below_the_level(self):
         for module in (coordinator, resource_managers):
             self.patch(module, "DEFAULT_VOTE_LEVEL", LEVEL + 1)
+        self.patch(coordinator, "INSTANCE_VOTE_LEVEL", LEVEL + 1)
 
     def until(self, condition):
         self.world.run_until(condition, 30, "the test's condition", 0.005)
@@ -96,6 +97,8 @@ class ExternalTests(SynchronousTestCase):
         flight = self.world.applied[committed.seq - 1].flight
         return flight.mode, bool(flight.labels[0].default_vote)
 
+
+class ExternalTests(ExternalCase):
     def test_only_instance_vetoes_through_every_node(self):
         self.start()
         register = self.serve(2)
@@ -106,8 +109,9 @@ class ExternalTests(SynchronousTestCase):
 
     def test_node_without_an_instance_votes_yes_at_once_even_with_away_wait(self):
         self.start(lambda: external(away="wait"))
+        self.serve(2)
         begun_s = self.world.clock.seconds()
-        self.assertIsInstance(self.submit(b"no"), Committed)
+        self.assertIsInstance(self.submit(b"yes"), Committed)
         self.assertLess(self.world.clock.seconds() - begun_s, 0.5)
 
     def test_requested_vote_needs_an_instance_on_every_node(self):
@@ -160,8 +164,9 @@ class ExternalTests(SynchronousTestCase):
         with self.assertRaisesRegex(ConfigError, "default_mode: expected '2pc' or 'broadcast', got '3pc'"):
             external(default_mode="3pc")
 
-    def test_transaction_that_an_absent_node_forwards_needs_no_instance(self):
+    def test_transaction_that_an_absent_node_forwards_needs_only_one_instance(self):
         self.start()
+        self.serve(2)
         announced = self.world.nodes[3].driver.absences.begin("snapshot", 20.0)
         self.until(lambda: announced.called)
         committed = self.submit(b"yes", node_id=3)
@@ -176,6 +181,8 @@ class ExternalTests(SynchronousTestCase):
 
     def test_transaction_that_waits_for_the_bootstrap_is_voted_on(self):
         self.create()
+        client = SimLoopClient(2, self.links, self.links.addresses)
+        self.addCleanup(self.assertNoResult, Deferred.fromCoroutine(client.serve(Register())))
         self.assertEqual(self.vote_of(self.submit(b"yes")), (Mode.TWO_PHASE, True))
 
     def test_external_manager_has_no_default_vote_beside_older_nodes(self):

@@ -66,6 +66,7 @@ LATER_FIELDS = {
     "KeySpan.listing",
     "KeySpan.revision",
     "Label.default_vote",
+    "Label.instances",
     "Label.since",
     "LogSummary.tentative",
     "PeerSettings.duplicates",
@@ -83,6 +84,7 @@ LATER_FIELDS = {
     "Submit.since",
     "Welcome.applied",
     "Vote.attempts",
+    "Vote.confirmed",
     "Withdraw.retry",
 }
 

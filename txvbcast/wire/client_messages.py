@@ -513,7 +513,7 @@ class AskWork(msgspec.Struct, frozen=True):
         :class:`Work`.
     :ivar state_seq: the seq of the snapshot that the external manager is receiving.
     :ivar pieces: the number of chunks of that snapshot received so far.
-    :ivar guest: whether the external manager's home is another node. A guest is not asked to vote.
+    :ivar guest: whether the external manager's home is another node.
     :ivar required_mode: the weakest mode that the external manager accepts. The query fails unless the node is
         configured to require at least that mode.
     """

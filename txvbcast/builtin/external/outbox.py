@@ -58,6 +58,10 @@ class ExternalOutbox:
         """Return whether the outbox is known to hold every transaction after log entry ``seq``."""
         return self._first < len(self._kept) and bool(self._kept[self._first].seq <= seq)
 
+    def count_after(self, seq: int) -> int:
+        """Return the number of transactions after entry ``seq``."""
+        return len(self._kept) - self._offset_after(seq)
+
     def bytes_after(self, seq: int) -> int:
         """Return the size in bytes of the transactions after entry ``seq``."""
         return self._ends[-1] - self._ends[self._offset_after(seq)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -55,6 +55,7 @@ class ExternalSnapshot:
     :ivar seq: the last log entry that the snapshot covers, or 0 if there is no snapshot.
     :ivar chunks: the snapshot's data.
     :ivar resumed_seq: the seq of the latest :class:`.Resumption`, or 0.
+    :ivar on_accepted: called with an upload's ID when its offer is accepted.
     """
 
     row_type = SnapshotRow
@@ -67,6 +68,7 @@ class ExternalSnapshot:
         self.chunks: list[bytes] = []
         self.resumed_seq = 0
         self.keep_bytes = keep_bytes
+        self.on_accepted: Callable[[str], None] = lambda upload: None
         self._outbox = outbox
         self._uploader = ""
         self._begun_at_bytes = 0
@@ -141,6 +143,7 @@ class ExternalSnapshot:
         self._incoming = []
         self._uploader, self._begun_at_bytes = uploader, self.kept_bytes
         self._changed[_UPLOADER_KEY] = SnapshotRow(self._begun_at_bytes, uploader.encode())
+        self.on_accepted(uploader)
         return _ACCEPTED
 
     def _fits(self, chunk: Chunk) -> bool:

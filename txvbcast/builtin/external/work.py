@@ -59,10 +59,12 @@ def work_for(
     instructions, newest = registration.sendable(covered)
     wants_snapshot = snapshot.is_wanted(snapshot.keep_bytes) and registration.round != snapshot.round
     is_behind = registration.life != query.life or query.applied < snapshot.seq
-    if not (is_behind or instructions or transactions or wants_snapshot):
+    if not (is_behind or registration.empty_responses or instructions or transactions or wants_snapshot):
         return None
     if wants_snapshot:
         registration.round = snapshot.round
+    registration.empty_responses = max(0, registration.empty_responses - 1)
+    registration.was_sent_all = covered >= applied
     registration.sent = max(registration.sent, newest)
     return Work(
         query=query.query,

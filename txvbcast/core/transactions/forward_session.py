@@ -56,5 +56,11 @@ class ForwardSession:
         self.firsts.setdefault(ticket, first)
         done = next(iter(self.firsts.values())) - 1
         return Label(
-            label.count, label.rm, first=first, done=done, forward_session=self.name, default_vote=label.default_vote
+            label.count,
+            label.rm,
+            first=first,
+            done=done,
+            forward_session=self.name,
+            default_vote=label.default_vote,
+            instances=label.instances,
         )
