@@ -18,6 +18,7 @@ from tests.sim import mutants
 from tests.sim.copy_mutants import COPY_PROFILES
 from tests.sim.difference_mutants import DIFFERENCE_PROFILES
 from tests.sim.group_mutants import GROUP_PROFILES
+from tests.sim.instance_mutants import INSTANCE_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
 from tests.sim.revert_mutants import REVERT_PROFILES
 from tests.simulation import campaign
@@ -27,6 +28,7 @@ COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
 PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES, **REVERT_PROFILES}
+PROFILES |= INSTANCE_PROFILES
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -66,6 +68,7 @@ MAIN = (
     "coordinators_choose_their_own_voters",
     "large_session_evicts_the_others",
     "settling_is_a_lookup",
+    *(name for name, each in MUTANTS.items() if each.profile in INSTANCE_PROFILES),
     *(name for name, each in MUTANTS.items() if each.profile in GROUP_PROFILES),
     # the apply stage
     "dispatched_counts_as_applied",

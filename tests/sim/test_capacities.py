@@ -67,7 +67,7 @@ EXEMPT = {
         core.queue.streams ENTRY_OVERHEAD_BYTES RESPONSES_PER_WINDOW
         core.replication.compaction ENTRY_BYTES OVERDUE_TIMES ROW_BYTES SERVED_TIMES
         core.replication.database_results SPARE_BYTES
-        core.transactions.queued_submission ITEM_OVERHEAD_BYTES LABEL_OVERHEAD_BYTES
+        core.transactions.queued_submission INSTANCES_BYTES ITEM_OVERHEAD_BYTES LABEL_OVERHEAD_BYTES
         kv.executor LEASE_KEYS RANGE_KEYS
         kv.history CHANGE_BYTES
         kv.lease_term COMMAND_BYTES LEASE_BYTES
@@ -102,6 +102,7 @@ EXEMPT = {
         core.disks.disk_identity UNTRUSTED_MAX
         core.disks.known_disks DISKS_MAX
         core.node_states.vm_changes OVERTAKEN_MAX
+        core.transactions.routing EXTERNAL_FLIGHTS_MAX
         kv.lessor CARRIED_MESSAGES_MAX
         node.managers.admissions REFUSED_MAX
         node.managers.manager_calls INTERNAL_CALLS_MAX

@@ -165,8 +165,8 @@ class Managers(Workload):
                 written += (await client.submit_many("kv", puts)).committed
             names = [(rm, f"sliced{next(self.numbers)}".encode()) for rm in 2 * _MANAGERS]
             calls = [*names[:2], ("kv", encode_command(DeleteRangeOp(b"bulk/", b"bulk0"))), *names[2:]]
-            # An entry has one mode, and the external ledger's default vote raises that to 2pc.
-            sent = (client.submit(rm, payload, "broadcast" if rm == "external" else "2pc") for rm, payload in calls)
+            # An entry has one mode, and the external ledger's default vote would get an entry of its own.
+            sent = (client.submit(rm, payload, "2pc") for rm, payload in calls)
             outcomes = await asyncio.gather(*sent, return_exceptions=True)
         for (rm, payload), outcome in zip(calls, outcomes, strict=True):
             if isinstance(outcome, BaseException):

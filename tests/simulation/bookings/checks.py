@@ -32,7 +32,7 @@ from txvbcast.wire.messages import INT64_MAX, Entry
 from txvbcast.wire.problems import FailureCode
 
 #: Parts of the reasons for a manager's veto, for a node's veto in place of its instances, and for a deadline.
-_CAUSES_OF_ABORTS = ("has this seat", "that serve", "timed out", "never sent", "not sent again")
+_CAUSES_OF_ABORTS = ("has this seat", "that serve", "could vote", "timed out", "never sent", "not sent again")
 #: The name under which a campaign counts a limit that ``docs/design/group-commit.md`` states.
 LATE_RETURN = "a return too late for a retry"
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -13,11 +15,12 @@ from twisted.python.failure import Failure
 from tests.simulation.bookings.checks import BookingCheck
 from tests.simulation.bookings.groups import GroupedBookings
 from tests.simulation.bookings.history import PAYMENTS, SEATS
-from tests.simulation.bookings.managers import BookingManager, ExternalSeats, SeatStore
+from tests.simulation.bookings.managers import BookingManager, ExternalPayments, ExternalSeats, SeatStore
 from tests.simulation.bookings.options import BookingOptions, Hosting
 from tests.simulation.machines.loop_client import SimLoopClient
 from txvbcast.builtin.external.grace import ReturnGrace
 from txvbcast.builtin.external.upload_monitor import UploadMonitor
+from txvbcast.client.effects import Effect
 from txvbcast.errors import Committed
 from txvbcast.sim.base.clock import NodeClock
 from txvbcast.sim.base.violations import Violation
@@ -25,10 +28,13 @@ from txvbcast.sim.client_links import ADDRESS, ClientLinks
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.wire.client_messages import ClientMessage
 from txvbcast.wire.messages import Mode
 
 #: The client numbers below this one are left to the callers.
 FIRST_INSTANCE: Final = 100
+#: The outbox at which an instance uploads a snapshot of the payments.
+PAYMENTS_KEEP_BYTES: Final = 20_000
 
 
 class Instance(SimLoopClient):
@@ -38,6 +44,43 @@ class Instance(SimLoopClient):
         super().__init__(number, links, addresses)
         self.manager = manager
         self._uploads: dict[str, int] = {}
+        self._paused_until_s = 0.0
+        self._unsent: deque[Callable[[], None]] = deque()
+        self._unread: deque[Callable[[], None]] = deque()
+
+    def pause(self, seconds: float) -> None:
+        """Exchange no messages for a while, as during a long call of the manager. The connections stay open."""
+        self._paused_until_s = self.clock.seconds() + seconds
+        self.clock.callLater(seconds, self._resume)
+
+    def _resume(self) -> None:
+        while (held := self._unsent or self._unread) and not self._is_paused:
+            held.popleft()()
+
+    @property
+    def _is_paused(self) -> bool:
+        return self.clock.seconds() < self._paused_until_s - 1e-9
+
+    def _run_effects(self, pending: list[Effect]) -> None:
+        self._unsent.append(partial(super()._run_effects, pending))
+        while self._unsent and not self._is_paused:
+            self._unsent.popleft()()
+
+    def opened(self, link: int) -> None:
+        self._unread.append(partial(super().opened, link))
+        self._resume()
+
+    def closed(self, link: int, reason: str) -> None:
+        self._unread.append(partial(super().closed, link, reason))
+        self._resume()
+
+    def _receive(self, link: int, message: ClientMessage) -> None:
+        if link in self._links:  # it may have been closed during a pause
+            super().received(link, message)
+
+    def received(self, link: int, message: ClientMessage) -> None:
+        self._unread.append(partial(self._receive, link, message))
+        self._resume()
 
     def submit(
         self,
@@ -73,16 +116,23 @@ class ManagerCopies(SimObserver):
         world.dedup_limits = self._options.dedup_limits
 
     def _make_managers(self) -> list[Any]:
-        options, payments = self._options, BookingManager(PAYMENTS, self._check)
+        options = self._options
         if options.group_commit:
             return [GroupedBookings(name, self._check, self._random) for name in (PAYMENTS, SEATS)]
+        if not options.external_payments:
+            return [BookingManager(PAYMENTS, self._check), *self._make_seats()]
+        payments = ExternalPayments(PAYMENTS, PAYMENTS_KEEP_BYTES)
+        return [payments, payments.state, *self._make_seats()]
+
+    def _make_seats(self) -> list[Any]:
+        options = self._options
         if options.hosting is Hosting.IN_PROCESS:
-            return [payments, BookingManager(SEATS, self._check)]
+            return [BookingManager(SEATS, self._check)]
         if options.hosting is Hosting.KV_STORE:
-            return [payments, SeatStore(self._check)]
+            return [SeatStore(self._check)]
         external = ExternalSeats(SEATS, options.keep_bytes, options.away_waits, options.guests_vote)
         external.work_bytes = options.work_bytes
-        return [payments, external, external.state]
+        return [external, external.state]
 
     def on_life(self, node: SimNode) -> None:
         for manager in node.managers:
@@ -96,6 +146,8 @@ class ManagerCopies(SimObserver):
                 UploadMonitor([manager.state], node.clock)  # it ends with the node's clock
                 if node.node_id not in self._instances:
                     self._start(node.node_id, BookingManager(SEATS, self._check))
+            elif isinstance(manager, ExternalPayments):
+                UploadMonitor([manager.state], node.clock)
 
     def on_stop(self, node: SimNode) -> None:
         if node in self._graces:

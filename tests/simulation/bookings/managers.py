@@ -96,6 +96,10 @@ class ExternalSeats(ExternalManager):
     required_mode = "2pc"
 
 
+class ExternalPayments(ExternalManager):
+    """The node's side of an external :class:`BookingManager` that needs only a default vote."""
+
+
 class SeatStore(KeyValueManager):
     """The built-in store with one key for each sold seat. Its refusals name the buyer who has the seat."""
 

@@ -33,6 +33,7 @@ class BookingOptions:
     :ivar keep_bytes: the outbox at which an instance uploads a snapshot.
     :ivar payment_rate: the number of payments per second. They never conflict, and fill the deduplication table.
     :ivar group_commit: whether the managers of :mod:`~tests.simulation.bookings.groups` replace those in the process.
+    :ivar external_payments: whether :mod:`~tests.simulation.bookings.payments` has the manager for payments.
     """
 
     hosting: Hosting = Hosting.IN_PROCESS
@@ -48,6 +49,7 @@ class BookingOptions:
     dedup_bytes: int = DEDUP_LIMITS.result_bytes
     dedup_fingerprints: int = DEDUP_LIMITS.fingerprints
     group_commit: bool = False
+    external_payments: bool = False
 
     @classmethod
     def draw(cls, random: Random) -> BookingOptions:
@@ -59,6 +61,7 @@ class BookingOptions:
             guests_vote=random.random() < 0.2,
             work_bytes=random.choice([1, 1, 1, 1, 1000, WORK_BYTES]),
             keep_bytes=random.choice([3000, KEEP_BYTES, KEEP_BYTES]),
+            external_payments=Random(hash(random.getstate()[1])).random() < 0.4,  # leaves the other draws as they are
         )
         if random.random() < 0.5:
             return options
@@ -76,7 +79,7 @@ class BookingOptions:
     def with_group_commit(self) -> BookingOptions:
         """Return a copy with group commit, and with enough load and delay for queues and groups to form."""
         busy = attrs.evolve(self, payment_rate=8.0, seat_vote_s=0.03 if self.seat_vote_s else 0.005)
-        return attrs.evolve(busy, hosting=Hosting.IN_PROCESS, group_commit=True)
+        return attrs.evolve(busy, hosting=Hosting.IN_PROCESS, group_commit=True, external_payments=False)
 
     @property
     def dedup_limits(self) -> DedupLimits:

@@ -12,6 +12,7 @@ from tests.simulation.bookings.copies import ManagerCopies
 from tests.simulation.bookings.forwards import OwnResults, Pauses
 from tests.simulation.bookings.history import BookingRequest
 from tests.simulation.bookings.options import BookingOptions, Hosting
+from tests.simulation.bookings.payments import PaymentInstances
 from tests.simulation.faults.injection import FaultInjector
 from txvbcast.builtin.external.grace import GRACE_S
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
@@ -34,6 +35,8 @@ class BookingRun:
         self._unopposed: list[BookingRequest] = []
         self.own_results = OwnResults()
         self.observers: tuple[SimObserver, ...] = (ages, self.check, self._links, self._copies, self._callers)
+        self._payments = PaymentInstances(options.seat_vote_s, Random(f"payments {seed}"), self.check, self._links)
+        self.observers += (self._payments,)
         if options.group_commit:
             self.check.has_rival_queues = True
             self.check.on_result = self.own_results.on_result
@@ -45,8 +48,11 @@ class BookingRun:
         injector.world.observers.add(contests)
         self.check.on_vote = contests.voted
         self._callers.begin()
+        if self._options.external_payments:
+            self._payments.begin()
         contests.run(until_s)
         self._callers.stop()
+        self._payments.stop()
         self._links.stop_faults()
 
     def buy_unopposed(self) -> None:
@@ -59,6 +65,7 @@ class BookingRun:
         """Describe everything that must still happen after the faults have ended."""
         yield from self._callers.unfinished()
         yield from self._copies.unfinished()
+        yield from self._payments.unfinished()
         for request in self._unopposed:
             if not request.seqs:
                 yield f"invariant 15: a free seat is not sold\n{request}"

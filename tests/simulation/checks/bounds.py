@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 from tests.simulation.checks.steps import Check, StepHandler
@@ -9,7 +10,8 @@ from txvbcast.config import FLIGHTS_MAX
 from txvbcast.core.base.effects import Send
 from txvbcast.core.base.inputs import ReadRequested, Received, Submitted
 from txvbcast.core.replication.follower import AHEAD_MAX
-from txvbcast.core.transactions import queue_forwarding, rival_queues
+from txvbcast.core.transactions import queue_forwarding, rival_queues, slices
+from txvbcast.core.transactions.instance_votes import external_of
 from txvbcast.core.transactions.participant import LAGGING_FLIGHTS_MAX
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
@@ -41,9 +43,14 @@ class LimitCheck(Check):
             sum(each.tx_slice.count for each in waiting),
             sum(each.flight_bytes for each in waiting),
         )
-        flying = sum(flight.core.waiting_clients for flight in coordinator.in_progress.values())
-        forwarded = coordinator.forwarding.count + len(list(coordinator.queue_forwarding))
-        _check(node, "clients' transactions", gathered + flying + forwarded, node.driver.config.limits.pending)
+        pending = Counter({"": len(list(coordinator.queue_forwarding))})  # each external manager has its own limit
+        for each in waiting:
+            pending[external_of(each.labels)] += each.tx_slice.count
+        for flight in coordinator.in_progress.values():
+            pending[flight.core.external] += flight.core.waiting_clients
+        for _, batch in coordinator.forwarding.in_progress.values():
+            pending[external_of(batch.labels)] += slices.count(batch.unanswered)
+        _check(node, "clients' transactions", max(pending.values()), node.driver.config.limits.pending)
         if (gathered, gathered_bytes) != (coordinator.queues.count, coordinator.queues.size_bytes):
             raise Violation(f"the queue counters of node {node.node_id} do not match its queued transactions")
 
@@ -64,10 +71,12 @@ class LimitCheck(Check):
 
     def _on_proposed(self, node: SimNode, effect: Send) -> None:
         coordinator = node.driver.replica.coordinator
-        voted = [each.core.flight.mode.voted for each in coordinator.in_progress.values()]
-        voted += [batch.mode.voted for _, batch in coordinator.forwarding.in_progress.values()]
-        _check(node, "outstanding flights", len(voted), FLIGHTS_MAX)
-        _check(node, "outstanding flights", max(map(voted.count, (True, False))), node.driver.config.limits.flights)
+        kinds = Counter((each.core.flight.mode.voted, each.core.external) for each in coordinator.in_progress.values())
+        kinds.update(
+            (batch.mode.voted, external_of(batch.labels)) for _, batch in coordinator.forwarding.in_progress.values()
+        )
+        _check(node, "outstanding flights", kinds.total(), FLIGHTS_MAX)
+        _check(node, "outstanding flights", max(kinds.values(), default=0), node.driver.config.limits.flights)
         limit = queue_forwarding.FORWARDED_MAX + rival_queues.CANDIDATES_MAX  # the last forward may cross the limit
         _check(node, "transactions in the master's queues", coordinator.queue_forwarding.count, limit)
 

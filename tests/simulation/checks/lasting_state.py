@@ -46,6 +46,7 @@ _REASONS: Final = {
         ResourceManagers.groups Contention.avoided Contention.contended Routing.has_peer_transactions
         SubmissionQueues.has_rival_queues
     """,
+    "It says that an external manager has had a default vote.": "SubmissionQueues.has_externals",
     "A witness keeps asking for a snapshot until a member has compacted its log.": "WitnessSnapshots.is_wanted",
     "It is a setting, or belongs to the simulator.": """
         FetchServer.served_s KeyValueManager._buyers KeyValueManager.on_compacted Policy Witness._managers
