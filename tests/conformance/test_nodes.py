@@ -23,11 +23,11 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER: set[str] = set()
+STRICTER: set[str] = {"VOTE-21"}
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE: set[str] = set()
 #: The cases that need a higher feature level than that of the last release.
-SKIPPED_BY_LAST_RELEASE: set[str] = set()
+SKIPPED_BY_LAST_RELEASE: set[str] = {"test_vote_confirms_the_accepted_transactions_that_need_an_instance"}
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")
 

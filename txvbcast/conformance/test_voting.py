@@ -10,6 +10,7 @@ from txvbcast.conformance.steps import begin_absence, relink, switch_off
 from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Failed, FailureKind, Value
 from txvbcast.wire.kv import put_payload
+from txvbcast.wire.levels import INSTANCE_VOTE_LEVEL
 from txvbcast.wire.messages import (
     AskAttempts,
     AskFlight,
@@ -20,6 +21,7 @@ from txvbcast.wire.messages import (
     Forward,
     ForwardRefused,
     HeartbeatReply,
+    Instances,
     Label,
     Mode,
     Order,
@@ -88,6 +90,21 @@ class ParticipantTests(ConformanceCase):
 
         order = master.replicate(flight, accepted=(0, 2))
         self.assertEqual(cluster.client().get("valid", linearizable=True), Value(b"value", order.seq))
+
+    @checks("VOTE-21")
+    def test_vote_confirms_the_accepted_transactions_that_need_an_instance(self) -> None:
+        cluster = self.start_follower()
+        if cluster.level < INSTANCE_VOTE_LEVEL:
+            self.skipTest(f"the node's feature level is below {INSTANCE_VOTE_LEVEL}")
+        master, marked = cluster.master, Label(1, "kv", default_vote=True, instances=Instances.HOME)
+
+        payloads = (put_payload(key, b"value") for key in ("unmarked", "accepted", "rejected"))
+        labels = Label(1, "kv"), marked, replace(marked, rm="missing")
+        flight = master.propose(*payloads, mode=Mode.TWO_PHASE, labels=labels)
+        master.expect(Vote, flight=flight.id, confirmed=(1,))
+
+        order = master.replicate(flight, accepted=(0, 1))
+        self.assertEqual(cluster.client().get("accepted", linearizable=True), Value(b"value", order.seq))
 
     @checks("VOTE-6", "VOTE-7")
     def test_withdrawn_or_fenced_flight_no_longer_blocks_its_key(self) -> None:
