@@ -143,6 +143,7 @@ class ApplyTests(ServingCase):
         self.has_other_clients = True  # the manager that provides the snapshot
         self.start_serving()
         source, late = self.manager("asyncio", 1), self.manager("blocking", 2)
+        self.wait_until("a manager votes", lambda: self.submit(entry(1)).kind == COMMITTED)
         self.fill(20)
         self.wait_for_all(source, late)
         late.kill()
@@ -151,6 +152,7 @@ class ApplyTests(ServingCase):
         source.kill()  # the snapshot must come from the nodes
         fresh = self.manager("twisted", 3)
         late.start()
+        self.wait_for_all(late, fresh)
         self.fill(10)
         self.wait_for_all(late, fresh)
         self.assertIn("restored the snapshot", late.file.with_suffix(".log").read_text())
