@@ -193,9 +193,11 @@ class VotingTests(ServingCase):
         self.start_serving("wait")
         others = [self.manager("blocking", 1), self.manager("twisted", 3)]
         with ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(self.vote, "yes", "2pc")
+            submission = entry(1, "yes", "2pc")
+            submission.timeout_s = 50
+            waiting = pool.submit(self.submit, submission)
             late = self.manager("asyncio", 2)
-            self.assertEqual(waiting.result()[0], COMMITTED)
+            self.assertEqual(waiting.result().kind, COMMITTED)
         self.wait_for_all(*others, late)
 
     def test_restarted_manager_refuses_the_rival_of_a_transaction_that_it_had_prepared(self) -> None:

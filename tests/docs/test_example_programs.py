@@ -156,6 +156,7 @@ class ExternalManagerTests(ManagerCase):
         process = subprocess.Popen([sys.executable, "-c", program], cwd=folder, env=environment)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
+        self.wait_until("the manager has connected", lambda: cluster[1].status()["programs"][0]["connected"])
         for number in range(3):
             self.assertEqual(self.pay(1, f"ann {number}").facts["result"], "")
         self.wait_until(
