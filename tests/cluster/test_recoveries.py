@@ -149,6 +149,8 @@ class RecoveryTests(AccountsCase):
             overwrite(host.home / "copy", host.config.data_dir)
             host.empty("own", "external")
             host.start()
+        await self.one.service.listening
+        await self.one.serve(self.admin)
         await self.credit("other", 10)
         self.three.start()
         await self.replace_quarantined(self.three)
