@@ -143,6 +143,7 @@ class ApplyTests(ServingCase):
         self.has_other_clients = True  # the manager that provides the snapshot
         self.start_serving()
         source, late = self.manager("asyncio", 1), self.manager("blocking", 2)
+        self.wait_until("a manager votes", lambda: self.submit(entry(1)).kind == COMMITTED)
         self.fill(20)
         self.wait_for_all(source, late)
         late.kill()
@@ -151,6 +152,7 @@ class ApplyTests(ServingCase):
         source.kill()  # the snapshot must come from the nodes
         fresh = self.manager("twisted", 3)
         late.start()
+        self.wait_for_all(late, fresh)
         self.fill(10)
         self.wait_for_all(late, fresh)
         self.assertIn("restored the snapshot", late.file.with_suffix(".log").read_text())
@@ -191,9 +193,11 @@ class VotingTests(ServingCase):
         self.start_serving("wait")
         others = [self.manager("blocking", 1), self.manager("twisted", 3)]
         with ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(self.vote, "yes", "2pc")
+            submission = entry(1, "yes", "2pc")
+            submission.timeout_s = 50
+            waiting = pool.submit(self.submit, submission)
             late = self.manager("asyncio", 2)
-            self.assertEqual(waiting.result()[0], COMMITTED)
+            self.assertEqual(waiting.result().kind, COMMITTED)
         self.wait_for_all(*others, late)
 
     def test_restarted_manager_refuses_the_rival_of_a_transaction_that_it_had_prepared(self) -> None:

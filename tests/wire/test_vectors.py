@@ -70,6 +70,7 @@ LATER_FIELDS = {
     "KeySpan.revision",
     "Label.chosen",
     "Label.default_vote",
+    "Label.instances",
     "Label.since",
     "LogSummary.tentative",
     "PeerSettings.duplicates",
@@ -87,6 +88,7 @@ LATER_FIELDS = {
     "Submit.since",
     "Welcome.applied",
     "Vote.attempts",
+    "Vote.confirmed",
     "Withdraw.retry",
 }
 
