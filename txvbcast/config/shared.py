@@ -25,6 +25,10 @@ NAMED_SECTIONS: Final = (MANAGERS, "actions")
 
 #: The section under which members compare the digests of their databases' initial rows, which are no settings.
 INITIAL_ROWS: Final = "initial_rows"
+#: The sections under which members name the managers that may have initial data, so that a witness can tell whether
+#: its backup has that. The first is for those that a snapshot holds whole, and the second for incremental ones.
+INITIAL_STATE: Final = "initial_state"
+INITIAL_DELTA: Final = "initial_delta"
 #: The section under which members compare the modes that their managers' code or options declare. It is apart from
 #: ``MANAGERS``, whose values must equal those of a node that does not report it.
 DEFAULT_MODE: Final = "default_mode"

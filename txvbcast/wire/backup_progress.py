@@ -11,9 +11,11 @@ class BackupProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar ready: whether the backup follows this line.
     :ivar warning: what that backup may lack.
     :ivar error: why no backup follows.
+    :ivar comparing: whether the members are comparing their databases, which precedes the dump.
     """
 
     dumped_bytes: int
     ready: bool = False
     warning: str = ""
     error: str = ""
+    comparing: bool = False

@@ -25,7 +25,7 @@ _REASONS: Final = {
     """,
     "It lists the changes that the next snapshot must write.": """
         DirtyKeys DirtyPeriod KeyHistory._changed ManagerSnapshots._caught_up Snapshotter._unwritten Table._changed
-        Rewrites._changed UnwrittenDelta
+        Rewrites._changed UnwrittenDelta ManagerSnapshots._kept
     """,
     "It records that the node has started, or that the cluster has a feature level.": """
         ApplyLoop._is_started DatabaseCalls.cluster_id DatabaseCheck._bootstrap DatabaseCheck._needs_read
@@ -37,7 +37,10 @@ _REASONS: Final = {
     "It says that the node has databases, or how their latest dump ended, also for each member's disk.": """
         DatabaseDumps.failures DatabaseDumps.kept DumpAttempts.problem Journal.has_databases NewDisks._disks
         DatabaseCalls.initial_rows Journal.copies_need_snapshot ReplicaContext.empty_databases _NewDisk
-        RetriedDump DumpWait
+        RetriedDump DumpWait CheckWait
+    """,
+    "It says which managers still have the state with which they started.": """
+        Applier.addressed DatabaseDumps.kept_states OwnStates._restored
     """,
     "It records a difference that nobody has repaired, or a manager that this node does not run.": """
         CopyGate MemoryDoubt DoubtRecord ResourceManagers._final ResourceManagers.removed Applier.met
@@ -69,7 +72,7 @@ _REASONS: Final = {
         SnapshotReceiver._has_rejected SnapshotReceiver._partial_file Snapshotter._reported SoleVoterWarning._voter
         SoleVoterWarning.table Ticker._omitted_due_s
         CorruptionCheck._hashed DatabaseChecksums.results DatabaseChecksums.tables DatabaseResults DatabaseScans._names
-        FormerDisks.awaited CorruptionCheck._repeated_for AbsenceEnds._reported
+        FormerDisks.awaited CorruptionCheck._repeated_for AbsenceEnds._reported CorruptionCheck.on_demand
     """,
     "It is a measurement, a statistic, or a record of the past with a limit of its own.": """
         Absence AbsenceHistory.completed Absences._finished Counters EventLevels EventLog._events Health.measured
