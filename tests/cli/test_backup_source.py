@@ -40,7 +40,7 @@ class BackupNode(FakeNode):
     def check(self) -> None:
         pass
 
-    def wait_for_dump(self) -> FakeWait:
+    def wait_for_dump(self, is_forced: bool) -> FakeWait:
         return self.wait
 
     def begin(self, without_quorum: bool) -> FakeBackup:
@@ -80,6 +80,38 @@ class BackupSourceTests(BackupCase):
             nodes = [BackupNode(*each) for each in states]
             await self.to_json("backup", "--force", self.path, node=self.serve(*nodes))
             self.assertEqual([k for k, node in enumerate(nodes) if node.wait.dumped_bytes], [expected], states)
+
+    def outvoted(self, seq: int) -> BackupNode:
+        """Return a node that seems healthy until its backup has compared the databases."""
+        node = BackupNode(seq, True)
+        node.is_healthy, node.wait.risk = lambda: not node.wait.dumped_bytes, "its database differs"
+        return node
+
+    async def test_source_that_turns_out_to_differ_gives_way_to_another_node(self) -> None:
+        nodes = self.serve(self.outvoted(3), self.outvoted(4), BackupNode(5, True, False), BackupNode(6, True, True))
+        code, stdout, stderr = await self.run_here("--json", "backup", self.path, node=nodes)
+        self.assertEqual((code, json.loads(stdout)["seq"], "warning" in json.loads(stdout)), (0, 6, False))
+        self.assertRegex(stderr, "its database differs")
+
+    async def test_source_that_stops_gives_way_to_another_node(self) -> None:
+        first = BackupNode(3, True)
+        http = HttpApi(first, 1, reactor, backups=first)
+
+        def stop() -> bool:
+            first._has_quorum = False
+            reactor.callLater(0, http.close)
+            return False
+
+        first.wait.is_over = stop
+        nodes = f"http://127.0.0.1:{self.listen(http.site)},{self.serve(BackupNode(6, True, True))}"
+        code, stdout, _ = await self.run_here("--json", "backup", self.path, node=nodes)
+        self.assertEqual((code, json.loads(stdout)["seq"]), (0, 6))
+
+    async def test_source_that_differs_is_the_cause_if_no_good_node_is_left(self) -> None:
+        path, nodes = self.file(b"earlier"), self.serve(self.outvoted(3), BackupNode(5, True, False))
+        code, _, stderr = await self.run_here("backup", path, node=nodes)
+        self.assertEqual((code, [each.read_bytes() for each in self.folder.iterdir()]), (3, [b"earlier"]))
+        self.assertIn("its database differs", stderr)
 
     async def test_progress_and_the_nodes_warning_go_to_stderr_and_the_warning_into_the_result(self) -> None:
         self.patch(backup, "REPORT_INTERVAL_S", 0.0)

@@ -43,7 +43,8 @@ class BackupTests(RulesCase):
         self.assertEqual((self.dumps(), later[0].warning(), self.snapshot()["seq"]), (3, "", self.driver(3).applied))
 
     def test_backups_in_a_loop_leave_one_dump_in_few_files(self):
-        self.databases[3].rows.append(b"x" * 400_000)
+        for database in self.databases.values():
+            database.rows.append(b"x" * 400_000)
         for _ in range(20):
             self.assertEqual(self.back_up(), "")
             self.assertLess(self.snapshot()["size_bytes"], 450_000)

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+from twisted.internet.defer import Deferred
 from twisted.logger import LogLevel
 
-from tests.node.database import Table
+from tests.node.database import Database, StreamingTable, Table
 from tests.node.dump_cases import TwoManagersCase
-from tests.node.test_database_cluster import NodeWithStore
-from tests.node.test_database_snapshots import InitialRowsCase
+from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
+from tests.node.test_database_snapshots import DumpCase, InitialRowsCase, NodeOrWitness
 from tests.node.test_snapshotter import Sum, Unlisted
+from txvbcast.core.queue import catchup
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
+from txvbcast.node.snapshots.snapshot_merge import DeltaMerger
 from txvbcast.sim.node import ObservedResourceManagers
+from txvbcast.wire.messages import Role
 
 
 class IncrementalSum(Unlisted):
-    value = 0
+    value = saved = 0
     prepare, commit, abort = Sum.prepare, Sum.commit, Sum.abort
 
     def changed_rows(self):
-        return {"value": self.value}
+        """Use the value as the key, so that a row of another state would show."""
+        saved, self.saved = self.saved, self.value
+        return {} if saved == self.value else {f"{saved}": None, f"{self.value}": self.value}
 
     def restore_rows(self, rows, seq):
-        self.value = rows["value"]
+        self.saved = self.value = sum(rows.values())
 
 
 class InitialStateCase(TwoManagersCase):
@@ -29,6 +35,7 @@ class InitialStateCase(TwoManagersCase):
 
     without_table = frozenset({1, 2, 3, 4})
     manager = Sum
+    config = DumpCase.config
 
     def setUp(self):
         self.sums, self.initial = {}, {1: 1000, 2: 1000, 3: 1000}
@@ -45,6 +52,17 @@ class InitialStateCase(TwoManagersCase):
     def add(self):
         self.outcome(self.driver(1).submit("second", b"1"))
         self.settle()
+
+    def add_witness(self):
+        data_node = WorldWithStores.node_class
+
+        class Node(data_node):
+            def make_resource_managers(self, config):
+                return (NodeOrWitness if config.witness else data_node).make_resource_managers(self, config)
+
+        self.patch(WorldWithStores, "node_class", Node)
+        self.join(role=Role.WITNESS)
+        self.until(lambda: 4 in self.world.nodes and self.driver(4).view.is_normal)
 
     def caught_up(self, node):
         self.until(lambda: node in self.world.nodes and self.driver(node).view.is_normal)
@@ -66,6 +84,49 @@ class InitialStateTests(InitialStateCase):
         self.restart()
         self.assertEqual(self.sums[3].value, 1001)
 
+    def test_emptied_manager_gets_the_initial_state_from_the_first_snapshot(self):
+        self.add()
+        self.restart()
+        self.assertEqual((self.sums[3].value, self.snapshot()["made"]), (1001, 0))
+
+    def test_restart_keeps_and_saves_the_own_state_until_the_first_transaction(self):
+        self.grow_log(4)
+        self.assertGreater(self.driver(3).view.log_begin, 0)
+        for value in (5, 7):
+            for node in (1, 2, 3):
+                self.initial[node] = value
+                self.restart(node)
+                self.assertEqual(self.sums[node].value, value)
+        self.add()
+        for _ in range(2):
+            self.initial[3] = 9
+            self.restart()
+            self.assertEqual(self.sums[3].value, 8)
+            self.grow_log()
+
+    def test_member_that_has_received_the_state_does_not_keep_its_own(self):
+        self.join()
+        self.assertEqual(self.caught_up(4), 1000)
+        for _ in range(2):
+            self.restart(4)
+            self.assertEqual(self.sums[4].value, 1000)
+            self.assertEqual(self.back_up(4), "")
+
+    def test_snapshot_that_an_earlier_version_has_extended_replaces_the_own_state(self):
+        patch = self.patch(self.driver(3).snapshotter.own_states, "rows", lambda seq: [])
+        self.grow_log()
+        patch.restore()
+        self.restart()
+        self.assertEqual(self.sums[3].value, 1000)
+
+    def test_backup_of_a_witness_is_refused_until_it_has_a_snapshot(self):
+        self.patch(catchup, "needs_snapshot", lambda *arguments: False)  # as for a founding member
+        self.add_witness()
+        self.assertRegex(self.back_up(4), "this witness lacks the initial rows of resource manager second")
+        self.grow_log(2)
+        self.until(lambda: self.snapshot(4)["seq"])
+        self.assertEqual(self.back_up(4), "")
+
     def test_node_does_not_tell_its_peers_that_it_has_a_database(self):
         self.assertFalse(self.driver(3).identity().has_database)
 
@@ -77,7 +138,44 @@ class IncrementalInitialStateTests(InitialStateTests):
     manager = IncrementalSum
 
 
+class EmptyIncrementalManagerTests(InitialStateCase):
+    manager = IncrementalSum
+
+    def make_second(self, node):
+        self.initial.clear()
+        return super().make_second(node)
+
+    def test_snapshot_without_rows_suffices_for_a_witness(self):
+        self.add_witness()
+        self.assertEqual(self.back_up(4), "")
+
+
+class BusyMergerTests(InitialStateCase):
+    def test_backup_does_not_wait_for_merges_of_the_key_value_store(self):
+        self.patch(DeltaMerger, "_merge", lambda *arguments: Deferred())
+        self.grow_log(4)
+        self.assertTrue(self.driver(3).snapshotter._merger.is_busy)
+        self.assertEqual([self.back_up(), self.back_up()], ["", ""])
+
+
 class FailedSnapshotTests(InitialStateCase):
+    result = None  # of snapshot() from the next start on
+
+    def make_second(self, node):
+        manager = super().make_second(node)
+        if self.result is not None:
+            self.break_snapshots(self.result)
+        return manager
+
+    def lose_first_snapshots(self, result):
+        self.result = result
+        for node in (1, 2, 3):
+            self.world.crash(node)
+            self.world.disks[node].state, self.initial[node] = "", 1000
+            self.world.restart(node)
+        self.settle()
+        self.world.run(0.5)
+
     def break_snapshots(self, result):
         def snapshots(value):
             if isinstance(result, Exception):
@@ -89,14 +187,21 @@ class FailedSnapshotTests(InitialStateCase):
 
     def test_backup_warns_only_if_no_snapshot_has_the_manager(self):
         working = self.sums[3].snapshots
-        self.break_snapshots(OSError("locked"))
+        self.lose_first_snapshots(OSError("locked"))
+        self.assertRegex(self.logged(), "no snapshot has the initial state of resource manager second yet: .*locked")
         self.assertRegex(self.back_up(), "initial state of resource manager second may be missing .*locked")
         self.sums[3].snapshots = working
         self.assertEqual(self.back_up(), "")
         self.break_snapshots(OSError("locked"))
         self.assertEqual(self.back_up(), "")
 
+    def test_manager_without_snapshots_does_not_refuse_the_backup_of_a_witness(self):
+        self.lose_first_snapshots(NotImplementedError())
+        self.add_witness()
+        self.assertEqual((self.back_up(4), self.snapshot(4)["seq"]), ("", 0))
+
     def test_manager_without_snapshots_is_copied_from_the_log_without_a_complaint(self):
+        self.lose_first_snapshots(NotImplementedError())
         self.add()
         for result in (NotImplementedError(), b"", None) * FAILURES_MAX:
             self.break_snapshots(result)
@@ -108,9 +213,7 @@ class FailedSnapshotTests(InitialStateCase):
         self.assertEqual([each for each in self.events if each["log_level"] is LogLevel.error], [])
 
 
-class DatabaseBesideManagerWithoutSnapshotsTests(InitialRowsCase):
-    table = Table
-
+class BesideManagerWithoutSnapshotsCase(InitialRowsCase):
     def setUp(self):
         make = NodeWithStore.make_resource_managers
 
@@ -125,6 +228,26 @@ class DatabaseBesideManagerWithoutSnapshotsTests(InitialRowsCase):
 
     def settle(self):
         self.until(self.world.quiet)
+
+
+class EmptyDatabaseBesideManagerWithoutSnapshotsTests(BesideManagerWithoutSnapshotsCase):
+    table = StreamingTable
+
+    def make_database(self, node):
+        return Database()
+
+    def test_backup_and_new_member_get_the_log(self):
+        self.write(1)
+        waits = self.driver(1).dump_waits
+        wait = waits.for_backup()
+        self.until(lambda: waits.check_backup() or wait.is_over())
+        self.assertEqual(wait.warning(), "")
+        self.join()
+        self.until(lambda: self.databases[4].rows == [b"0"])
+
+
+class DatabaseBesideManagerWithoutSnapshotsTests(BesideManagerWithoutSnapshotsCase):
+    table = Table
 
     def test_backup_warns_that_the_initial_rows_are_missing(self):
         wait = self.driver(1).dump_waits.for_backup()

@@ -7,10 +7,11 @@ from collections.abc import Iterator, Mapping
 import attrs
 
 from tests.sim.mutants import QUIET, mutant, replaced
-from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Omission
+from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Occasion, Omission
 from tests.simulation.options import Options
+from txvbcast.node.databases.copy_checks import CopyChecks
 from txvbcast.node.databases.copy_gate import CopyGate
-from txvbcast.node.databases.dump_waits import DumpWait
+from txvbcast.node.databases.dump_waits import DumpWait, DumpWaits
 from txvbcast.node.managers.resource_managers import ResourceManagers
 
 
@@ -32,6 +33,8 @@ COPY_PROFILES: Mapping[str, Options] = {
         faults=("crashed",),
         fault_every_s=3.0,
     ),
+    "a difference before a backup": copies(occasion=Occasion.BACKUP, new_disks=(), check_every_s=60.0),
+    "a difference before a join": copies(occasion=Occasion.NEW_DISK, new_disks=(NewDisk.JOINED,), check_every_s=60.0),
     "an omitted manager": copies(difference=Difference.NONE, omission=Omission.FROM_THE_START, new_disks=()),
 }
 
@@ -60,6 +63,28 @@ def doubtful_snapshot_is_not_withheld() -> Iterator[None]:
 def backup_of_a_differing_node_is_silent() -> Iterator[None]:
     """A backup has no warning, although a check has blamed its node's database."""
     with replaced(DumpWait, "warning", lambda self: ""):
+        yield
+
+
+@mutant(59, profile="a difference before a backup")
+def backup_is_not_compared() -> Iterator[None]:
+    """A backup gets a dump at once, so only an earlier check can find that its database differs."""
+    for_backup = DumpWaits.for_backup
+    with replaced(DumpWaits, "for_backup", lambda self: for_backup(self, is_forced=True)):
+        yield
+
+
+@mutant(59, profile="a difference before a join")
+def new_disk_is_not_compared() -> Iterator[None]:
+    """A new member gets a dump at once, so only an earlier check can find that its source differs."""
+    with replaced(DumpWaits, "for_new_disk", lambda self: self.retried()):
+        yield
+
+
+@mutant(59, profile="a difference before a backup")
+def copy_does_not_await_the_verdict() -> Iterator[None]:
+    """A copy starts a check, but waits only until that has begun."""
+    with replaced(CopyChecks, "has_ended", lambda self, seq: True):
         yield
 
 

@@ -15,10 +15,11 @@ from tests.simulation import __main__ as command
 from tests.simulation import campaign
 from tests.simulation.copies import run
 from tests.simulation.copies.backups import Backups
+from tests.simulation.copies.comparisons import Comparisons
 from tests.simulation.copies.hosts import DatabaseHosts
 from tests.simulation.copies.ledgers import stray_row
 from tests.simulation.copies.limits import CopyLimit
-from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Omission
+from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Occasion, Omission
 from tests.simulation.copies.restores import read_backup, restored_rows
 from tests.simulation.copies.run import CopyRun
 from tests.simulation.machines.databases import INITIAL_ROW, Ledger, SimDatabase
@@ -26,6 +27,7 @@ from tests.simulation.options import Options
 from tests.simulation.world import World
 from tests.tiers import FIRST_SEED, extended, thorough
 from txvbcast.core.replication.database_results import DatabaseOutvoted, DatabaseResults
+from txvbcast.node.databases.copy_checks import CopyChecks
 from txvbcast.node.databases.copy_gate import CopyGate
 from txvbcast.node.databases.doubts import DatabaseDoubts
 from txvbcast.node.databases.dump_waits import DumpWait
@@ -106,11 +108,20 @@ class ScriptedCase(unittest.SynchronousTestCase):
 
 
 class TransferTests(ScriptedCase):
-    def test_unreported_difference_may_spread(self):
+    def test_difference_may_spread_if_no_other_database_can_be_scanned(self):
         self.start()
-        self.differ(1, 2)
+        self.differ(1)
+        self.hosts.set_fault(2, "outage")
+        self.world.clock.post(5.0, self.hosts.set_fault, 2, "")
+        self.world.run(1.0)
         self.rebuild(3)
         self.assert_excused(CopyLimit.NOT_REPORTED)
+
+    def test_copy_without_a_comparison_is_found(self):
+        self.start()
+        self.differ(1, 2)
+        self.patch(CopyChecks, "is_possible", False)
+        self.assert_found("gives a copy to a new disk, although its database has differed", self.rebuild, 3)
 
     def test_outvoted_node_stops_and_its_new_disk_needs_no_excuse(self):
         self.start()
@@ -123,6 +134,7 @@ class TransferTests(ScriptedCase):
 
     def test_snapshot_of_a_node_in_doubt_is_found(self):
         self.patch(CopyGate, "doubt", lambda gate: "")
+        self.patch(Comparisons, "end", lambda *arguments: None)  # it would object first
         self.tie()
         self.assert_found(r"sends its snapshot, although the check .* has blamed nodes \[1, 2\]", self.rebuild, 3)
 
@@ -183,17 +195,34 @@ class BackupTests(ScriptedCase):
         self.assertIn("twice", self.hosts.mismatch([*rows, later, later], seq, may_be_ahead=True))
         self.assertIn("twice", self.hosts.mismatch([*rows, later], seq))
 
-    def test_stray_row_is_excused_until_it_is_reported(self):
+    def test_stray_row_is_excused_only_if_no_other_database_can_be_compared(self):
+        self.start()
+        self.differ(2)
+        for node_id in (1, 3):
+            self.world.crash(node_id)
+        self.world.run(2.0)
+        self.back_up(2)
+        self.world.run(1.0)
+        self.assert_excused(CopyLimit.NOT_REPORTED)
+
+    def test_backup_of_a_changed_database_stops_its_node(self):
         self.start()
         self.differ(2)
         self.back_up(2)
-        self.assert_excused(CopyLimit.NOT_REPORTED)
+        self.assertEqual((self.world.nodes[2].running, self.world.checks_due["restored backup"]), (False, 0))
+
+    def test_backup_without_a_comparison_is_found(self):
+        self.start()
+        self.differ(2)
+        self.patch(CopyChecks, "is_possible", False)
+        self.assert_found("node 2 gives a backup, although its database has differed", self.back_up, 2)
 
     def test_backup_of_a_node_in_doubt_without_a_warning_is_found(self):
         self.tie()
         self.back_up(2)
         self.patch(DatabaseDoubts, "doubt", lambda doubts, name: "")
         self.patch(DumpWait, "shortfall", lambda wait: "")
+        self.patch(Comparisons, "end", lambda *arguments: None)  # it would object first
         self.assert_found("node 2 has no warning, although the check", self.back_up, 2)
 
     def test_manager_that_is_listed_as_removed_may_be_missing(self):
@@ -211,6 +240,7 @@ class OptionsTests(unittest.SynchronousTestCase):
         drawn = [Options.draw_copies(seed).copies for seed in range(100)]
         self.assertEqual({each.difference for each in drawn}, set(Difference))
         self.assertEqual({each.omission for each in drawn}, set(Omission))
+        self.assertEqual({each.occasion for each in drawn}, set(Occasion))
         self.assertEqual({disk for each in drawn for disk in each.new_disks}, set(NewDisk))
         self.assertEqual({each.group_commit for each in drawn}, {False, True})
 
@@ -246,6 +276,9 @@ class RandomRunTests(unittest.SynchronousTestCase):
             "differing_node_serves_a_new_disk": "sends its snapshot, although the check",
             "doubtful_snapshot_is_not_withheld": "sends its snapshot, although the check",
             "backup_of_a_differing_node_is_silent": "has no warning, although the check",
+            "backup_is_not_compared": "gives a backup, although its database has differed",
+            "new_disk_is_not_compared": "gives a copy to a new disk, although its database has differed",
+            "copy_does_not_await_the_verdict": "gives a backup, although its database has differed",
             "backup_without_a_manager_is_silent": "has no warning, (although it ignores|but the restored database)",
         }
         for name, mutant in MUTANTS.items():

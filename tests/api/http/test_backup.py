@@ -50,6 +50,7 @@ class FakeWait:
 
     def __init__(self) -> None:
         self.readiness: Iterator[bool] = iter(())
+        self.is_comparing = False
         self.dumped_bytes, self.has_fallback, self.stall_s, self.risk = 0, True, 0.0, ""
 
     def is_over(self) -> bool:
@@ -83,7 +84,8 @@ class BackupTests(HttpCase):
     def is_healthy(self) -> None:
         return None
 
-    def wait_for_dump(self) -> FakeWait:
+    def wait_for_dump(self, is_forced: bool) -> FakeWait:
+        self.is_forced = is_forced
         return self.wait
 
     def begin(self, without_quorum: bool) -> FakeBackup:
@@ -100,6 +102,22 @@ class BackupTests(HttpCase):
         *lines, rest = (await self.ask("GET", "/v1/backup?progress=true"))[1].split(b"\n")
         expected = [*({"dumped_bytes": size} for size in range(1, 9)), {"dumped_bytes": 9, "ready": True}]
         self.assertEqual((list(map(json.loads, lines)), rest), (expected, b"onetwo"))
+
+    async def test_comparison_is_reported_and_does_not_count_towards_the_limit(self) -> None:
+        self.wait.readiness, self.wait.is_comparing, self.wait.has_fallback = iter([False] * 8), True, False
+        self.assertEqual((await self.ask("GET", "/v1/backup"))[1], b"onetwo")
+        self.assertFalse(self.is_forced)
+        self.wait.readiness = iter([False])
+        _, body, _ = await self.ask("GET", "/v1/backup?progress=true&force=true")
+        self.assertEqual((json.loads(body.split(b"\n")[0])["comparing"], self.is_forced), (True, True))
+
+    async def test_difference_is_answered_without_waiting_for_the_next_poll(self) -> None:
+        self.patch(backup, "POLL_INTERVAL_S", 10 * WAIT_S)
+        self.wait.readiness, self.wait.risk = iter([False]), "the database differs"
+        asked = Deferred.fromCoroutine(self.ask("GET", "/v1/backup?progress=true"))
+        await until(lambda: self.wait.dumped_bytes)
+        self.node.events.add("state_differs", 0, "a difference")
+        self.assertIn(b"the database differs", (await asked)[1])
 
     async def test_forced_backup_with_reports_falls_back_if_the_dump_stalls(self) -> None:
         self.wait.readiness, self.wait.stall_s, self.wait.risk = repeat(False), 1.0, "old"

@@ -58,9 +58,15 @@ class Backups:
             return
         driver.dump_waits.check_backup()
         wait = driver.dump_waits.for_backup()
-        while not wait.is_over():
-            driver.dump_waits.check_backup()
-            await deferLater(clock, POLL_INTERVAL_S)
+        self._hosts.comparisons.begin(wait, node)
+        try:
+            while not wait.is_over():
+                driver.dump_waits.check_backup()
+                await deferLater(clock, POLL_INTERVAL_S)
+        except NoQuorum:
+            self._hosts.comparisons.end(wait)
+            raise
+        self._hosts.comparisons.end(wait, "" if wait.warning() else "a backup")
         if warning := wait.warning():
             world.note(f"warned_backup of node {node.node_id}: {warning}")
             self._hosts.refusals.check(node, warning)

@@ -8,9 +8,10 @@ from typing import Final
 
 from tests.simulation.copies.hosts import DatabaseHosts
 from tests.simulation.copies.ledgers import stray_row
-from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Omission
+from tests.simulation.copies.options import CopyOptions, Difference, NewDisk, Occasion, Omission
 from tests.simulation.faults.injection import FaultInjector
 from tests.simulation.machines.databases import FAULT_S_MAX, INITIAL_ROW, Ledger, SimDatabase
+from txvbcast.sim.node import SimNode
 from txvbcast.store.memory import Disk
 
 #: The periods in which the first difference or omission begins, and in which the first new disk is due.
@@ -28,9 +29,21 @@ POLL_INTERVAL_S: Final = 0.1
 
 
 class CopyFaults:
-    """Injects the faults that ``options`` ask for, until the injector's faults are stopped."""
+    """Injects the faults that ``options`` ask for, until the injector's faults are stopped.
 
-    def __init__(self, options: CopyOptions, random: Random, injector: FaultInjector, hosts: DatabaseHosts) -> None:
+    :param back_up: asks a node for a backup.
+    """
+
+    def __init__(
+        self,
+        options: CopyOptions,
+        random: Random,
+        injector: FaultInjector,
+        hosts: DatabaseHosts,
+        back_up: Callable[[SimNode], None],
+    ) -> None:
+        self._back_up = back_up
+        self._differing_at_new_disk = 0
         self._options = options
         self._random = random
         self._injector = injector
@@ -50,6 +63,10 @@ class CopyFaults:
         differing = members[: count[options.difference]]
         if options.during_outage:
             self._differing_later, differing = differing, []
+        elif differing and options.occasion is Occasion.BACKUP:
+            self._later(at_s, self._differ_before_backup, differing.pop(0))
+        elif differing and options.occasion is Occasion.NEW_DISK:
+            self._differing_at_new_disk = differing.pop(0)
         for node_id in differing:
             self._later(at_s, self._add_stray_row, node_id)
             at_s += random.uniform(0.0, NEW_DISK_S[1]) if options.difference is Difference.TWO else 0.0
@@ -74,6 +91,14 @@ class CopyFaults:
             return
         self._world.note(f"stray_row at node {node_id}")
         rows.insert(1, stray_row(node_id))
+
+    def _differ_before_backup(self, node_id: int) -> None:
+        node = self._world.nodes[node_id]
+        if node.able and node.is_listening and INITIAL_ROW in self._hosts.databases[node_id].rows:
+            self._add_stray_row(node_id)
+            self._back_up(node)
+        else:
+            self._later(POLL_INTERVAL_S, self._differ_before_backup, node_id)
 
     def _omit(self, node_id: int) -> None:
         self._world.note(f"omitted at node {node_id}")
@@ -100,6 +125,9 @@ class CopyFaults:
             self._later(POLL_INTERVAL_S, self._add_disk)
             return
         self._later(self._random.uniform(1.0, NEXT_DISK_S), self._add_disk)
+        if differing := self._differing_at_new_disk:
+            self._differing_at_new_disk = 0
+            self._add_stray_row(differing)
         if (kind := self._new_disks.pop(0)) is NewDisk.JOINED:
             if self._options.omission is Omission.EVERYWHERE:
                 world.omitted_managers[max(world.nodes) + 1] = {Ledger.name}

@@ -34,6 +34,14 @@ class NewDisk(enum.Enum):
     JOINED = "joined"
 
 
+class Occasion(enum.Enum):
+    """The moment at which the first database gets its stray row."""
+
+    ANY = "any"
+    BACKUP = "just before its backup"
+    NEW_DISK = "just before a new disk"
+
+
 @attrs.frozen
 class CopyOptions:
     """The parameters of a copy run, in addition to those of every run.
@@ -43,6 +51,7 @@ class CopyOptions:
     :ivar outage_every_s: the mean time between two outages or hangs of a database.
     :ivar during_outage: whether the stray rows appear only when a member loses its data directory, while so many are
         down that the intact databases are no majority.
+    :ivar occasion: ignored with ``during_outage``.
     """
 
     difference: Difference = Difference.ONE
@@ -52,6 +61,7 @@ class CopyOptions:
     outage_every_s: float = 10.0
     group_commit: bool = False
     during_outage: bool = False
+    occasion: Occasion = Occasion.ANY
 
     @classmethod
     def draw(cls, random: Random) -> CopyOptions:
@@ -65,4 +75,5 @@ class CopyOptions:
             outage_every_s=random.choice([5.0, 20.0]),
             group_commit=random.random() < 0.4,
             during_outage=random.random() < 0.3,
+            occasion=random.choice(list(Occasion)),
         )

@@ -40,7 +40,7 @@ class CopyRun:
 
     def __init__(self, seed: int, options: CopyOptions) -> None:
         self.hosts = hosts = DatabaseHosts(options, Random(f"copied databases {seed}"))
-        self.observers = (hosts, hosts.reports, hosts.transfers, hosts.refusals)
+        self.observers = (hosts, hosts.reports, hosts.transfers, hosts.refusals, hosts.comparisons)
         self._seed = seed
         self._options = options
         self._random = Random(f"copy clients {seed}")
@@ -52,7 +52,8 @@ class CopyRun:
     def begin(self, injector: FaultInjector) -> None:
         """Schedule the workload and the faults."""
         self._repairs = Repairs(injector, self.hosts)
-        CopyFaults(self._options, Random(f"copy faults {self._seed}"), injector, self.hosts).begin()
+        random = Random(f"copy faults {self._seed}")
+        CopyFaults(self._options, random, injector, self.hosts, self._backups.begin).begin()
         injector.later(1.0, self._repeat, self._write, WRITE_EVERY_S)
         injector.later(1.0, self._repeat, self._backups.begin, BACKUP_EVERY_S)
         injector.later(1.5, self._repeat, self._check_corruption, self._options.check_every_s)

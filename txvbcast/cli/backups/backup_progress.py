@@ -24,10 +24,12 @@ class ProgressReader:
     """Separates the reports from the backup, and shows them on stderr.
 
     :ivar warning: the node's warning about the backup, or an empty string.
+    :ivar has_begun: whether the backup itself has begun.
     """
 
     def __init__(self) -> None:
         self.warning = ""
+        self.has_begun = False
         self._next_s = time.monotonic()
 
     def backup_in(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
@@ -42,6 +44,7 @@ class ProgressReader:
             while b"\n" in rest:
                 line, _, rest = rest.partition(b"\n")
                 if self._take(line).ready:
+                    self.has_begun = True
                     yield rest
                     yield from chunks
                     return
@@ -58,5 +61,13 @@ class ProgressReader:
         self.warning = report.warning
         if not report.ready and time.monotonic() >= self._next_s:
             self._next_s = time.monotonic() + SHOW_INTERVAL_S
-            click.echo(f"The node is dumping its databases: {format_approximate_size(report.dumped_bytes)}", err=True)
+            click.echo(_describe(report), err=True)
         return report
+
+
+def _describe(report: BackupProgress) -> str:
+    if report.comparing:
+        return "The nodes are comparing their databases."
+    if not report.dumped_bytes:  # only streams report their size
+        return "The node is taking a snapshot."
+    return f"The node is dumping its databases: {format_approximate_size(report.dumped_bytes)}"

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from txvbcast.errors import reason_of
-from txvbcast.interfaces import ISnapshotReader
+from txvbcast.interfaces import NO_ROWS, ISnapshotReader
 from txvbcast.node.databases.database_views import DatabaseView, ViewFailed
 from txvbcast.node.databases.databases import Databases
 from txvbcast.node.formats.snapshot_format import FRAME_BYTES, Loaded, Rows, joined, pack_rows
@@ -65,6 +65,7 @@ class DatabaseDumps:
     :ivar failures: why the latest dump of such a manager has failed, by name.
     :ivar unsupported: those of them whose latest dump has shown that they provide no snapshots.
     :ivar is_blocking: whether the dump of such a manager is in progress.
+    :ivar kept_states: the managers without a database that have kept their state at the start, until a snapshot has it.
     :ivar captured: for the snapshot in progress, each database's result of ``snapshot()``, its stream, or its error.
     """
 
@@ -74,6 +75,7 @@ class DatabaseDumps:
         self.streaming = {name for name, each in self._calls.items() if each.manager.has_streams}
         self.blocking = [name for name in self._calls if name not in self.streaming]
         self.kept: set[str] = set()
+        self.kept_states: set[str] = set()
         self.awaited: set[str] = set()
         self.failures: dict[str, str] = {}
         self.unsupported: set[str] = set()
@@ -117,6 +119,15 @@ class DatabaseDumps:
     def lacks_stream(self) -> bool:
         """Whether a streaming manager is among :attr:`unsaved`."""
         return not self.streaming.isdisjoint(self.unsaved)
+
+    def began_empty(self, name: str) -> bool:
+        """Return whether a database is known to have begun without rows."""
+        return name in self.streaming and self._calls[name].manager.initial_rows == NO_ROWS
+
+    @property
+    def needed(self) -> list[str]:
+        """Those of :attr:`unsaved` that a copy needs. The log has all rows of one that began empty and has no dump."""
+        return [name for name in self.unsaved if self.has(name) or not self.began_empty(name)]
 
     @property
     def in_advance(self) -> list[str]:
@@ -195,6 +206,7 @@ class DatabaseDumps:
         :param was_requested: keeps the spacing, so that all nodes still take their regular snapshots at the same seqs.
         """
         self._forget_attempts(self.captured)
+        self.kept_states.clear()
         self._saved_changes |= self._captured_changes
         self._saved_layouts |= {name: getattr(each, "layout", "") for name, each in self.captured.items()}
         if not was_requested:

@@ -35,6 +35,14 @@ class NodeManagers(Protocol):
         """The managers without a database that may have started with a state that no log entry has."""
 
     @property
+    def whole_in_memory(self) -> list[str]:
+        """The managers that have no database, and are not incremental."""
+
+    @property
+    def addressed(self) -> set[str]:
+        """The managers for which this process has met a transaction."""
+
+    @property
     def without_snapshots(self) -> set[str]:
         """The managers whose latest attempt has shown that they provide no snapshots."""
 
