@@ -179,6 +179,7 @@ class RequestedDumpTests(BackupsCase):
     @thorough
     def test_backup_fails_unless_forced_if_no_snapshot_has_the_database(self):
         cluster = self.configure(1)
+        query(cluster[1], "INSERT INTO notes VALUES ('initial')")
         (cluster.directory / "gate").write_text("fail")
         cluster.start()
         result = run_vbcast(ROOT, "--node", cluster[1].api.url, "backup", cluster.directory / "backup")

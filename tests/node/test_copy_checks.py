@@ -33,7 +33,7 @@ class CopyCheckCase(DifferingCase):
 
     def join(self, node):
         self.databases[node] = attrs.evolve(self.make_database(node), rows=[])
-        change = ChangeMember(MemberChange.ADD, node, f"node{node}", f"127.0.0.1:{8400 + node}", Role.LEARNER)
+        change = ChangeMember(MemberChange.ADD, node, f"node{node}", f"127.0.0.1:{8400 + node}", Role.MEMBER)
         self.assertIsNone(self.outcome(self.world.change_member(1, change)))
 
 

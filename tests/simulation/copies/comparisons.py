@@ -10,6 +10,7 @@ from tests.simulation.copies.ledgers import CopiedLedger, strays_in
 from tests.simulation.machines.databases import Row
 from txvbcast.core.base.effects import Effect, NewDiskFetched
 from txvbcast.core.base.inputs import Input, NewDiskReady, NewDiskRefused, ScanChanged
+from txvbcast.core.base.journal import BOOTSTRAP_SEQ
 from txvbcast.core.replication.check_report import data_members
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
@@ -50,10 +51,14 @@ class Comparisons(SimObserver):
 
     def end(self, key: object, what: str = "") -> None:
         """End a request. If the source serves it, ``what`` names the copy."""
-        if (request := self._requests.pop(key, None)) is None or not what or not request.strays:
+        if (request := self._requests.pop(key, None)) is None or not request.strays:
+            return
+        if not what:
+            self.world.count_check("compared copy", is_skipped=False)
             return
         source = request.source
-        members = data_members(source.driver.replica.journal)
+        empty = {node.node_id for node in self.world.alive if node.driver.view.tail <= BOOTSTRAP_SEQ}
+        members = [k for k in data_members(source.driver.replica.journal) if k not in empty]
         equal = [k for k in members if k in self._ledgers and self._strays(self.world.nodes[k]) == self._strays(source)]
         is_due = bool(request.others) and request.strays <= self._strays(source) and 2 * len(equal) <= len(members)
         self.world.count_check("compared copy", is_skipped=not is_due)
