@@ -53,6 +53,8 @@ class ObservedManager(ResourceManagers):
     :ivar on_prepared: called after the manager has been asked to vote.
     """
 
+    has_initial_state = True
+
     def __init__(
         self,
         manager: Any,
@@ -107,6 +109,10 @@ class ObservedManager(ResourceManagers):
         self.results[entry.seq] = tuple(zip(flight.items, result.results, strict=True))
         return result
 
+    @property
+    def with_initial_state(self) -> list[str]:
+        return super().with_initial_state if self.has_initial_state else []
+
 
 class ApplicationNode(SimNode):
     """One incarnation of a node. An error that stops it is raised by the call that advances virtual time."""
@@ -118,6 +124,7 @@ class ApplicationNode(SimNode):
         self.observed = ObservedManager(
             self.world.make_manager(self.node_id), self.observe_apply, self.on_halt, self.world.mistakes
         )
+        self.observed.has_initial_state = self.world.has_initial_state
         return self.observed
 
     def on_halt(self, error: BaseException) -> None:
@@ -133,6 +140,7 @@ class Simulation(Cluster):
     """A simulated cluster of :class:`ApplicationNode`.
 
     :param make_manager: creates the resource manager of the node with the given ID.
+    :ivar has_initial_state: if false, nodes take no first snapshot of a manager without a database.
     :ivar halted: the latest node that an error has stopped, or None.
     """
 
@@ -142,6 +150,7 @@ class Simulation(Cluster):
         super().__init__(Callbacks(SimObserver), seed, nodes, Conditions(), _DISK_S, config, None, frozenset())
         self.make_manager = make_manager
         self.halted: ApplicationNode | None = None
+        self.has_initial_state = True
         self.mistakes = MistakeLog()
 
     def node(self, node_id: int) -> ApplicationNode:
