@@ -1,6 +1,8 @@
 """Migrations of three small guests under real libvirt, with the watchers and the hook, and in silence.
 
 The members are stand-ins: plain processes that are stopped while their guests are paused (``small_guests.py``).
+CI starts all three migrations at once through the hook, and no write may fail. ``--thorough`` adds live migrations, a
+control without the hook, and a bystander whose failover and freeze hook must be within 2 s of silence.
 """
 
 from __future__ import annotations

@@ -7,7 +7,8 @@ model applies the log to a dictionary. A run fails if:
 * progress passes an undelivered event, goes backwards, or stays unreported after the fault;
 * a response contradicts the log, no fault explains an error, or the cluster does not recover.
 
-The model does not check reads, renewals, expiry times or rejection reasons.
+The model does not check reads, renewals, expiry times or rejection reasons. The nodes have lowered limits, and the
+default seeds must reach gaps, back-pressure, split responses and resumption.
 """
 
 from __future__ import annotations

@@ -1,1 +1,9 @@
-"""Inject faults into real nodes that run a bank on real databases, and audit the bank after each fault."""
+"""Inject faults into real nodes that run a bank on real databases, and audit the bank after each fault.
+
+``faults.py`` has the faults, and ``mistakes.py`` adds those that an application causes. ``--schema-changes`` ends a run
+with the manual's schema changes, each followed by a backup, a restore and a join. ``--group-commit`` turns on group
+commit. CI runs PostgreSQL with and without it, and ``--thorough`` every database.
+
+CI injects a fault that tests the node, and not a dialect, only on ``postgresql``. ``--seconds`` and ``--thorough`` add
+the remaining faults on every database.
+"""
