@@ -181,6 +181,14 @@ class OwnValue(ScreenCase):
         self.database.query("DROP TRIGGER g", self.trigger("AFTER UPDATE", "SET @n = NEW.n;"))
         self.assertIs(await self.manager.prepare(self.tx(payload(f"{self.UPSERT} id = id"))), True)
 
+    async def test_variable_that_is_named_like_a_column_causes_on_update(self):
+        stamped = "CREATE TABLE u (total INT, at TIMESTAMP(6) NULL ON UPDATE CURRENT_TIMESTAMP(6))"
+        body = "DECLARE total INT DEFAULT 5; UPDATE u SET total = total;"
+        await self.launch_with(
+            "CREATE TABLE t (id INT)", stamped, self.trigger("AFTER INSERT", body), tables=("t", "u")
+        )
+        await self.refuses("INSERT INTO t VALUES (1)", "ON UPDATE")
+
 
 class ParameterTests(unittest.SynchronousTestCase):
     def test_parameter_that_may_be_stored_as_a_blank_is_no_value(self):

@@ -155,7 +155,7 @@ class Screen:
                         f"drop or rewrite the trigger on every node, and {_ADVICE}"
                     )
                 values |= {name: {value} for name, value in effects.assigned.items()}
-                writes += [each for each in dict.fromkeys(effects.writes) if each not in writes]
+                writes += [each for each in dict.fromkeys(map(Write.in_trigger, effects.writes)) if each not in writes]
             sets_row_id = session.dialect == "sqlite" and len(values) > len(rules.inputs)  # no other name is accepted
             for column in rules.inputs.values():
                 if column.name.lower() in values:

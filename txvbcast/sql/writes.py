@@ -49,6 +49,11 @@ class Write(NamedTuple):
         """Whether this only assigns columns to themselves."""
         return {value for row in self.rows for value in row} == {UNCHANGED}
 
+    def in_trigger(self) -> Write:
+        """Return this write as a trigger's, in which ``x = x`` can assign a local variable to a column."""
+        rows = (tuple(OTHER if value == UNCHANGED else value for value in row) for row in self.rows)
+        return self._replace(rows=frozenset(rows))
+
     @property
     def table(self) -> str:
         """The table's name without its schema."""
