@@ -33,11 +33,12 @@ class FolderTests(unittest.SynchronousTestCase):
         self.publish(*"0123456789a")
         self.assertEqual(self.names(), ["a-9-8", "a-10-9", "a-11-a", "a-1-1-0"])
 
-    def test_oldest_files_make_room_only_if_that_is_enough(self) -> None:
+    def test_files_before_the_newest_make_room_only_if_that_is_enough(self) -> None:
         self.publish(*"abc")
         self.set_free(RESERVE_BYTES_MIN)
-        self.assertEqual((self.folder.make_room(3001, 0), len(self.names())), (False, 3))
+        self.assertEqual((self.folder.make_room(2001, 0), len(self.names())), (False, 3))
         self.assertEqual((self.folder.make_room(1001, 0), self.names()), (True, ["a-3-c"]))
+        self.assertEqual((self.folder.make_room(1, 0), self.names()), (False, ["a-3-c"]))
 
     def test_only_a_large_draft_must_leave_the_whole_reserve(self) -> None:
         self.folder.create_draft("rows")

@@ -72,14 +72,15 @@ class ReplacedRowsFolder:
     def make_room(self, size_bytes: int, written_bytes: int) -> bool:
         """Return whether drafts of ``written_bytes`` may grow by ``size_bytes``, and leave space for the node's log.
 
-        The oldest files are deleted if that is necessary, and enough.
+        The oldest files are deleted if that is necessary, and enough. The newest stays, because the draft may still
+        outgrow the disk.
         """
         space = Space.at(self._folder)
         reserve = min(space.reserve, max(RESERVE_BYTES_MIN, RESERVE_TIMES * (written_bytes + size_bytes)))
         missing = size_bytes + reserve - space.free
         if missing <= 0:
             return True
-        sizes = {name[0]: (self._folder / name[0]).stat().st_size for name in self._own_names()}
+        sizes = {name[0]: (self._folder / name[0]).stat().st_size for name in self._own_names()[:-1]}
         if sum(sizes.values()) < missing:
             return False
         for name, size in sizes.items():
