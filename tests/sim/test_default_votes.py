@@ -9,6 +9,8 @@ from tests.embedded_case import Register
 from tests.simulation.machines.loop_client import SimLoopClient
 from tests.simulation.world import World
 from txvbcast.builtin import loader
+from txvbcast.builtin.external.guest_monitor import GuestMonitor
+from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.config import PluginConfig
 from txvbcast.core.transactions import coordinator
 from txvbcast.errors import Aborted, Committed, ConfigError, Vetoed
@@ -58,6 +60,9 @@ class Hosting(SimObserver):
     def on_world(self, world):
         super().on_world(world)
         world.further_managers = self.make_managers
+
+    def on_life(self, node):
+        GuestMonitor([each for each in node.managers if isinstance(each, ExternalManager)], node.clock)
 
 
 class ExternalCase(SynchronousTestCase):

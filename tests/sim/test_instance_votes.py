@@ -1,15 +1,17 @@
 """An external manager's transaction commits only if an instance has voted on it, and its wait delays nothing else."""
 
 from collections import Counter
+from math import inf
 
 import attrs
 from msgspec import UNSET
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 
 from tests.embedded_case import Register
 from tests.sim.test_default_votes import ExternalCase, external
 from tests.simulation.bookings.copies import Instance
-from txvbcast.builtin.external import votes
+from txvbcast.builtin.external import guest_monitor, votes
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.core.transactions import coordinator, routing, submission_queues
@@ -24,15 +26,16 @@ PROMPT_S = 0.1
 
 
 class Journal(Register):
-    """Records its calls. ``on_commit`` and ``on_snapshot`` can pause its instance."""
+    """Records its calls. ``on_prepare``, ``on_commit`` and ``on_snapshot`` can pause its instance."""
 
     def __init__(self):
         super().__init__()
         self.asked, self.applied = [], []
-        self.on_commit = self.on_snapshot = lambda: None
+        self.on_prepare = self.on_commit = self.on_snapshot = lambda: None
 
     def prepare(self, tx):
         self.asked.append(tx.payload)
+        self.on_prepare()
         return super().prepare(tx)
 
     def commit(self, tx):
@@ -49,6 +52,7 @@ class Journal(Register):
 class Call:
     answer: object = None
     took_s: float = 0.0
+    expected: type = Committed
 
 
 class InstanceCase(ExternalCase):
@@ -59,7 +63,7 @@ class InstanceCase(ExternalCase):
         if on_commit:
             instance.manager.on_commit = lambda: on_commit(instance)
         self.addCleanup(self.assertNoResult, Deferred.fromCoroutine(instance.serve(instance.manager)))
-        self.until(lambda: self.registrations(home))
+        self.until(lambda: any(not each.is_guest for each in self.registrations(home)))
         return instance
 
     def registrations(self, node_id):
@@ -195,22 +199,24 @@ class NoInstanceTests(InstanceCase):
 
 
 class PausedInstanceTests(InstanceCase):
-    def assert_only_its_manager_waits(self, instance):
+    def assert_only_its_manager_waits(self, instance, cause):
         instance.pause(20.0)
         calls = self.stream(40)
         self.assert_prompt(self.other_transaction())
         self.end(*calls)
         for call in calls:
             self.assertIs(type(call.answer), Aborted)
-            self.assertIn("an instance of 'register' is paused or hangs", str(call.answer))
+            self.assertRegex(str(call.answer), cause)
 
     def test_instance_that_hangs_delays_only_its_manager(self):
         self.start()
-        self.assert_only_its_manager_waits(self.instance(2))
+        self.assert_only_its_manager_waits(self.instance(2), "an instance of 'register' is paused or hangs")
 
     def test_paused_guest_delays_only_its_manager(self):
         self.start()
-        self.assert_only_its_manager_waits(self.guest(3))
+        self.assert_only_its_manager_waits(
+            self.guest(3), "no instance of resource manager 'register' could vote.*paused"
+        )
 
     def test_paused_guest_is_not_asked_beside_an_instance_at_home(self):
         self.start()
@@ -220,6 +226,7 @@ class PausedInstanceTests(InstanceCase):
 
     def test_votes_that_a_paused_guest_owes_do_not_stop_another_nodes_instance(self):
         self.patch(votes, "VOTES_MAX", 2)
+        self.patch(guest_monitor, "CHECK_S", 60.0)
         self.start()
         self.guest(3).pause(20.0)
         self.end(*self.stream(2))
@@ -256,6 +263,80 @@ class GuestTests(InstanceCase):
         self.assertEqual({type(call.answer) for call in calls}, {Committed})
         self.until(lambda: len(instance.manager.applied) == len(calls))
         self.assertLessEqual(Counter(instance.manager.applied), Counter(instance.manager.asked))
+
+
+class LateGuestTests(InstanceCase):
+    def write(self, count, writers=8, veto_every=0):
+        """Submit ``count`` transactions, each as soon as one of the writers is free, and check their results."""
+        calls = []
+        for number in range(1, count + 1):
+            self.world.run_until(lambda: sum(call.answer is None for call in calls) < writers, 30, "a writer", 0.0002)
+            is_vetoed = veto_every and number % veto_every == 0
+            calls.append(call := self.begin(b"no" if is_vetoed else b"%d" % number, 1 + number % 2))
+            call.expected = Vetoed if is_vetoed else Committed
+        self.end(*calls)
+        self.assertEqual([call for call in calls if type(call.answer) is not call.expected], [])
+        return max(call.took_s for call in calls)
+
+    def slow_down(self, instance, vote_s):
+        """Make an instance vote asynchronously, so that it keeps polling."""
+        prepare = instance.manager.prepare
+        instance.manager.prepare = lambda tx: deferLater(instance.clock, vote_s, prepare, tx)
+
+    def test_vetoes_of_a_guest_delay_no_concurrent_transaction(self):
+        self.start(config=limited(flights=2))  # so that new transactions share flights with those that are resent
+        self.guest(3)
+        self.assertLess(self.write(150, veto_every=7), PROMPT_S)
+
+    def test_wait_for_a_paused_guest_ends_when_an_instance_can_vote_at_its_home(self):
+        for home in (1, 2):
+            self.start()
+            self.guest(3).pause(20.0)
+            calls = self.stream(10)
+            self.world.run(1.0)
+            self.instance(home)
+            self.end(*calls)
+            self.assertEqual({type(call.answer) for call in calls}, {Committed})
+
+    def test_guest_that_polls_but_never_votes_is_not_waited_for_either(self):
+        self.start()
+        self.slow_down(self.guest(3), 20.0)
+        call = self.begin()
+        self.world.run(0.5)
+        self.instance(2)
+        self.assertIsInstance(self.end(call).answer, Committed)
+
+    def test_only_instance_serves_as_a_slow_guest(self):
+        self.start()
+        self.slow_down(self.guest(3), 0.8)
+        self.write(40)
+
+    def test_only_instance_serves_as_a_guest_that_blocks_in_each_vote(self):
+        self.start()
+        guest = self.guest(3)
+        guest.manager.on_prepare = lambda: guest.pause(0.6)
+        self.write(24)
+
+    def test_long_wait_for_a_slow_guest_ends_when_another_instance_has_voted(self):
+        self.start()
+        guest = self.guest(3)
+        guest.pause(2.0)
+        self.write(1)
+        guest.pause(20.0)
+        call = self.begin()
+        self.world.run(0.5)
+        self.instance(2)
+        self.assert_prompt(self.begin())
+        self.assertIsInstance(self.end(call).answer, Committed)
+
+    def test_votes_that_a_guest_owes_do_not_stop_an_instance_of_the_same_node(self):
+        self.patch(votes, "VOTES_MAX", 2)
+        self.patch(guest_monitor, "CHECK_S", 60.0)
+        self.start()
+        self.guest(3).pause(20.0)
+        self.end(*self.stream(2))
+        self.instance(1 if self.registrations(1) else 2)
+        self.assert_prompt(self.begin())
 
 
 class BusyInstanceTests(InstanceCase):
@@ -331,6 +412,20 @@ class MutantTests(InstanceCase):
             lambda self, tx, asks_guests: self.votes.ask(tx, False, Instances.ANY),
         )
         self.assert_fails(PausedInstanceTests, "test_paused_guest_is_not_asked_beside_an_instance_at_home")
+
+    def test_flight_asks_the_guests_only_about_some_transactions(self):
+        self.patch(coordinator, "for_one_flight", tuple)
+        self.assert_fails(LateGuestTests, "test_vetoes_of_a_guest_delay_no_concurrent_transaction")
+
+    def test_late_guest_gets_no_more_time(self):
+        excuse = votes.ExternalVotes.excuse
+
+        def forgetfully(self, registration):
+            registration.late_since_s = inf
+            excuse(self, registration)
+
+        self.patch(votes.ExternalVotes, "excuse", forgetfully)
+        self.assert_fails(LateGuestTests, "test_only_instance_serves_as_a_slow_guest")
 
     def test_all_managers_share_their_flights(self):
         self.patch(coordinator, "external_of", lambda labels: "")

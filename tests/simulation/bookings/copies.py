@@ -19,6 +19,7 @@ from tests.simulation.bookings.managers import BookingManager, ExternalPayments,
 from tests.simulation.bookings.options import BookingOptions, Hosting
 from tests.simulation.machines.loop_client import SimLoopClient
 from txvbcast.builtin.external.grace import ReturnGrace
+from txvbcast.builtin.external.guest_monitor import GuestMonitor
 from txvbcast.builtin.external.upload_monitor import UploadMonitor
 from txvbcast.client.effects import Effect
 from txvbcast.errors import Committed
@@ -148,6 +149,7 @@ class ManagerCopies(SimObserver):
                     self._start(node.node_id, BookingManager(SEATS, self._check))
             elif isinstance(manager, ExternalPayments):
                 UploadMonitor([manager.state], node.clock)
+                GuestMonitor([manager], node.clock)
 
     def on_stop(self, node: SimNode) -> None:
         if node in self._graces:

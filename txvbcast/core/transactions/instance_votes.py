@@ -58,11 +58,22 @@ def for_next_proposal(labels: Sequence[Label]) -> tuple[Label, ...]:
     )
 
 
+def for_one_flight(labels: Sequence[Label]) -> tuple[Label, ...]:
+    """Return the labels with which transactions share a flight: if one of them asks the guests, all do.
+
+    A guest's node would otherwise abstain on some, and replay them to the guest. A guest that refuses a replay casts no
+    vote until that transaction is decided, so the flight would wait for itself.
+    """
+    if not any(each.instances is Instances.ANY for each in labels):
+        return tuple(labels)
+    return tuple([replace(each, instances=Instances.ANY) if each.instances else each for each in labels])
+
+
 def no_instance(rm: str) -> str:
     """Return the reason for failing a transaction on which no instance has voted."""
     return (
         f"no instance of resource manager {rm!r} could vote before the deadline: none is connected, or each is "
-        "catching up or taking a snapshot; start one, or set 'default_mode: broadcast' to commit without a vote"
+        "catching up, taking a snapshot or paused; start one, or set 'default_mode: broadcast' to commit without a vote"
     )
 
 
