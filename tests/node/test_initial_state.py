@@ -11,6 +11,7 @@ from tests.node.test_database_cluster import NodeWithStore, WorldWithStores
 from tests.node.test_database_snapshots import DumpCase, InitialRowsCase, NodeOrWitness
 from tests.node.test_snapshotter import Sum, Unlisted
 from txvbcast.core.queue import catchup
+from txvbcast.node.databases.extra_snapshots import ExtraSnapshots
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
 from txvbcast.node.snapshots.snapshot_merge import DeltaMerger
 from txvbcast.sim.node import ObservedResourceManagers
@@ -19,6 +20,7 @@ from txvbcast.wire.messages import Role
 
 class IncrementalSum(Unlisted):
     value = saved = 0
+    required_mode = Sum.required_mode
     prepare, commit, abort = Sum.prepare, Sum.commit, Sum.abort
 
     def changed_rows(self):
@@ -112,6 +114,62 @@ class InitialStateTests(InitialStateCase):
             self.assertEqual(self.sums[4].value, 1000)
             self.assertEqual(self.back_up(4), "")
 
+    def test_member_that_replaces_its_own_state_before_the_first_transaction_warns(self):
+        self.join()
+        self.caught_up(4)
+        self.initial[4] = 5
+        self.restart(4)
+        self.assertEqual(self.sums[4].value, 1000)
+        self.assertIn("replacing the state of resource manager second", self.logged())
+
+    def test_member_whose_copy_changed_nothing_keeps_its_own_state_like_a_founder(self):
+        self.initial[4] = 1000
+        self.join()
+        self.caught_up(4)
+        for node in (1, 2, 3, 4):
+            self.initial[node] = 5
+            self.restart(node)
+        self.add()
+        self.assertEqual([each.value for each in self.sums.values()], [6] * 4)
+
+    def test_member_that_starts_with_the_received_state_keeps_its_own_from_then_on(self):
+        self.join()
+        self.caught_up(4)
+        for value in (1000, 5):
+            self.initial[4] = value
+            self.restart(4)
+            self.assertEqual(self.sums[4].value, value)
+
+    def test_outdated_snapshot_does_not_replace_the_own_state_after_a_transaction(self):
+        patch = self.patch(ExtraSnapshots, "_wants_first_state", False)  # as if the nodes crashed before it
+        for node in (1, 2, 3):
+            self.initial[node] = 5
+            self.restart(node)
+        self.add()
+        patch.restore()
+        self.initial[3] = 5
+        self.restart()
+        self.assertEqual(self.sums[3].value, 6)
+        self.restart()  # emptied, after a new snapshot
+        self.assertEqual(self.sums[3].value, 6)
+
+    def test_unused_manager_may_be_dropped_without_a_declaration(self):
+        self.join()
+        self.caught_up(4)
+        self.has_second = self.declares = False
+        for _ in range(2):
+            for node in (3, 4):
+                self.restart(node)
+                self.assertEqual(self.driver(node).resource_managers.omitted, [])
+                self.assertTrue(self.driver(node).view.is_normal)
+            self.grow_log()
+
+    def test_dropped_manager_is_omitted_from_its_first_transaction_on(self):
+        self.has_second = self.declares = False
+        self.restart()
+        self.driver(1).submit("second", b"1")
+        self.until(lambda: self.driver(3).resource_managers.omitted == ["second"])
+
     def test_snapshot_that_an_earlier_version_has_extended_replaces_the_own_state(self):
         patch = self.patch(self.driver(3).snapshotter.own_states, "rows", lambda seq: [])
         self.grow_log()
@@ -195,6 +253,26 @@ class FailedSnapshotTests(InitialStateCase):
         self.break_snapshots(OSError("locked"))
         self.assertEqual(self.back_up(), "")
 
+    def test_outdated_snapshot_is_in_no_copy_if_none_can_replace_it(self):
+        self.result = NotImplementedError()
+        for node in (1, 2, 3):
+            self.initial[node] = 5
+            self.restart(node)
+        self.add()
+        snapshotter = self.driver(3).snapshotter
+        pinned = snapshotter.pin_snapshot()
+        snapshotter.unpin_snapshot(pinned)
+        self.assertEqual((self.back_up(), pinned.seq), ("", 0))
+        self.initial[4] = 5
+        self.join()
+        self.assertEqual(self.caught_up(4), 6)
+
+    def test_outdated_snapshot_that_the_log_needs_refuses_a_backup(self):
+        self.grow_log(4)
+        self.result, self.initial[3] = NotImplementedError(), 5
+        self.restart()
+        self.assertIn("initial state of resource manager second may be missing", self.back_up())
+
     def test_manager_without_snapshots_does_not_refuse_the_backup_of_a_witness(self):
         self.lose_first_snapshots(NotImplementedError())
         self.add_witness()
@@ -244,6 +322,18 @@ class EmptyDatabaseBesideManagerWithoutSnapshotsTests(BesideManagerWithoutSnapsh
         self.assertEqual(wait.warning(), "")
         self.join()
         self.until(lambda: self.databases[4].rows == [b"0"])
+
+
+class EmptyDatabaseTests(InitialRowsCase):
+    table = StreamingTable
+
+    def make_database(self, node):
+        return Database()
+
+    def test_member_that_awaits_its_copy_reports_no_initial_data(self):
+        self.join()
+        self.until(lambda: 4 in self.world.nodes)
+        self.assertEqual(self.driver(4).snapshotter.rules.initial_data(), {})
 
 
 class DatabaseBesideManagerWithoutSnapshotsTests(BesideManagerWithoutSnapshotsCase):

@@ -40,7 +40,8 @@ _REASONS: Final = {
         RetriedDump DumpWait CheckWait
     """,
     "It says which managers still have the state with which they started.": """
-        Applier.addressed DatabaseDumps.kept_states OwnStates._restored
+        Applier.addressed DatabaseDumps.kept_states DatabaseDumps.outdated_states OwnStates._own OwnStates._unused
+        ResourceManagers._unused
     """,
     "It records a difference that nobody has repaired, or a manager that this node does not run.": """
         CopyGate MemoryDoubt DoubtRecord ResourceManagers._final ResourceManagers.removed Applier.met

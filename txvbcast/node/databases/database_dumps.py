@@ -66,6 +66,7 @@ class DatabaseDumps:
     :ivar unsupported: those of them whose latest dump has shown that they provide no snapshots.
     :ivar is_blocking: whether the dump of such a manager is in progress.
     :ivar kept_states: the managers without a database that have kept their state at the start, until a snapshot has it.
+    :ivar outdated_states: those of them whose state may differ from the one in the snapshot.
     :ivar captured: for the snapshot in progress, each database's result of ``snapshot()``, its stream, or its error.
     """
 
@@ -76,6 +77,7 @@ class DatabaseDumps:
         self.blocking = [name for name in self._calls if name not in self.streaming]
         self.kept: set[str] = set()
         self.kept_states: set[str] = set()
+        self.outdated_states: set[str] = set()
         self.awaited: set[str] = set()
         self.failures: dict[str, str] = {}
         self.unsupported: set[str] = set()
@@ -206,7 +208,6 @@ class DatabaseDumps:
         :param was_requested: keeps the spacing, so that all nodes still take their regular snapshots at the same seqs.
         """
         self._forget_attempts(self.captured)
-        self.kept_states.clear()
         self._saved_changes |= self._captured_changes
         self._saved_layouts |= {name: getattr(each, "layout", "") for name, each in self.captured.items()}
         if not was_requested:

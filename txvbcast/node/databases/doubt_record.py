@@ -31,6 +31,18 @@ class ReportedRows(msgspec.Struct, frozen=True):
     disk: int
 
 
+class InitialStates(msgspec.Struct, frozen=True):
+    """How the managers' own states relate to the snapshot at ``seq``; see :mod:`.own_states`.
+
+    :ivar equal: the managers that already had the state of that snapshot, which another disk has taken.
+    :ivar outdated: the managers that have kept a state which that snapshot may lack.
+    """
+
+    seq: int = 0
+    equal: frozenset[str] = frozenset()
+    outdated: frozenset[str] = frozenset()
+
+
 class SavedDoubts(msgspec.Struct, frozen=True):
     """What a node knows of differences.
 
@@ -49,6 +61,7 @@ class SavedDoubts(msgspec.Struct, frozen=True):
     memory_seq: int = 0
     memory: dict[int, tuple[int, int | None]] = {}
     snapshot_seq: int = 0
+    initial_states: InitialStates = InitialStates()
 
 
 class DoubtRecord:
@@ -59,7 +72,7 @@ class DoubtRecord:
         self.saved = read_doubts(store.read_comparisons)
 
     def update(self, **fields: object) -> None:
-        """Replace fields. A change blocks, but occurs only if data differs, and once for each database if not."""
+        """Replace fields. A change blocks, but occurs only if data differs, and rarely for each manager if not."""
         saved = msgspec.structs.replace(self.saved, **fields)
         if saved == self.saved:
             return

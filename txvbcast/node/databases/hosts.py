@@ -7,7 +7,7 @@ from typing import Protocol
 from txvbcast.errors import CorruptStore
 from txvbcast.node.databases.database_dumps import DatabaseDumps
 from txvbcast.node.databases.databases import Databases
-from txvbcast.node.formats.snapshot_format import Delta
+from txvbcast.node.formats.snapshot_format import Delta, Loaded
 
 
 class NodeManagers(Protocol):
@@ -57,6 +57,9 @@ class NodeManagers(Protocol):
     @property
     def snapshot_problem(self) -> str:
         """The reason why the latest capture failed, or an empty string."""
+
+    def has_state_of(self, loaded: Loaded, name: str) -> bool:
+        """Return whether a manager is known to have its state of a snapshot. An incremental one must be restored."""
 
 
 class LatestSnapshot(Protocol):

@@ -207,6 +207,11 @@ class SnapshotStorage:
         self._pinned.append(self.latest)
         return self.latest
 
+    def pin_empty(self) -> StoredSnapshot:
+        """Return an empty snapshot that :meth:`unpin` accepts."""
+        self._pinned.append(StoredSnapshot())
+        return self._pinned[-1]
+
     def unpin(self, snapshot: StoredSnapshot) -> None:
         """Release a snapshot that :meth:`pin` returned."""
         self._pinned.remove(snapshot)
