@@ -13,6 +13,7 @@ from twisted.internet.defer import gatherResults
 from twisted.internet.utils import getProcessValue
 
 from tests.cluster.embedded import EmbeddedClusterCase, EmbeddedNode, settle, stop, until
+from tests.embedded_case import Register
 from tests.kv.contents import lease_times
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import is_settled
@@ -27,6 +28,10 @@ ROUNDS = (60, 25)
 #: An entry counts as 2 KiB, so the first rounds cause a snapshot and the others do not cause another one.
 SNAPSHOT_EVERY = "200KiB"
 REVISION_JUMP = 10**9
+
+
+def _unsupported(_: Register) -> bytes:
+    raise NotImplementedError
 
 
 class Workload:
@@ -134,6 +139,8 @@ class RoundTripCase(EmbeddedClusterCase):
 
     async def run_workload(self, seed: int, with_snapshot: bool) -> list[EmbeddedNode]:
         """Start three nodes, run the workload under two masters, and record the resulting state."""
+        if not with_snapshot:  # otherwise each node would take a first snapshot of this manager
+            self.patch(Register, "snapshot", _unsupported)
         self.paths = self.configure("old", 3, SNAPSHOT_EVERY if with_snapshot else "64MiB")
         nodes = await self.start(*self.paths)
         await settle(nodes)
