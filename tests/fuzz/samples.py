@@ -422,7 +422,7 @@ def _good_datagrams() -> Iterator[tuple[str, bytes]]:
     for name, message in bodies.messages().items():
         if type(message) in DATAGRAM_TYPES:
             if databases := getattr(message, "databases", ()):  # a sender adds only as many results as fit
-                message = msgspec.structs.replace(message, databases=databases[:1])
+                message = msgspec.structs.replace(message, databases=databases[:1], plain=msgspec.UNSET)
             yield name, encode_datagram(1, CLUSTER_ID, message)
 
 
