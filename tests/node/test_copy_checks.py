@@ -179,3 +179,17 @@ class NewMemberTests(CopyCheckCase):
         self.until(lambda: self.calls("checksum")[0])
         self.world.crash(2)
         self.until(lambda: self.databases[3].rows == [b"initial"], 10.0)
+
+
+class FourNodeTests(CopyCheckCase):
+    nodes = 4
+
+    def test_copies_do_not_wait_for_the_scan_of_a_member_that_has_lost_its_disk(self):
+        self.databases[3].held.add("compute")
+        self.rebuild(2)
+        self.until(lambda: self.calls("checksum")[0])
+        self.world.crash(4)
+        self.rebuild(4)
+        self.databases[3].release()
+        self.until(lambda: all(self.driver(node).applied == self.driver(1).applied for node in (2, 4)), PATIENCE_S / 2)
+        self.assertEqual([each.rows for each in self.databases.values()], [[b"initial"]] * 4)

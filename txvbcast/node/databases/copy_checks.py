@@ -12,6 +12,7 @@ from typing import Final
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txvbcast.core.base.membership_table import is_same_disk
 from txvbcast.core.replication.database_results import database_id
 from txvbcast.data_node import DataNode
 from txvbcast.errors import SubmissionError
@@ -102,9 +103,17 @@ class CopyChecks:
             return False
         # The master judges only after the slowest scan. But the one checksum of a check on demand covers the databases.
         is_in_majority = 2 * list(checksums.values()).count(checksums[me]) > len(checksums)
-        if not results.own or (is_in_majority and report.seq == self.latest()[0]):
+        is_unopposed = report.pending and all(
+            each == checksums[me] or (each is None and not self._can_scan(k)) for k, each in checksums.items()
+        )
+        if not results.own or ((is_in_majority or is_unopposed) and report.seq == self.latest()[0]):
             return True
         return not report.pending and self._is_judged(results.own, seq)
+
+    def _can_scan(self, node_id: int) -> bool:
+        """Return whether a member takes part in checks. One with a new disk may still be normal, but awaits a copy."""
+        table, link = self._view.dispatched_table, self._view.links.get(node_id)
+        return node_id in table.normal and (link is None or is_same_disk(table[node_id].disk_id, link.disk_id))
 
     def _is_judged(self, names: Collection[str], seq: int) -> bool:
         """Return whether the master has compared this node's checksums with all others that it is going to get."""
