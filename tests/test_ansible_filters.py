@@ -24,7 +24,7 @@ from txvbcast.deploy.init_files import ClusterSpec, NodeSpec, config_text
 FILTERS: Final = runpy.run_path(str(ROOT / "examples/ansible/roles/txvbcast/filter_plugins/txvbcast.py"))
 NODE: Final = NodeSpec(1, "127.0.0.1", 8400, False)
 COPIES: Final = {"heartbeat": {"timeout": "5s"}, "snapshot_every": "8MiB"}
-JOINED: Final = config_text(NODE, ClusterSpec("a", "id", [NODE.member], "tls", settings=COPIES), None, False)
+JOINED: Final = config_text(NODE, ClusterSpec("a", "id", [NODE.member], "tls", settings=COPIES), None)
 QUOTA: Final = {"kv": {"quota": "1GiB"}}
 
 

@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import attrs
+import yaml
 from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
@@ -24,6 +25,7 @@ from txvbcast.config.shared import stated_defaults
 from txvbcast.deploy.init_files import (
     DEFAULT_PORT,
     NODES_MAX,
+    ClusterSpec,
     NodeSpec,
     write_cluster,
     write_nodes,
@@ -83,6 +85,15 @@ class WriteTests(unittest.TestCase):
         self.assertIn("\n#   mkdir -p '/var/lib/some where/node1'\n", unit)
         with self.assertRaisesRegex(ConfigError, "must be an absolute path, such as /var/lib/txvbcast, got data"):
             write_cluster(self.directory / "b", 1, ["127.0.0.1"], DEFAULT_PORT, "rack", True, data=Path("data"))
+
+    def test_every_file_names_its_permit_for_a_rollback_and_only_new_data_directories_have_one(self) -> None:
+        node = NodeSpec(1, "127.0.0.1", DEFAULT_PORT)
+        for number, (is_new, data) in enumerate([(True, None), (True, Path("/data")), (False, None)]):
+            cluster = ClusterSpec("rack", "6f1e", [node.member], "plain", is_new)
+            (path,) = write_nodes(self.directory / str(number), [node], cluster, data=data)
+            permit = path.parent.absolute() / yaml.safe_load(path.read_text())["cluster"]["bootstrap_permit"]
+            self.assertEqual(permit, load(path).data_dir / "bootstrap-permit")
+            self.assertEqual(permit.exists(), is_new and data is None)
 
     def test_non_ascii_name_is_written_unescaped(self) -> None:
         self.assertEqual(self.write(1, name="Büro \U0001f4c8")[0].cluster_name, "Büro \U0001f4c8")
@@ -367,6 +378,18 @@ class CommandTests(unittest.TestCase):
     def test_data_option_omits_the_data_directory_from_the_files_to_copy(self) -> None:
         result = self.run_init("--nodes", "2", "--data", "/var/lib/txvbcast")
         self.assertIn("copy nodeK.yaml, certs/ca.pem", result.stdout)
+
+    def test_data_option_gives_the_command_that_creates_one_permit(self) -> None:
+        result = self.run_init("--nodes", "2", "--insecure", "--data", "/var/lib/some where")
+        self.assertIn("\n  touch '/var/lib/some where/node1/bootstrap-permit'\n", result.stdout)
+        self.assertEqual(result.stdout.count("touch"), 1)
+
+    def test_data_option_names_the_permit_in_json(self) -> None:
+        result = self.run_init("--nodes", "1", "--insecure", "--data", "/data", "--json")
+        self.assertEqual(json.loads(result.stdout)["awaited_permit"], "/data/node1/bootstrap-permit")
+
+    def test_files_with_their_permits_need_no_further_step(self) -> None:
+        self.assertNotIn("permit", self.run_init("--nodes", "1", "--insecure").stdout.replace(str(self.directory), ""))
 
     def test_existing_cluster_is_a_usage_error(self) -> None:
         self.run_init("--nodes", "1", "--insecure")

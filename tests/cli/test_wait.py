@@ -13,7 +13,7 @@ from tests.cli.join_case import JoinCase
 from tests.net.samples import free_port
 from tests.polling import until
 from tests.tiers import extended
-from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.cluster import wait
 
@@ -26,6 +26,18 @@ class WaitTests(CliCase):
     async def test_timeout_gives_the_reason_of_the_node(self) -> None:
         self.node.wait_for("node 2 is missing")
         await self.fails(3, "wait", "--timeout", "0s", says=f"waiting for {self.url}: node 2 is missing")
+
+    async def test_first_reason_of_the_node_is_reported_even_if_it_was_unreachable_before(self) -> None:
+        outcomes = [CommandError("unreachable", "cannot reach it"), "create a permit", "node 2 is missing", ""]
+
+        def why_not_ready(api: Api, limit_s: float) -> str:
+            if isinstance(outcome := outcomes.pop(0), CommandError):
+                raise outcome
+            return outcome
+
+        self.patch(Api, "why_not_ready", why_not_ready)
+        code, _, errors = await self.run_here("wait")
+        self.assertEqual((code, errors), (0, "Waiting: cannot reach it\nWaiting: create a permit\n"))
 
     async def test_member_is_not_ready_while_the_log_waits_for_its_feature_level(self) -> None:
         self.node.view.level_wait = "no writes until node 3 is started"

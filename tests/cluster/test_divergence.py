@@ -97,16 +97,6 @@ class PermitTests(DivergenceCase):
         shutil.rmtree(node.data_dir)
         self.restart(1)
         self.check_waiting({1: "no permit to bootstrap"})
-        node.stop()
         permit.touch()
-        self.restart(1)
         self.write(1, 1)
         self.wait_until("the permit is deleted", lambda: not permit.exists())
-
-    def test_configuration_without_the_key_needs_no_permit(self):
-        node = self.make(1)[1]
-        lines = node.config.read_text().splitlines(keepends=True)
-        node.config.write_text("".join(line for line in lines if "bootstrap_permit" not in line))
-        shutil.rmtree(node.data_dir)
-        self.run_cluster()
-        self.write(1, 1)

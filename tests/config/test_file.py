@@ -115,6 +115,32 @@ def changed(old: str, new: str) -> str:
     return LEAST.replace(old, new, 1)
 
 
+class PermitTests(unittest.TestCase):
+    def permit(self, value: str) -> Path | None:
+        return parse(changed("cluster: {", f"cluster: {{bootstrap_permit: {value}, "), "/etc/n.yaml").bootstrap_permit
+
+    def test_file_without_the_key_needs_a_permit_in_its_data_directory(self) -> None:
+        self.assertEqual(parse(LEAST, "/etc/n.yaml").bootstrap_permit, Path("/etc/node1/bootstrap-permit"))
+
+    def test_path_is_relative_to_the_file(self) -> None:
+        self.assertEqual(self.permit("permit"), Path("/etc/permit"))
+
+    def test_false_opts_out_even_if_a_template_has_quoted_it(self) -> None:
+        self.assertEqual([self.permit(value) for value in ("false", "False", "no", '"false"')], [None] * 4)
+
+    def test_other_values_are_rejected(self) -> None:
+        for value in ("true", '"true"', "0", "null", '""', "[]"):
+            with self.assertRaisesRegex(ConfigError, "bootstrap_permit: expected false, or the path of a file"):
+                self.permit(value)
+
+    def test_configuration_that_is_built_in_python_needs_none(self) -> None:
+        read = parse(LEAST, "/etc/n.yaml")
+        built = Config(
+            read.cluster_id, read.cluster_name, read.node_name, (), read.listen, read.data_dir, read.protocol
+        )
+        self.assertIsNone(built.bootstrap_permit)
+
+
 class AcceptedTests(unittest.TestCase):
     def test_minimal_file_gets_the_defaults(self) -> None:
         config = parse(LEAST, "conf/node.yaml")

@@ -58,8 +58,9 @@ def written(config: Config) -> str:
     """Serialize ``config`` as a YAML file that sets every key."""
     protocol = config.protocol
     listen = config.listen
+    permit = str(config.bootstrap_permit) if config.bootstrap_permit else False
     tree = {
-        "cluster": {"name": config.cluster_name, "id": config.cluster_id},
+        "cluster": {"name": config.cluster_name, "id": config.cluster_id, "bootstrap_permit": permit},
         "node": {"id": config.node_id, "name": config.node_name, "vms": list(config.vms)},
         "listen": {"peer": str(listen.peer), "client": str(listen.client), "http": str(listen.http)},
         "members": [{"id": m.id, "name": m.name, "peer": str(m.peer)} for m in protocol.members],

@@ -144,6 +144,8 @@ PATTERN: Final = Scalar[str]("regular expression")
 #: Paths. A relative path is resolved against the directory of the configuration file.
 FILE: Final = Scalar[Path]("path")
 DIRECTORY: Final = Scalar[Path]("path")
+#: A path, for which ``false`` means None.
+FILE_OR_FALSE: Final = Scalar[Path]("path, or `false`")
 #: An :class:`~txvbcast.config.Address`.
 ADDRESS: Final = Scalar[Any]("HOST:PORT")
 #: A node ID, for which ``self`` means this node's.

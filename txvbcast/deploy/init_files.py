@@ -19,6 +19,7 @@ from txvbcast.config.addresses import check_host, check_peer_listener, is_wildca
 from txvbcast.config.comments import commented_settings
 from txvbcast.config.file import parse
 from txvbcast.config.names import check_name
+from txvbcast.config.permit import PERMIT
 from txvbcast.config.schema import COPIED
 from txvbcast.config.shared import MANAGERS
 from txvbcast.deploy.config_mode import make_private, may_have_secrets
@@ -45,11 +46,11 @@ QUOTA_BYTES: Final = 2 << 30
 #: Name of the certificate directory, next to the configuration files.
 CERTS: Final = "certs"
 
-#: The name and text of the file in a data directory that allows a node without data to bootstrap a new cluster.
-PERMIT: Final = "bootstrap-permit"
+#: The text of a bootstrap permit.
 PERMIT_TEXT: Final = (
     "This file allows the node to start a new, empty cluster. The node deletes it once it has joined one.\n"
 )
+#: This is the default, but the key also protects a node that is rolled back to 0.13.0.
 _PERMIT_KEY: Final = """\
   # Without data, this node starts a new cluster only if this file exists. It is deleted after the first start.
   bootstrap_permit: {path}
@@ -190,8 +191,8 @@ def write_cluster(
     :param insecure: disable TLS and authentication, and create no certificates.
     :param systemd: also write a systemd unit for each node.
     :param witness: make the last node a witness.
-    :param data: the directory in which each node creates its data directory on startup. If None, the data directories
-        are created now, in ``directory``.
+    :param data: the directory in which each node creates its data directory on startup. The operator must then
+        create a bootstrap permit. If None, the data directories are created now, in ``directory``, each with a permit.
     :param same_ports: give every node the ports of node 1.
     :return: the paths of the configuration files, in node order.
     :raises ConfigError: if an argument is invalid, or a file already exists or cannot be written. Existing files are
@@ -238,8 +239,7 @@ def write_nodes(
     """
     if data is not None and not data.is_absolute():
         raise ConfigError(f"--data must be an absolute path, such as /var/lib/txvbcast, got {data}")
-    needs_permit = cluster.is_new and data is None
-    configs = {directory / f"{node.name}.yaml": config_text(node, cluster, data, needs_permit) for node in nodes}
+    configs = {directory / f"{node.name}.yaml": config_text(node, cluster, data) for node in nodes}
     copied = {path: parse(text, str(path)) for path, text in configs.items() if MANAGERS in cluster.settings}
     private = {path: config for path, config in copied.items() if may_have_secrets(config)}
     units = _units(directory.absolute(), nodes, cluster.mode, data, bool(private)) if systemd else {}
@@ -327,11 +327,10 @@ def _reject_existing(paths: Sequence[Path]) -> None:
         raise ConfigError(f"{', '.join(existing)}: already exists; choose another directory, or remove the old files")
 
 
-def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_permit: bool) -> str:
+def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
     """Return the text of a node's configuration file.
 
     :param data: the parent of the data directory, or None for the directory of the configuration file.
-    :param needs_permit: whether the node may bootstrap a cluster only if its data directory has a permit.
     """
 
     def path(relative: str) -> str:
@@ -369,7 +368,7 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
         generation=_GENERATION_KEY.format(generation=cluster.generation) if cluster.generation else "",
-        permit=_PERMIT_KEY.format(path=path(f"{node.name}/{PERMIT}")) if needs_permit else "",
+        permit=_PERMIT_KEY.format(path=path(f"{node.name}/{PERMIT}")),
         data_dir=path(node.name),
     )
     for key, value in cluster.settings.items():

@@ -52,6 +52,7 @@ async def shut_down(components: Components, started: Started | None) -> None:
     await components.adapters.stop()
     await drained
     if isinstance(node, RunningNode):
+        node.permit.stop()
         node.progress.stop()
         await node.assembled.stop()
         node.driver.halt()  # Fails outstanding requests, while their clients are still connected.

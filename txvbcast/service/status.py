@@ -30,6 +30,7 @@ def status_details(
     network, pages = node.network, dashboards(node.network, node.driver)
     assembled = node.assembled if isinstance(node, RunningNode) else None
     leases, disk = (assembled.leases, assembled.disk_monitor) if assembled else (None, None)
+    permit = node.permit.awaited if isinstance(node, RunningNode) else None
     return {
         "name": config.node_name,
         "cluster": config.cluster_name,
@@ -48,6 +49,7 @@ def status_details(
         "disk": None if disk is None else disk.to_json(),
         "slowness": node.slowness.to_json() if isinstance(node, RunningNode) else None,
         "configuration_differs": network.difference,
+        "awaited_permit": None if permit is None else str(permit),
         "settings": network.compared_settings(),
         "missing_managers": list(node.driver.resource_managers.ignored),
         "links": [{"node_id": peer, "up_ms": round(age_s * 1000)} for peer, age_s in network.link_ages_s().items()],

@@ -1,8 +1,9 @@
-"""The doctor's checks of nodes that do not respond, and may be waiting for their databases at startup."""
+"""The doctor's checks of nodes that wait at startup, for their databases or for a bootstrap permit."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 import attrs
 
@@ -10,6 +11,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.connection import waiting
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
+from txvbcast.config.permit import NO_PERMIT, permit_advice
 from txvbcast.wire.status import NodeStatus
 
 
@@ -28,6 +30,11 @@ def of_unreachable(failed: CommandError, named: Sequence[Api] | None) -> list[Fi
         advice += f"; {waiting.HINT}"
     others = [Finding(WARNING, "waiting node", *waiting.describe(each, may_be_unrelated=True)) for each in found]
     return [Finding(PROBLEM, "node", failed.message, advice), *others]
+
+
+def of_awaited_permit(path: str) -> Finding:
+    """Return the finding about a node that has no master, no data and no bootstrap permit."""
+    return Finding(PROBLEM, "master", NO_PERMIT, permit_advice(Path(path)))
 
 
 def with_waiting_members(findings: list[Finding], status: NodeStatus) -> list[Finding]:
