@@ -84,6 +84,7 @@ CONDITIONS: dict[str, list[str]] = {
     "slowness_checks.with_slowness": ["slowness", DERIVED],
     "space_checks.of_disk_size": ["disk_required_bytes disk_usable_bytes", "snapshot_merge_postponed"],
     "waiting_checks.of_unreachable": [UNREACHABLE] * 3,
+    "waiting_checks.of_awaited_permit": ["has_master"],
     "waiting_checks.with_waiting_members": ["member_linked"] * 2,
 }  # fmt: skip
 
