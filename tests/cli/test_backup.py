@@ -147,6 +147,10 @@ class RestoreTests(BackupCase):
         found = inspect(self.data_dir())
         self.assertEqual((found["committed"], found["last_seq"], found["begin"]), (300, 301, 0))
 
+    async def test_permit_that_the_configuration_no_longer_names_does_not_count_as_data(self) -> None:
+        self.configs[0].write_text(self.configs[0].read_text().replace("node1/bootstrap-permit", "false"))
+        await self.text("restore", self.backup, str(self.new))
+
     @extended
     async def test_files_that_root_restores_get_the_owner_of_the_parent_directory(self) -> None:
         self.data_dir().joinpath("bootstrap-permit").unlink()
