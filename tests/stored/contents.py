@@ -162,12 +162,18 @@ def all_logins(tokens: Mapping[str, str]) -> dict[str, str]:
     return by_token | {f"password {stage}": "Basic " + b64(f"{stage}:{PASSWORD}") for stage in STAGES}
 
 
+def create_seats(directory: Path, node_id: int) -> Path:
+    """Create a node's empty database, and return its path."""
+    database = directory / f"seats{node_id}.db"
+    with contextlib.closing(sqlite3.connect(database)) as connection:
+        connection.execute("CREATE TABLE seats (seat TEXT PRIMARY KEY, owner TEXT NOT NULL)")
+    return database
+
+
 def add_sql_manager(directory: Path) -> None:
     """Give each node that is configured in ``directory`` an SQL manager with an empty database."""
     for node_id in NODES:
-        database = directory / f"seats{node_id}.db"
-        with contextlib.closing(sqlite3.connect(database)) as connection:
-            connection.execute("CREATE TABLE seats (seat TEXT PRIMARY KEY, owner TEXT NOT NULL)")
+        database = create_seats(directory, node_id)
         manager = f'{{name: seats, plugin: seats, options: {{url: "sqlite://{database}"}}}}'
         with (directory / f"node{node_id}.yaml").open("a") as config:
             config.write(f"resource_managers: [{{name: kv, plugin: kv}}, {manager}]\n")

@@ -18,7 +18,7 @@ import sys
 import tarfile
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -163,11 +163,28 @@ class ReleasedCluster:
             add_sql_manager(directory)
             install_plugin(self.scratch)
 
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Start the nodes, and leave none behind. An error shows the ends of their logs."""
+        try:
+            self.start()
+            yield
+        except BaseException:
+            for log in sorted(self.scratch.glob("node?.log")):
+                sys.stderr.writelines([f"{log.name}:\n", *log.read_text().splitlines(keepends=True)[-10:]])
+            raise
+        finally:
+            self.kill()
+
     def start(self) -> None:
+        self.launch(*NODES)
+        self.wait_ready()
+
+    def launch(self, *node_ids: int) -> None:
         machine_id = self.scratch / "machine-id"
         machine_id.write_text(_MACHINE_ID)
         hiding = ["unshare", "--map-root-user", "--mount", "sh", "-c", _WITH_MACHINE_ID, machine_id]
-        for node_id in NODES:
+        for node_id in node_ids:
             config = self.ports.directory / f"node{node_id}.yaml"
             command = [*hiding, self.programs / "twistd", "-n", "--pidfile=", "vbcast", "--config", config]
             with (self.scratch / f"node{node_id}.log").open("ab") as log:
@@ -175,6 +192,8 @@ class ReleasedCluster:
                 self.processes[node_id] = subprocess.Popen(
                     command, stdout=log, stderr=log, cwd=self.scratch, env=environment
                 )
+
+    def wait_ready(self) -> None:
         wait_until("all nodes are ready", lambda: all(self.ports.request(k, "/readyz")[0] == 200 for k in NODES))
         self.wait_settled()
 
@@ -339,10 +358,15 @@ def pack(directory: Path, archive: Path) -> None:
             tar.add(path, path.name, filter=anonymous)
 
 
+def describe(programs: Path) -> list[Any]:
+    """Return the version and the feature level of the release in ``programs``, and whether it has SQL managers."""
+    described = subprocess.run([programs / "python", "-I", "-c", _DESCRIBE], check=True, stdout=subprocess.PIPE)
+    return json.loads(described.stdout)
+
+
 def write_fixture(programs: Path, scratch: Path) -> Path:
     """Let the release in ``programs`` write a fixture, and return its folder."""
-    described = subprocess.run([programs / "python", "-I", "-c", _DESCRIBE], check=True, stdout=subprocess.PIPE)
-    version, level, has_sql = json.loads(described.stdout)
+    version, level, has_sql = describe(programs)
     folder = DATA / f"level-{level:02}-{version}"
     if folder.exists():
         sys.exit(f"{folder} already exists")
@@ -351,8 +375,7 @@ def write_fixture(programs: Path, scratch: Path) -> Path:
     cluster = ReleasedCluster(programs, scratch, ports, features)
     expected = {"version": version, "level": level, "base_port": ports.base_port, "features": features}
     cluster.configure()
-    try:
-        cluster.start()
+    with cluster.running():
         cluster.write_forgotten()
         cluster.write_stage(STAGES[0])
         cluster.write_once()
@@ -367,12 +390,6 @@ def write_fixture(programs: Path, scratch: Path) -> Path:
         expected["history"] = cluster.record(lambda node_id: read_history(ports, node_id, features))
         expected["tokens"] = cluster.tokens
         cluster.stop()
-    except BaseException:
-        for log in sorted(scratch.glob("node?.log")):
-            sys.stderr.writelines([f"{log.name}:\n", *log.read_text().splitlines(keepends=True)[-10:]])
-        raise
-    finally:
-        cluster.kill()
     folder.mkdir(parents=True)
     pack(ports.directory, folder / "cluster.tar.xz")
     if "backup" in features:
@@ -381,8 +398,8 @@ def write_fixture(programs: Path, scratch: Path) -> Path:
     return folder
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.stored.write", description=__doc__)
+def main(write: Callable[[Path, Path], Path], module: str, description: str | None) -> None:
+    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
     parser.add_argument("release", type=Path, help="a wheel, or a virtual environment in which one is installed")
     release = parser.parse_args().release.absolute()
     with tempfile.TemporaryDirectory() as scratch:
@@ -390,9 +407,9 @@ def main() -> None:
             wheel, release = release, Path(scratch, "release")
             subprocess.run([sys.executable, "-m", "venv", release], check=True)
             subprocess.run([release / "bin" / "pip", "--quiet", "install", wheel], check=True)
-        folder = write_fixture(release / "bin", Path(scratch))
+        folder = write(release / "bin", Path(scratch))
     sys.stdout.write(f"wrote {folder}\n")
 
 
 if __name__ == "__main__":
-    main()
+    main(write_fixture, "tests.stored.write", __doc__)
