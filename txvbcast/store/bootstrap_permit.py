@@ -6,19 +6,23 @@ because it is deleted as soon as the node belongs to a cluster.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from twisted.logger import Logger
 
 from txvbcast.runtime.files import sync_directory
+from txvbcast.runtime.paths import is_file
+from txvbcast.store.database import store_errors
 
 log = Logger()
 
 
 def has_permit(path: Path | None) -> bool:
     """Return whether the node may bootstrap a new cluster: the permit file ``path`` exists, or none is configured."""
-    return path is None or os.path.isfile(path)
+    if path is None:
+        return True
+    with store_errors(path):
+        return is_file(path)
 
 
 def use_up(path: Path | None) -> None:
@@ -26,11 +30,12 @@ def use_up(path: Path | None) -> None:
 
     A failure is only logged, because the node can still run.
     """
-    if path is None or not os.path.isfile(path):
+    if path is None:
         return
     try:
-        path.unlink()
-        sync_directory(path.parent)
+        if is_file(path):
+            path.unlink()
+            sync_directory(path.parent)
     except OSError as error:
         log.warn(
             "cannot delete the bootstrap permit {path}: {reason}; delete it, or this node could start a second cluster "
