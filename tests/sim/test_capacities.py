@@ -104,7 +104,6 @@ EXEMPT = {
         core.node_states.vm_changes OVERTAKEN_MAX
         core.transactions.routing EXTERNAL_FLIGHTS_MAX
         kv.lessor CARRIED_MESSAGES_MAX
-        node.managers.admissions REFUSED_MAX
         node.managers.manager_calls INTERNAL_CALLS_MAX
         node.managers.manager_snapshots UNSAVED_TRANSACTIONS_MAX
     """,

@@ -51,9 +51,6 @@ class CopiedLedger(StreamingLedger):
         """The seq of the last row. Like an SQL database, this one may stay in place if its data directory is lost."""
         return self.database.rows[-1][0] if self.database.rows else 0
 
-    def txvbcast_distrust_position(self) -> None:
-        """Do nothing, because every restore replaces the rows."""
-
     async def restore(self, state: bytes, seq: int) -> None:
         before = self.database.rows
         await super().restore(state, seq)
