@@ -13,6 +13,22 @@ from tests.runtime.failing_stat import failing_stat
 from txvbcast.runtime.paths import exists, is_dir, is_file
 
 FILE_TESTS = exists, is_dir, is_file
+#: The functions of ``os`` and ``os.path``, and the methods of ``Path``, for which an error means that there is no file.
+HIDING = {
+    *("access", "exists", "lexists", "isfile", "isdir", "islink", "ismount", "glob", "iglob", "rglob"),
+    *("is_dir", "is_file", "is_symlink", "is_mount", "is_socket", "is_fifo", "is_block_device", "is_char_device"),
+}
+
+
+def hiding_tests(source: str) -> list[int]:
+    """Return the numbers of the lines that use or import one of ``HIDING``."""
+
+    def is_hiding(node: ast.AST) -> bool:
+        if isinstance(node, ast.ImportFrom) and node.module in ("os", "os.path", "glob"):
+            return any(each.name in HIDING for each in node.names)
+        return isinstance(node, ast.Attribute) and node.attr in HIDING
+
+    return [node.lineno for node in ast.walk(ast.parse(source)) if is_hiding(node)]
 
 
 class FileTestTests(unittest.SynchronousTestCase):
@@ -44,3 +60,13 @@ class FileTestTests(unittest.SynchronousTestCase):
             if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in names and not node.args
         ]
         self.assertEqual(calls, [], "these hide errors; use txvbcast.runtime.paths")
+
+    def test_store_uses_no_other_file_test_that_hides_an_error(self) -> None:
+        paths = sorted((ROOT / "txvbcast" / "store").rglob("*.py"))
+        found = [f"{path.name}:{line}" for path in paths for line in hiding_tests(path.read_text())]
+        self.assertEqual(found, [], "these hide errors; use txvbcast.runtime.paths or txvbcast.store.marks")
+
+    def test_each_spelling_of_such_a_test_is_found(self) -> None:
+        uses = "os.path.lexists(p)", "filter(os.path.isdir, p)", "p.exists(follow_symlinks=False)", "p.glob('*')"
+        for source in (*uses, "p.is_symlink()", "os.access(p, 0)", "from os.path import isfile"):
+            self.assertEqual(hiding_tests(source), [1], source)

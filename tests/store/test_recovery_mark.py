@@ -1,4 +1,4 @@
-"""Tests of the file in which a data directory records the histories of its resource managers."""
+"""Tests of the file in which a data directory records the resource managers that have run with it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from txvbcast.store import corrupt_files, segments
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.recovery_mark import MARK_NAME, mark, read, save
 
-RECORD = Admitted({"own": 9}, {"external": ((9, 12),)})
+RECORD = Admitted(frozenset({"own", "external"}))
 
 
 class MarkTests(SynchronousTestCase):
@@ -27,10 +27,10 @@ class MarkTests(SynchronousTestCase):
         (self.directory / segments.DIRECTORY_NAME).mkdir()
 
     def test_new_and_restored_directories_have_admitted_nothing(self) -> None:
-        self.assertEqual(read(self.directory), Admitted({}))
+        self.assertEqual(read(self.directory), Admitted())
         (self.directory / DATABASE_NAME).touch()
         mark(self.directory)
-        self.assertEqual(read(self.directory), Admitted({}))
+        self.assertEqual(read(self.directory), Admitted())
 
     def test_record_outlasts_a_repair(self) -> None:
         save(self.directory, RECORD)
@@ -50,11 +50,30 @@ class MarkTests(SynchronousTestCase):
             self.path.write_bytes(content)
             self.assertIsNone(read(self.directory), content)
 
+    def test_record_with_recoveries_is_read_and_replaced_by_one_that_its_release_ignores(self) -> None:
+        self.run_node()
+        self.path.write_text('{"managers": {"own": 9, "external": 9}, "refused": {"external": [[9, 12]]}}')
+        self.assertEqual(read(self.directory), RECORD)
+        save(self.directory, RECORD)
+        self.assertEqual(self.path.read_text(), '{"names":["external","own"]}')
+
+    def test_record_without_managers_is_a_record(self) -> None:
+        self.run_node()
+        save(self.directory, Admitted())
+        self.assertEqual(read(self.directory), Admitted())
+
+    def test_unchanged_record_needs_no_write(self) -> None:
+        save(self.directory, RECORD)
+        self.run_node()
+        fixed_draft(self.path).mkdir()
+        save(self.directory, RECORD)
+        self.assertEqual(read(self.directory), RECORD)
+
     def test_failed_write_leaves_no_outdated_record(self) -> None:
         save(self.directory, RECORD)
         self.run_node()
         fixed_draft(self.path).mkdir()
         with capturedLogs() as events:
-            save(self.directory, Admitted({"own": 20}))
+            save(self.directory, Admitted(frozenset({"own"})))
         self.assertIsNone(read(self.directory))
         self.assertEqual([event["path"] for event in events], [str(self.path)])

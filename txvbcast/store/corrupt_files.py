@@ -22,6 +22,7 @@ from txvbcast.runtime.paths import is_dir
 from txvbcast.store import progress, segments, snapshot_files
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, store_errors
 from txvbcast.store.directory import DirectoryLock, make_directory
+from txvbcast.store.marks import is_present
 from txvbcast.store.quarantine import QUARANTINE_NAME
 from txvbcast.wire.status import SetAsideStatus
 
@@ -76,8 +77,10 @@ def was_repaired(data_dir: Path) -> bool:
     """Return whether an automatic repair has moved corrupt files out of ``data_dir``.
 
     If so, the node's cluster already exists, and the node must not bootstrap a new one.
+
+    :raises StoreError: the directory cannot be examined.
     """
-    return os.path.lexists(data_dir / DIRECTORY_NAME)
+    return is_present(data_dir / DIRECTORY_NAME)
 
 
 def list_set_aside(data_dir: Path, known: tuple[SetAside, ...] = ()) -> tuple[SetAside, ...]:
@@ -86,21 +89,27 @@ def list_set_aside(data_dir: Path, known: tuple[SetAside, ...] = ()) -> tuple[Se
     :param known: an earlier result; its folders are not read again.
     """
     try:
-        paths = sorted(path for path in (data_dir / DIRECTORY_NAME).iterdir() if is_dir(path))
-    except OSError:
+        paths = _folders(data_dir)
+    except StoreError:  # the list is only reported
         return ()
     by_path = {folder.path: folder for folder in known}
     return tuple(by_path.get(path) or SetAside.read(path) for path in paths)
 
 
+def _folders(data_dir: Path) -> list[Path]:
+    parent = data_dir / DIRECTORY_NAME
+    with store_errors(parent):
+        return sorted(path for path in parent.iterdir() if is_dir(path)) if is_dir(parent) else []
+
+
 def check_repairable(data_dir: Path) -> None:
     """Check that the corrupt files in ``data_dir`` may be moved away automatically, without an operator's decision.
 
-    :raises StoreError: the directory is quarantined, or has been repaired too often.
+    :raises StoreError: the directory is quarantined, has been repaired too often, or cannot be examined.
     """
-    if os.path.lexists(data_dir / QUARANTINE_NAME):
+    if is_present(data_dir / QUARANTINE_NAME):
         raise StoreError(f"{data_dir / QUARANTINE_NAME} marks the data as diverged from the cluster's")
-    count = len(list_set_aside(data_dir))
+    count = len(_folders(data_dir))
     if count >= FOLDERS_MAX:
         raise StoreError(
             f"{data_dir / DIRECTORY_NAME} already holds the files of {count} repairs; "
@@ -131,12 +140,12 @@ def finish_interrupted(data_dir: Path) -> SetAside | None:
     :raises StoreError: the directory is in use, or the files cannot be moved.
     """
     folder = data_dir / DIRECTORY_NAME / INCOMPLETE_NAME
-    if not os.path.isdir(folder):
-        return None
     with contextlib.ExitStack() as at_end, store_errors(folder):
+        if not is_dir(folder):
+            return None
         at_end.callback(DirectoryLock.take(data_dir).release)
         # A database that is still here was not set aside; it may even be a new one, created by an earlier version.
-        if not os.path.lexists(data_dir / DATABASE_NAME):
+        if not is_present(data_dir / DATABASE_NAME):
             _move(data_dir, folder)
         elif set(os.listdir(folder)) <= {REASON_NAME}:
             (folder / REASON_NAME).unlink(missing_ok=True)
@@ -147,7 +156,7 @@ def finish_interrupted(data_dir: Path) -> SetAside | None:
 
 def _move(data_dir: Path, folder: Path) -> None:
     for name in _STORE_NAMES:
-        if os.path.lexists(data_dir / name):
+        if is_present(data_dir / name):
             (data_dir / name).rename(folder / name)
             sync_directory(folder)
             sync_directory(data_dir)

@@ -9,7 +9,6 @@ once that disk has another ID, has been re-admitted, or belongs to another clust
 from __future__ import annotations
 
 import contextlib
-import os
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +20,7 @@ from txvbcast.runtime.paths import exists
 from txvbcast.store.database import DATABASE_NAME, store_errors
 from txvbcast.store.database_open import read_summary
 from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.marks import read_mark
 
 DUPLICATE_NAME: Final = "duplicate"
 
@@ -53,7 +53,7 @@ def check(data_dir: Path) -> None:
     :raises StoreError: the directory is a rejected copy, or its mark cannot be read.
     """
     path = data_dir / DUPLICATE_NAME
-    if not os.path.isfile(path):
+    if read_mark(path) is None:
         return
     with contextlib.ExitStack() as at_end, store_errors(path):
         at_end.callback(DirectoryLock.take(data_dir).release)
@@ -74,7 +74,7 @@ def _reason_in_force(path: Path) -> str:
         meta, _ = read_summary(path.parent)
         if not meta.was:
             return ""
-        mark = msgspec.json.decode(path.read_bytes(), type=_Mark)
+        mark = msgspec.json.decode(read_mark(path) or b"", type=_Mark)
     except CorruptStore, msgspec.DecodeError, UnicodeDecodeError:  # a repair would let the copy join as a new disk
         return "its files are also corrupt"
     return mark.reason if (mark.cluster_id, mark.disk_id) == (meta.cluster_id, meta.disk_id) else ""

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from txvbcast.errors import StoreError
 from txvbcast.runtime.files import sync_directory, sync_file
-from txvbcast.runtime.paths import exists
 from txvbcast.store.database import store_errors
+from txvbcast.store.marks import read_mark
 
 #: The marker file in a quarantined data directory.  It holds the reason.
 QUARANTINE_NAME = "condemned"
@@ -29,9 +29,7 @@ def quarantine(directory: Path, reason: str) -> None:
 
 
 def reject_quarantined(directory: Path) -> None:
-    """Raise StoreError if ``directory`` is quarantined."""
-    path = directory / QUARANTINE_NAME
-    with store_errors(path):
-        if exists(path):
-            reason = path.read_text("utf-8", "replace").strip()
-            raise StoreError(f"{directory} is quarantined: {reason}; {_AFTER_QUARANTINE}")
+    """Raise StoreError if ``directory`` is quarantined, or its mark cannot be read."""
+    if (content := read_mark(directory / QUARANTINE_NAME)) is not None:
+        reason = content.decode("utf-8", "replace").strip()
+        raise StoreError(f"{directory} is quarantined: {reason}; {_AFTER_QUARANTINE}")

@@ -8,7 +8,6 @@ The file is a JSON object with the ``applied_seq`` of each such manager. Release
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final
@@ -17,9 +16,9 @@ import msgspec
 
 from txvbcast.errors import StoreError
 from txvbcast.runtime.files import replace_file, sync_directory
-from txvbcast.runtime.paths import exists
 from txvbcast.store.database import store_errors
 from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.marks import read_mark
 
 REFUSED_NAME: Final = "refused"
 
@@ -31,7 +30,7 @@ def record(data_dir: Path, applied: Mapping[str, int]) -> None:
     """
     path = data_dir / REFUSED_NAME
     with store_errors(path):
-        _write(path, {**(_read(path) if exists(path) else {}), **applied})
+        _write(path, {**_read(path), **applied})
 
 
 def check(data_dir: Path, applied: Mapping[str, int], copyable: Collection[str] = ()) -> None:
@@ -42,7 +41,7 @@ def check(data_dir: Path, applied: Mapping[str, int], copyable: Collection[str] 
     :raises StoreError: a listed manager is not empty, or the list cannot be read or written.
     """
     path = data_dir / REFUSED_NAME
-    if not os.path.isfile(path):
+    if read_mark(path) is None:
         return
     with contextlib.ExitStack() as at_end, store_errors(path):
         at_end.callback(DirectoryLock.take(data_dir).release)
@@ -62,8 +61,9 @@ def check(data_dir: Path, applied: Mapping[str, int], copyable: Collection[str] 
 
 def _read(path: Path) -> dict[str, int]:
     """Return the listed positions. They are 0 in the list of an earlier release, which has only names."""
+    content = read_mark(path) or b"{}"
     try:
-        listed: dict[str, int] | list[str] = msgspec.json.decode(path.read_bytes(), type=dict[str, int] | list[str])
+        listed: dict[str, int] | list[str] = msgspec.json.decode(content, type=dict[str, int] | list[str])
     except msgspec.DecodeError, UnicodeDecodeError:
         return {}
     return listed if isinstance(listed, dict) else dict.fromkeys(listed, 0)
