@@ -215,16 +215,12 @@ class Dump(DumpCase):
         self.assertEqual(database.query("SELECT DISTINCT price FROM seats"), [(3,)])
         self.assertEqual(database.query("SELECT applied_seq, seq FROM txvbcast_position"), [(99, 10)])
 
-    async def test_distrusted_position_is_reloaded_once(self):
-        manager = await self.start(database := self.seats(many_seats(self.dialect, 3)))
+    async def test_last_seq_is_that_of_the_last_transaction_even_after_a_later_dump(self):
+        manager = await self.start(self.seats(many_seats(self.dialect, 3)))
         await self.submit(manager, b"a1 ann")
-        dump = await manager.snapshot()
         self.assertEqual(manager.txvbcast_last_seq, 10)
-        manager.txvbcast_distrust_position()
-        for kept in 0, 3:
-            database.query("UPDATE seats SET owner = 'discarded' WHERE owner = 'ten digits'")
-            await manager.restore(dump, 99)
-            self.assertEqual(database.query("SELECT COUNT(*) FROM seats WHERE owner = 'discarded'"), [(kept,)])
+        await manager.restore(await manager.snapshot(), 99)
+        self.assertEqual((manager.txvbcast_last_seq, manager.applied_seq), (10, 99))
 
     async def test_tables_that_were_emptied_without_their_position_are_reloaded(self):
         manager = await self.start(database := self.seats(SOLD))

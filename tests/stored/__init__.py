@@ -16,4 +16,8 @@ Keys, request IDs, leases, users, runs and SQL rows are both in the snapshot and
 killed, and the others were shut down. The certificates were signed again, to be valid until 2200. Because the log
 records addresses, a fixture has fixed ports, from 17000 plus 100 times its level, and jobs that need the same ones take
 turns.
+
+Each folder in ``recovered/`` has a cluster that the release has recovered twice, with the files of its SQL manager, of
+a manager that stores its own state, and of the instances of two external managers. One instance has not run since the
+last recovery, and an old one was refused. ``python -m tests.stored.write_recovered WHEEL`` adds such a fixture.
 """

@@ -195,11 +195,15 @@ class StoredCase(unittest.TestCase):
         configs = write_cluster(directory, len(NODES), [DEFAULT_HOST], base_port, "restored", insecure=False)
         for config in configs:
             config.write_text(config.read_text() + ACTIONS)
-        if "sql" in self.fixture.features:
-            add_sql_manager(directory)
+        self.add_managers(directory)
         self._use(directory, base_port, claim)
         (directory / "backup").write_bytes(backup)
         vbcast("restore", directory / "backup", directory)
+
+    def add_managers(self, directory: Path) -> None:
+        """Add the fixture's resource managers to the configuration of a new cluster."""
+        if "sql" in self.fixture.features:
+            add_sql_manager(directory)
 
     def start(self, *node_ids: int) -> None:
         for node_id in node_ids:
@@ -229,7 +233,7 @@ class StoredCase(unittest.TestCase):
     def new_members_entries(self, node_id: int = 1) -> list[MembersEntry]:
         """Return the ``members`` entries that a node has added to the fixture's log."""
         added = [entry for entry in dump(self.cluster[node_id].data_dir) if entry.seq > self.last_seq]
-        self.assertEqual([entry.seq for entry in added], [self.last_seq + 1 + n for n in range(len(added))])
+        self.assertEqual([entry.first - 1 for entry in added], [self.last_seq, *(e.seq for e in added)][:-1])
         return [entry.members for entry in added if entry.members is not UNSET]
 
     def assert_contents(self, expected: Mapping[str, Any], node_ids: tuple[int, ...] = NODES) -> None:

@@ -111,7 +111,7 @@ class _DirectoryTests:
         self.start(*NODES)
         self.wait_risen()
         entries = self.new_members_entries()
-        self.assertEqual([entry for entry in entries if entry.founding], [])
+        self.assertEqual([entry for entry in entries if entry.founding or entry.gap], [])
         if self.fixture.level < LEVEL:
             levels = {row.node_id: row.level for entry in entries for row in entry.rows}
             self.assertEqual(levels, dict.fromkeys(NODES, LEVEL))
@@ -132,6 +132,7 @@ class _DirectoryTests:
         self.wait_risen()
         bootstrap = self.new_members_entries()[0]
         self.assertTrue(bootstrap.founding)
+        self.assertTrue(bootstrap.gap)
         self.assertEqual({row.node_id: row.level for row in bootstrap.rows}, dict.fromkeys(NODES, LEVEL))
         self.assert_contents(self.fixture.cluster)
         self.assert_writable(self.fixture.cluster)

@@ -56,6 +56,7 @@ class ExternalSnapshot:
     :ivar chunks: the snapshot's data.
     :ivar resumed_seq: the seq of the latest :class:`.Resumption`, or 0.
     :ivar on_accepted: called with an upload's ID when its offer is accepted.
+    :ivar is_discarded: returns whether a position lies in a gap of the log. A snapshot at that position is declined.
     """
 
     row_type = SnapshotRow
@@ -69,6 +70,7 @@ class ExternalSnapshot:
         self.resumed_seq = 0
         self.keep_bytes = keep_bytes
         self.on_accepted: Callable[[str], None] = lambda upload: None
+        self.is_discarded: Callable[[int], bool] = lambda seq: False
         self._outbox = outbox
         self._uploader = ""
         self._begun_at_bytes = 0
@@ -131,7 +133,7 @@ class ExternalSnapshot:
         match decode_state_message(tx.payload):
             case Offer(giver, keep_bytes) if self.is_wanted(keep_bytes):
                 return self._begin(giver)
-            case Chunk() as chunk if self._fits(chunk) and chunk.seq < tx.seq:
+            case Chunk() as chunk if self._fits(chunk) and chunk.seq < tx.seq and not self.is_discarded(chunk.seq):
                 return self._add_chunk(chunk)
             case Resumption():
                 self.resumed_seq, self._changed[_RESUMED_KEY] = tx.seq, SnapshotRow(tx.seq, b"")

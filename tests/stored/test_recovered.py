@@ -1,0 +1,125 @@
+"""This version opens the data of a cluster that 0.13.0 has recovered, and that release takes it back."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from tests.cli.invocation import vbcast
+from tests.released.trees import RELEASED_LEVEL, unpack_earlier
+from tests.stored.contents import NODES, create_seats, install_plugin
+from tests.stored.recovered_contents import (
+    EXTERNAL,
+    RECOVERED,
+    add_managers,
+    install_book,
+    read_all,
+    read_book,
+    run_instance,
+    write_all,
+)
+from tests.stored.stored_case import Fixture, StoredCase
+from tests.tiers import extended
+from txvbcast.store.recovery_mark import MARK_NAME
+from txvbcast.store.sqlite import dump
+from txvbcast.wire.external_messages import Resumption, encode_state_message
+
+_FOLDER: Final = RECOVERED / "0.13.0"
+
+
+class RecoveredCase(StoredCase):
+    fixture = Fixture(_FOLDER, **json.loads((_FOLDER / "expected.json").read_text()))
+
+    def add_managers(self, directory: Path) -> None:
+        add_managers(directory)
+
+    def start(self, *node_ids: int) -> None:
+        install_book(self.cluster.directory)
+        super().start(*node_ids)
+
+    def write_and_compare(self, words: Iterable[str], word: str, code: Path | None = None) -> list[str]:
+        """Commit ``word``, check that every manager and instance has it after ``words``, and return them all."""
+        expected = sorted([*words, word])
+        write_all(self.ports, word)
+        for name in EXTERNAL:
+            self.assertEqual(run_instance(self.ports, name, word, code=code), "")
+            self.assertEqual(sorted(read_book(self.cluster.directory / f"{name}.json")), expected)
+        for node_id in NODES:
+            self.assertEqual(read_all(self.ports, node_id), dict.fromkeys(("kv", "seats", "book"), expected))
+        return expected
+
+
+class OpeningTests(RecoveredCase):
+    def test_directories_hold_what_the_fixture_claims(self) -> None:
+        self.fixture.unpack(directory := Path(self.mktemp()).absolute())
+        entries = list(dump(directory / "node1"))
+        (jump,) = [entry.seq for entry in entries if entry.members and entry.members.min_revision]
+        resumption = encode_state_message(Resumption())
+        (resumed,) = [entry.seq for entry in entries if entry.flight and resumption in entry.flight.items]
+        positions = {name: json.loads((directory / f"{name}.json").read_text())[0] for name in (*EXTERNAL, "old")}
+        self.assertLess(positions["mail"], jump)
+        self.assertLess(jump, min(resumed, positions["orders"], positions["old"]))
+        record = json.loads((directory / "node1" / MARK_NAME).read_text())
+        self.assertEqual((record["managers"]["book"], list(record["refused"])), (jump, ["orders"]))
+        self.assertTrue(any(b"resumed" in path.read_bytes() for path in directory.glob("node1/states/*")))
+        self.assertEqual(self.fixture.cluster["book"], ["first", "last", "replaced", "restored"])
+
+    def test_restart_keeps_all_data_and_the_seqs(self) -> None:
+        self.unpack_original()
+        self.start(*NODES)
+        self.wait_risen()
+        self.write_and_compare(self.fixture.cluster["book"], "upgraded")
+        self.assertEqual([entry for entry in self.new_members_entries() if entry.founding or entry.gap], [])
+        vbcast("--node", self.cluster[1].api.address, "check-corruption")
+
+    def test_restored_backup_has_all_data_and_refuses_an_instance_that_has_more(self) -> None:
+        self.restore(self.fixture.backup_bytes())
+        self.fixture.unpack(old := Path(self.mktemp()).absolute())
+        shutil.copy(old / "orders.json", self.cluster.directory)  # it predates the backup
+        self.start(*NODES)
+        self.wait_risen()
+        self.write_and_compare(self.fixture.backup["book"], "again")
+        shutil.copy(old / "book1.json", self.cluster.directory / "later.json")
+        self.assertIn("a recovery has skipped", run_instance(self.ports, "orders", "none", "later"))
+
+
+@extended
+class RollbackTests(RecoveredCase):
+    """Node 3 keeps running 0.13.0, and so holds the feature level."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        install_plugin(released := Path(self.mktemp()).absolute())
+        install_book(released)
+        unpack_earlier(released)
+        self.released = released
+
+    def start_and_roll_back(self) -> None:
+        self.cluster[3].program = self.released
+        self.start(*NODES)
+        self.wait_risen(NODES, RELEASED_LEVEL)
+        words = self.write_and_compare(self.fixture.cluster["book"], "upgraded")
+        for node_id in 1, 2:
+            self.cluster[node_id].stop()
+            self.cluster[node_id].program = self.released
+            self.start(node_id)
+            self.wait_risen(NODES, RELEASED_LEVEL)
+        self.write_and_compare(words, "rolled-back", self.released)
+        vbcast("--node", self.cluster[1].api.address, "check-corruption")
+
+    def test_managers_of_a_new_directory_and_a_first_instance_are_accepted(self) -> None:
+        self.unpack_original()
+        directory = self.cluster.directory
+        shutil.rmtree(self.cluster[2].data_dir)
+        for path in (*directory.glob("seats2.db*"), directory / "book2.json"):
+            path.unlink()
+        create_seats(directory, 2)
+        self.start_and_roll_back()
+
+    def test_managers_and_instances_that_have_passed_a_bootstrap_of_this_version_are_accepted(self) -> None:
+        self.unpack_copy()
+        self.start_and_roll_back()
+        self.assertTrue(any(entry.founding for entry in self.new_members_entries()))
