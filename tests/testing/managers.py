@@ -8,7 +8,7 @@ import pickle
 import random
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 
 from zope.interface import implementer
@@ -214,3 +214,32 @@ class ForgetsAppliedSeq(Tally):
         result = super().commit(tx)
         self.file.write_bytes(self.snapshot())
         return result
+
+
+class StoresSeq(Tally):
+    """Stores its state with a position, which passes through ``column`` and, in a restore, ``restored_column``."""
+
+    def __init__(
+        self, directory: Path, column: Callable[[int], int] = int, restored_column: Callable[[int], int] = int
+    ) -> None:
+        super().__init__()
+        self._file, self._column, self._restored_column = directory / "tally", column, restored_column
+        self._latest = [0, 0]
+        if self._file.exists():
+            self._latest, self.total, self.count = json.loads(self._file.read_text())
+        self.applied_seq = max(0, self._latest[0] - 1)
+
+    def commit(self, tx: Tx) -> bytes:
+        if [tx.seq, tx.index] <= self._latest:
+            return b""
+        result = super().commit(tx)
+        self._store(self._column(tx.seq), tx.index)
+        return result
+
+    def restore(self, state: bytes, seq: int) -> None:
+        super().restore(state, seq)
+        self._store(self._restored_column(seq + 1), -1)
+
+    def _store(self, *latest: int) -> None:
+        self._latest = list(latest)
+        self._file.write_text(json.dumps([latest, self.total, self.count]))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import struct
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -86,6 +88,26 @@ class MistakeTests(unittest.SynchronousTestCase):
         self.assert_mistake(managers.MergesSnapshot, "snapshot", "on node")
         self.assert_mistake(managers.CannotRestore, "snapshot", "cannot restore its snapshot")
         self.assert_mistake(managers.ForgetsChangedRows, "snapshot", "the attribute rows")
+
+    def test_seq_that_does_not_fit_is_a_mistake(self) -> None:
+        def commit(manager: Any, tx: Any) -> bytes:
+            struct.pack("I", tx.seq)
+            return managers.Tally.commit(manager, tx)
+
+        narrow = type("Narrow", (managers.Tally,), {"commit": commit})
+        mistake = self.assert_mistake(narrow, "width", "64 bits, which they need after a recovery: a commit at seq 1")
+        self.assertIsInstance(mistake.__cause__, struct.error)
+
+    @extended
+    def test_stored_seq_that_is_silently_changed_is_a_mistake(self) -> None:
+        for column in (
+            {"column": lambda seq: seq % 2**32},
+            {"column": lambda seq: struct.unpack("f", struct.pack("f", seq))[0].__trunc__()},
+            {"restored_column": lambda seq: min(seq, 2**31 - 1)},
+        ):
+            make = partial(managers.StoresSeq, **column)
+            self.assert_mistake(make, "width", "at a restart after seq 1", seeds=[0], directory=self.mktemp())
+        check_manager(managers.StoresSeq, PAYLOADS, seeds=[0], directory=self.mktemp())
 
     def test_check_that_would_test_nothing_is_rejected(self) -> None:
         self.assertRaises(ValueError, check_manager, managers.Tally, [])

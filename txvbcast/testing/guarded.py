@@ -396,6 +396,10 @@ class Guards:
         """Return the guard of a result of :meth:`make_manager`."""
         return self._open[manager]
 
+    def owner_of(self, manager: object) -> Guard | None:
+        """Return the context with which a result of :meth:`make_manager` was started, if it has a guard."""
+        return self._open.get(manager) if isinstance(manager, _Proxy) else None
+
     def close(self) -> None:
         """Release all reservations, and end all managers."""
         try:

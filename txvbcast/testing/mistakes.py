@@ -11,7 +11,7 @@ class ManagerMistake(AssertionError):
     """A mistake that ``check_manager`` has found. The message describes it, and gives the evidence and the seed.
 
     :ivar kind: ``methods``, ``commit``, ``result``, ``determinism``, ``prepare``, ``abort``, ``restart``,
-        ``snapshot``, ``hang``, ``reservation``, ``recommit``, ``conflict``, ``view`` or ``group``.
+        ``snapshot``, ``hang``, ``reservation``, ``recommit``, ``conflict``, ``view``, ``group`` or ``width``.
     :ivar seed: the seed that shows the mistake.
     """
 
@@ -39,6 +39,7 @@ _MISTAKES: Final = {
     "conflict": "votes yes on transactions that conflict, so both can commit",
     "view": "has a snapshot view that shows later commits, which a restored node then applies twice",
     "group": "depends on state that lasts for a database transaction, so group_commit would make the nodes differ",
+    "width": "does not store seqs with 64 bits, which they need after a recovery",
 }
 
 
