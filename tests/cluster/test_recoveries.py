@@ -1,7 +1,7 @@
 """Every recovery procedure of the manual, with a manager in memory, one with its own database, and an external one.
 
-After each procedure, all nine managers have exactly the credits that it keeps. A procedure empties a database only
-after a refusal, or where the manual says that an old one goes undetected.
+After each procedure, all nine managers have exactly the credits that it keeps. Nodes refuse the databases that hold
+discarded credits, however far the log has grown.
 """
 
 from __future__ import annotations
@@ -79,17 +79,13 @@ class RecoveryTests(AccountsCase):
         await host.serve(self.admin)
 
     async def rejoin(self, *hosts: AccountHost) -> None:
-        """Join old hosts: the first at once, and the others when the log has passed their databases."""
+        """Join old hosts: the first at once, and the others when the log has grown and other instances have run."""
         for host in hosts:
             await self.reset(host)
             await self.join(host)
             self.refuse_and_empty(host)
-            if "grown" in self.expected:
-                host.empty("external")
-                await self.start(host)
-            else:
-                await self.start(host)
-                await self.refuse_instance_and_empty(host)
+            await self.start(host)
+            await self.refuse_instance_and_empty(host)
             await self.credit("grown", 12)
 
     async def copy(self, *hosts: AccountHost) -> None:
@@ -138,8 +134,9 @@ class RecoveryTests(AccountsCase):
         for host in self.one, self.two:
             await host.serve(self.admin)
         await self.credit("grown", 15)
-        self.three.empty("own", "external")
+        self.three.empty("own")
         await self.start(self.three)
+        await self.refuse_instance_and_empty(self.three)
 
     @procedure("A node reports that `the logs … have diverged`.")
     async def test_diverged_logs(self) -> None:
@@ -212,7 +209,7 @@ class RecoveryTests(AccountsCase):
             await host.service.listening
             await host.serve(self.admin)
             await self.until(lambda host=host: host.errors)
-            self.assertIn("has served no instance since", str(host.errors[0]))
+            self.assertIn("a recovery has skipped the seqs", str(host.errors[0]))
         for host in self.one, self.two:
             await self.refuse_instance_and_empty(host)
         await self.start()
@@ -228,7 +225,10 @@ class RecoveryTests(AccountsCase):
         for path in self.one.home.glob("external.db*"):
             shutil.copy(path, self.spare.home)
         await self.start(self.spare)
-        await self.rejoin(self.two)
+        await self.reset(self.two)
+        await self.join(self.two)
+        self.refuse_and_empty(self.two)
+        await self.start(self.two)  # its instance has nothing that was discarded
 
     @procedure("Too many hosts are lost for a quorum.")
     async def test_force_quorum(self) -> None:

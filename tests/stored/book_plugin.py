@@ -1,6 +1,7 @@
 """A manager that keeps its state and position in a file. It is a plugin, and a program that serves an instance.
 
 The program's arguments are the manager's name, its file, a node's address, and the payload after which it exits.
+A certificate follows if the cluster has TLS.
 """
 
 import json
@@ -55,8 +56,9 @@ class Book:
 
 
 if __name__ == "__main__":
-    from txvbcast.client import blocking
+    from txvbcast.client import Credentials, blocking
 
-    name, file, address, last = sys.argv[1:]
-    with blocking.connect(address, timeout=300) as client:
+    name, file, address, last, *certificate = sys.argv[1:]
+    tls = Credentials(cert=certificate[0]) if certificate else None
+    with blocking.connect(address, tls=tls, timeout=300) as client:
         client.serve(Book(name, file, last))

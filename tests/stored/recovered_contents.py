@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
+from tests import ROOT
 from tests.patience import WAIT_S
 from tests.stored.contents import NODES, Ports, add_sql_manager, read_seats
 
@@ -55,14 +56,15 @@ def read_all(ports: Ports, node_id: int) -> dict[str, Any]:
 
 
 def run_instance(
-    ports: Ports, name: str, last: str, file: str = "", code: Path | None = None, python: object = sys.executable
+    ports: Ports, name: str, last: str, file: str = "", code: Path | None = ROOT, python: object = sys.executable
 ) -> str:
     """Run an instance at node 1 until it has applied the payload ``last``. Return its error, or an empty string.
 
     :param file: the name of its file, if that is not the manager's.
-    :param code: the tree of the version to run, if that is not the one that ``python`` has.
+    :param code: the tree of the version to run, or None for the one that ``python`` has.
     """
     words = python, "-P", BOOK_PLUGIN, name, ports.directory / f"{file or name}.json", ports.address(1, 1), last
+    words += tuple(ports.directory.glob("certs/admin.pem"))
     environment = {**os.environ, "PYTHONPATH": str(code or "")}
     done = subprocess.run([*map(str, words)], env=environment, capture_output=True, text=True, timeout=WAIT_S)
     return done.stderr if done.returncode else ""

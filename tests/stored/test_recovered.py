@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from tests import ROOT
 from tests.cli.invocation import vbcast
 from tests.released.trees import RELEASED_LEVEL, unpack_earlier
 from tests.stored.contents import NODES, create_seats, install_plugin
@@ -40,7 +41,7 @@ class RecoveredCase(StoredCase):
         install_book(self.cluster.directory)
         super().start(*node_ids)
 
-    def write_and_compare(self, words: Iterable[str], word: str, code: Path | None = None) -> list[str]:
+    def write_and_compare(self, words: Iterable[str], word: str, code: Path = ROOT) -> list[str]:
         """Commit ``word``, check that every manager and instance has it after ``words``, and return them all."""
         expected = sorted([*words, word])
         write_all(self.ports, word)

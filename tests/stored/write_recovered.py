@@ -40,7 +40,7 @@ class RecoveredCluster(ReleasedCluster):
         """Commit a word in every manager, and let the instances of ``served`` apply it."""
         write_all(self.ports, word)
         for name in served:
-            if error := run_instance(self.ports, name, word, python=self.programs / "python"):
+            if error := run_instance(self.ports, name, word, code=None, python=self.programs / "python"):
                 raise AssertionError(error)
 
     def shut_down(self, *node_ids: int) -> None:
@@ -102,7 +102,9 @@ class RecoveredCluster(ReleasedCluster):
         self.launch(2, 3)
         self.wait_ready()
         self.write("replaced", "orders")
-        if "applied_seq 0" not in run_instance(self.ports, "orders", "none", "old", python=self.programs / "python"):
+        if "applied_seq 0" not in run_instance(
+            self.ports, "orders", "none", "old", code=None, python=self.programs / "python"
+        ):
             raise AssertionError("the old instance was not refused")
 
 
