@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
+import sqlite3
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
 from tests import ROOT
 from tests.cli.invocation import vbcast
 from tests.released.trees import RELEASED_LEVEL, unpack_earlier
-from tests.stored.contents import NODES, create_seats, install_plugin
+from tests.stored.contents import NODES, create_seats, install_plugin, read_seats
 from tests.stored.recovered_contents import (
     EXTERNAL,
     RECOVERED,
@@ -85,6 +87,29 @@ class OpeningTests(RecoveredCase):
         self.write_and_compare(self.fixture.backup["book"], "again")
         shutil.copy(old / "book1.json", self.cluster.directory / "later.json")
         self.assertIn("a recovery has skipped", run_instance(self.ports, "orders", "none", "later"))
+
+    @extended
+    def test_sql_database_in_a_new_gap_stops_its_node_at_every_start_until_it_is_emptied(self) -> None:
+        self.unpack_copy()
+        directory, node = self.cluster.directory, self.cluster[3]
+        with closing(sqlite3.connect(directory / "seats3.db")) as database, database:
+            database.execute("INSERT INTO seats VALUES ('discarded', 'bob')")
+            database.execute(
+                "UPDATE txvbcast_position SET applied_seq = ?, seq = ?", (self.last_seq, self.last_seq + 1)
+            )
+        self.start(1, 2)
+        for _ in range(2):
+            self.start(3)
+            self.cluster.wait("node 3 exits", lambda: node.process.poll() is not None)
+            self.assertRegex(node.log.read_text(), "manager seats .* has skipped the seqs .* create its tables again")
+            self.assertIn(["discarded", "bob"], read_seats(directory, 3))
+            node.log.unlink()
+        for path in directory.glob("seats3.db*"):
+            path.unlink()
+        create_seats(directory, 3)
+        self.start(3)
+        self.wait_risen()
+        self.write_and_compare(self.fixture.cluster["book"], "emptied")
 
 
 @extended
