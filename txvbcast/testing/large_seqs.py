@@ -66,6 +66,7 @@ def check_restart(make_manager: Callable[[], Any], owner: Any, small_seq: int, l
         manager = make_manager()
         if IDatabaseResourceManager.providedBy(manager):
             manager.start(owner)
+            take_snapshot(manager)  # it waits for the end of an outage, as every other stage does before it stops one
     seq = manager.applied_seq
     if not (0 <= seq <= small_seq or LARGE_SEQ - 1 <= seq <= large_seq):
         raise Evidence(f"applied_seq is {seq} at a restart after seq {large_seq}")
