@@ -72,7 +72,7 @@ class ReceiveLag:
         view, received = self._view, self._view.received
         marks = [mark for mark in self._marks if mark.seq > received]
         return {
-            "entries": marks[-1].seq - received if marks else 0,
+            "entries": view.entries_to_receive(marks[-1].seq) if marks else 0,
             "lag_ms": round(1000 * (self._counted_s - marks[0].counted_s)) if marks else 0,
             "limit_ms": round(1000 * max(LIMIT_S, LIMIT_TIMEOUTS * view.config.heartbeat.timeout_s)),
         }

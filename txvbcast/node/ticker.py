@@ -29,6 +29,7 @@ class Ticker:
 
     :ivar step: passes an input to the replica.
     :ivar periodic: the clock for regular ticks, which may fire early to share a wakeup.
+    :ivar wall_s: returns the wall-clock time.
     """
 
     replica: Replica
@@ -38,6 +39,7 @@ class Ticker:
     work: WorkMeter
     clock: Clock
     periodic: Clock
+    wall_s: Callable[[], float]
     _timer: Timer | None = None
     _step_s: float = 0.0  # when the current step began
     _omitted_due_s: float | None = None
@@ -101,4 +103,5 @@ class Ticker:
 
     def _fire(self) -> None:
         self.link_monitor.report_arrivals()
-        self.step(_TICK_FIRED)
+        # A recovery needs the present time, and the monotonic clock of a reverted VM lags behind it.
+        self.step(_TICK_FIRED if self.view.master else TimerFired(TICK, self.wall_s()))

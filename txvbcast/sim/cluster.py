@@ -25,6 +25,7 @@ from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.base.recorder import Recorder
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import count_upto
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Mode, Role
 
@@ -49,6 +50,7 @@ class Cluster:
     :ivar leases_config: the lease settings of the nodes that start from now on.
     :ivar dedup_limits: the limits of the deduplication tables. Set them before any node starts, as in an observer's
         ``on_world``.
+    :ivar began_unix_s: the wall-clock time at virtual time 0. The default is too early for a recovery to use it.
     :ivar exemptions: how often each limit of the product has excused the cluster in a verdict.
     :ivar checks_due: how often each check that can be skipped was due.
     :ivar checks_skipped: how often it was skipped.
@@ -76,6 +78,7 @@ class Cluster:
         witnesses: frozenset[int],
     ) -> None:
         self.clock = SimClock()
+        self.began_unix_s = 0.0
         self.witnesses = witnesses
         self.observers = observers
         self.network = SimNetwork(self.clock, Random(f"network {seed}"), conditions, observers.of("on_delivery"))
@@ -279,7 +282,7 @@ class Cluster:
     def forget_history(self, since_s: float) -> None:
         """Void the commits and responses that a revert of all machines to the time ``since_s`` or later has undone."""
         on_disks = (max(disk.committed, disk.begin) for disk in self.disks.values())
-        del self.applied[max([*on_disks, *(node.driver.applied for node in self.alive)]) :]
+        del self.applied[count_upto(self.applied, max([*on_disks, *(node.driver.applied for node in self.alive)])) :]
         for outcome in self.outcomes:
             if outcome.ended_s >= since_s:
                 outcome.answer = OutcomeUnknown("all machines were reverted")

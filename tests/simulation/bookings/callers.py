@@ -19,6 +19,7 @@ from txvbcast.node.driver import Driver
 from txvbcast.node.managers.dedup import DEDUP_LIMITS
 from txvbcast.sim.client_links import ClientLinks
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import Mode
 from txvbcast.wire.problems import FailureCode
@@ -121,7 +122,7 @@ class Callers(SimObserver):
     ) -> BookingRequest:
         request = BookingRequest(seat, len(self._check.requests) + 1, request_id)
         request.settles = not is_patient and self._random.random() < SETTLING_SHARE
-        request.since = len(self.world.applied) if isinstance(via, int) else None
+        request.since = last_seq(self.world.applied) if isinstance(via, int) else None
         self._check.add(request)
         self._submit(request, via, is_patient, mode)
         return request
@@ -137,7 +138,9 @@ class Callers(SimObserver):
     ) -> None:
         booking = Booking(request.seat, request.buyer, 0 if request.seat else len(request.attempts))
         timeout_s = max(TIMEOUTS_S) if is_patient else self._draw_timeout_s()
-        attempt = BookingAttempt(booking, _name(via), self.world.clock.seconds(), len(self.world.applied), timeout_s)
+        attempt = BookingAttempt(
+            booking, _name(via), self.world.clock.seconds(), last_seq(self.world.applied), timeout_s
+        )
         request.attempts.append(attempt)
         rm, mode = SEATS if request.seat else PAYMENTS, mode or self._random.choices(list(Mode), [4, 1, 1])[0]
         arguments = rm, self._payload(booking), mode, timeout_s, request.request_id
@@ -146,7 +149,7 @@ class Callers(SimObserver):
 
     def _settle(self, request: BookingRequest, tries: int = 0) -> None:
         request_id, via = str(request.request_id), self._draw_client() or self._draw_node()
-        timeout_s, began_at_seq = self._draw_timeout_s(), len(self.world.applied)
+        timeout_s, began_at_seq = self._draw_timeout_s(), last_seq(self.world.applied)
         since = request.since if self._random.random() < 0.8 else None
 
         def settle(target: SimLoopClient | Driver) -> Deferred[Settlement]:
@@ -156,7 +159,7 @@ class Callers(SimObserver):
 
         def answered(answer: Settlement | Exception) -> None:
             if isinstance(answer, Settlement):
-                seen = SeenSettlement(answer, _name(via), since is not None, began_at_seq, len(self.world.applied))
+                seen = SeenSettlement(answer, _name(via), since is not None, began_at_seq, last_seq(self.world.applied))
                 self._on_settled(request, seen)
             elif not isinstance(answer, SubmissionError) or isinstance(answer, Aborted):
                 raise answer
@@ -228,7 +231,7 @@ class Callers(SimObserver):
         if not isinstance(answer, Committed | SubmissionError):
             raise answer
         attempt.answer, attempt.ended_s = answer, self.world.clock.seconds()
-        attempt.ended_at_seq = len(self.world.applied)
+        attempt.ended_at_seq = last_seq(self.world.applied)
         if isinstance(via, int):
             self._check.on_result(via, request, attempt)
         if isinstance(answer, OutcomeUnknown):

@@ -21,6 +21,7 @@ from txvbcast.interfaces import Tx
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.client_links import ADDRESS, ClientLinks
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import count_upto
 from txvbcast.wire.labels import cut
 
 #: The client numbers below this one are left to the callers and to the instances for seats.
@@ -43,7 +44,7 @@ class PaymentCopy(BookingManager):
 
     def commit(self, tx: Tx) -> bytes:
         world = self._check.world
-        flight = world.applied[tx.seq - 1].flight
+        flight = world.applied[count_upto(world.applied, tx.seq) - 1].flight
         assert flight is not None
         ((label,),) = cut(flight.labels, [range(tx.index, tx.index + 1)])
         precedes_level = bool(world.stored_log) and not label.instances

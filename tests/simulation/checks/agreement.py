@@ -5,6 +5,7 @@ from __future__ import annotations
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.messages import Entry, FlightId
 
 
@@ -43,7 +44,7 @@ class Agreement(SimObserver):
         self.applied[node_id, node.start_number] = max(node.driver.applied, node.begun_seq)
 
     def on_history_lost(self) -> None:
-        kept = len(self.world.applied)
+        kept = last_seq(self.world.applied)
         self.canonical = {seq: each for seq, each in self.canonical.items() if seq <= kept}
         self.flights = {flight: seq for flight, seq in self.flights.items() if seq <= kept}
 
@@ -53,7 +54,7 @@ class Agreement(SimObserver):
         :param start: the number that identifies this start of the node's process.
         """
         before = self.applied.get((node_id, start), 0)
-        if entry.seq != before + 1:
+        if entry.first != before + 1:
             raise Violation(
                 f"invariant 2: node {node_id} applied entries out of order: seq {entry.seq} after seq {before}"
             )

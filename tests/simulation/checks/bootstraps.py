@@ -14,6 +14,7 @@ from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between
 from txvbcast.wire.messages import Entry, MembersEntry, ProbeReply, Role
 
 #: The log epoch and the length of each linked peer's log, according to its Hello.
@@ -54,7 +55,7 @@ class Bootstraps(SimObserver):
                     if entry.epoch == effect.log_epoch and entry.members:
                         self.world.count_check("bootstrap", bool(self.world.given_up))
                         if not self.world.given_up:
-                            self._check_newer_logs(node, entry.seq, entry.members)
+                            self._check_newer_logs(node, entry.first, entry.members)
 
     def _forget(self, node: SimNode, peer: int) -> None:
         self._hellos[node].pop(peer, None)
@@ -70,13 +71,13 @@ class Bootstraps(SimObserver):
 
     def _check_newer_logs(self, node: SimNode, seq: int, founding: MembersEntry) -> None:
         world, members = self.world, {row.node_id for row in founding.rows if row.disk_id != NO_DISK}
-        best = max((world.disks[k] for k in members), key=lambda disk: (disk.log_epoch, len(disk.entries)))
+        best = max((world.disks[k] for k in members), key=lambda disk: (disk.log_epoch, disk.last_seq))
         listed = reduce(MembersView.after, best.entries, MembersView.first(())).disks
         links = {node.node_id: self._hellos[node], **self._reported[node]}
         bootstrap = f"invariant 47: node {node.node_id} bootstraps at seq {seq} with nodes {sorted(members)}"
         for peer in sorted(world.present.keys() - members):
             for linked, hellos in links.items():
-                if hellos.get(peer, (0, 0)) > (best.log_epoch, len(best.entries)) and hellos[peer][1] >= seq:
+                if hellos.get(peer, (0, 0)) > (best.log_epoch, best.last_seq) and hellos[peer][1] >= seq:
                     raise Violation(
                         f"{bootstrap}, although node {peer}, which is linked to node {linked}, has a newer log of "
                         f"{hellos[peer][1]} entries"
@@ -90,11 +91,11 @@ class Bootstraps(SimObserver):
         if not (is_own and entry.members and entry.members.founding):
             return
         # A reverted node may have fetched its earlier bootstrap while its disk still has older roles.
-        is_skipped = bool(self.world.given_up) or len(node.disk.entries) < entry.seq
+        is_skipped = bool(self.world.given_up) or node.disk.last_seq < entry.seq
         self.world.count_check("learner promotion", is_skipped)
         if is_skipped:
             return
-        before = _roles(node.disk.entries[: entry.seq - 1])
+        before = _roles(between(node.disk.entries, 0, entry.seq - 1))
         voters = {row.node_id: before.get(row.node_id) for row in entry.members.rows if row.voter}
         if {Role.LEARNER, Role.MEMBER} <= set(voters.values()):
             raise Violation(f"invariant 48: a bootstrap promotes a learner beside a full member: {voters}")

@@ -15,6 +15,7 @@ from txvbcast.core.replication.compaction import SERVED_TIMES
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.messages import Entry, Message, SnapshotChunk, Standing
 
 #: The faults that a transfer must survive: a handover, and a pause of its receiver for 10 s or its source for 2 s.
@@ -106,7 +107,7 @@ class OneSnapshot(SimObserver):
         began_s, latest_s = self._times_s[node.node_id]
         sources = replica.follower.sources
         is_short = latest_s - began_s < SOURCE_PAUSE_S and source == sources.latest and sources.was_master
-        return replica.journal.tail >= len(self.world.applied) or (is_short and self.world.nodes[source].frozen)
+        return replica.journal.tail >= last_seq(self.world.applied) or (is_short and self.world.nodes[source].frozen)
 
     def _can_transfer(self, ignores_scarcity: bool) -> bool:
         """Return whether the faults leave a member no reason to give up its source."""

@@ -17,6 +17,7 @@ from txvbcast.core.base.effects import Persist, ReadFailed, ReadReady, Send, Sen
 from txvbcast.core.base.inputs import ChangeBegan, ReadRequested, Received
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.messages import (
     Confirmed,
     Inactive,
@@ -105,7 +106,7 @@ class Confirmations(Check):
     # --- reads -------------------------------------------------------------------------------
 
     def _on_read_requested(self, node: SimNode, event: ReadRequested) -> None:
-        self._exchanges[node.node_id].reads[event.ticket] = self.facts.step, len(self.facts.log)
+        self._exchanges[node.node_id].reads[event.ticket] = self.facts.step, last_seq(self.facts.log)
 
     def _on_read_failed(self, node: SimNode, effect: ReadFailed) -> None:
         self._exchanges[node.node_id].reads.pop(effect.ticket, None)

@@ -16,6 +16,7 @@ from txvbcast.core.base.journal import members_of
 from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import between, entry_at, last_seq
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, Entry, Standing
 
@@ -155,7 +156,7 @@ class LogView:
                 self.changes.pop()
         if persist.begin is not None and persist.state is not None:
             del self.changes[1:]
-            for entry in log[: persist.begin]:
+            for entry in between(log, 0, persist.begin):
                 self.put(entry, step)
         if persist.promised_epoch is not None:
             self.promised = persist.promised_epoch
@@ -176,14 +177,11 @@ class LogView:
 
 @attrs.frozen
 class ObservedTerm:
-    """The master of an epoch, and the log that it started with.
-
-    ``epochs`` holds the epoch of each entry in that log.
-    """
+    """The master of an epoch, and the log that it started with."""
 
     node_id: int
     incarnation: int
-    epochs: array[int]
+    log: tuple[Entry, ...]
 
 
 class Observations:
@@ -215,7 +213,7 @@ class Observations:
         disk = node.disk
         if not self.views:
             self.members = configured
-            for entry in disk.entries[: disk.committed]:
+            for entry in between(disk.entries, 0, disk.committed):
                 self._commit(entry, entry.epoch)
         view = LogView(0, disk.promised_epoch, disk.log_epoch, [MemberEntryView(0, 0, frozenset(), configured)])
         for entry in disk.entries:
@@ -230,7 +228,7 @@ class Observations:
 
     def on_apply(self, node: SimNode, apply: Apply) -> None:
         """Extend the committed log if this node is the first to apply the entry."""
-        if apply.entry.seq == len(self.log) + 1:
+        if apply.entry.first == last_seq(self.log) + 1:
             self._commit(apply.entry, node.driver.replica.journal.log_epoch)
 
     def _commit(self, entry: Entry, epoch: int) -> None:
@@ -248,14 +246,18 @@ class Observations:
 
     def holds(self, node_id: int, entry: Entry) -> bool:
         """Return whether a node's disk holds an entry."""
-        return _holds(self.world.disks[node_id], entry)
+        return has_entry(self.world.disks[node_id].entries, entry)
 
     def disks_with(self, entry: Entry, log_epoch: int) -> list[tuple[int, Disk]]:
         """Return the disks that hold ``entry`` and have adopted the log of epoch ``log_epoch`` or a later one.
 
         Disks that have since been replaced are included.
         """
-        return [(node_id, disk) for node_id, disk in self.disks if disk.log_epoch >= log_epoch and _holds(disk, entry)]
+        return [
+            (node_id, disk)
+            for node_id, disk in self.disks
+            if disk.log_epoch >= log_epoch and has_entry(disk.entries, entry)
+        ]
 
     @property
     def disks(self) -> list[tuple[int, Disk]]:
@@ -267,5 +269,7 @@ class Observations:
         return [*self.world.disks.items(), *self.world.lost_disks, *self._renamed]
 
 
-def _holds(disk: Disk, entry: Entry) -> bool:
-    return len(disk.entries) >= entry.seq and disk.entries[entry.seq - 1].epoch == entry.epoch
+def has_entry(log: Sequence[Entry], entry: Entry) -> bool:
+    """Return whether a log has an entry with the seq and the epoch of ``entry``."""
+    held = entry_at(log, entry.seq)
+    return held is not None and held.epoch == entry.epoch

@@ -8,6 +8,7 @@ from tests.simulation.checks.steps import Check, StepHandler
 from txvbcast.core.base.effects import Apply, Send
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.messages import LEVEL_MIN, Forward, Propose
 
 
@@ -28,7 +29,7 @@ class LevelCheck(Check):
 
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
         entry, members = apply.entry, self.facts.members
-        if entry.seq <= max(len(self.facts.log), len(self.world.stored_log)):
+        if entry.seq <= max(last_seq(self.facts.log), len(self.world.stored_log)):
             return
         if entry.members and entry.members.founding:
             members = members.after(entry)

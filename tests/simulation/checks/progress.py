@@ -9,6 +9,7 @@ from txvbcast.sim.base.outcomes import ClientRead, Outcome
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between
 
 #: A transaction must commit within this many heartbeat timeouts. A leaving master may wait for two.
 COMMIT_TIMEOUTS = 3
@@ -49,7 +50,7 @@ class WritesCommit(SimObserver):
 
     def _is_in_snapshot(self, outcome: Outcome) -> bool:
         """Return whether a transaction has committed, but its node has received a snapshot instead of the result."""
-        covered = self.world.applied[: self._installed.get(outcome.node_id, 0)]
+        covered = between(self.world.applied, 0, self._installed.get(outcome.node_id, 0))
         is_covered = any(entry.flight and outcome.payload in entry.flight.items for entry in covered)
         return is_covered and isinstance(outcome.answer, OutcomeUnknown)
 

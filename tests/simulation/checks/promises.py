@@ -15,6 +15,7 @@ from txvbcast.core.base.effects import Persist, Send, SendDatagram
 from txvbcast.core.base.inputs import Persisted
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import between
 from txvbcast.wire.messages import Entry, Grant, Handoff, HeartbeatReply, Stored
 
 
@@ -72,9 +73,9 @@ class Promises(Check):
                 f"invariant 7: the incarnation of node {node.node_id} did not increase on restart: it went from "
                 f"{promises.incarnation} to {node.incarnation}"
             )
-        if (disk.log_epoch, len(disk.entries)) < promises.stored:
+        if (disk.log_epoch, disk.last_seq) < promises.stored:
             raise Violation(
-                f"invariant 17: {who} lost acknowledged entries but kept its disk ID: the disk has {len(disk.entries)} "
+                f"invariant 17: {who} lost acknowledged entries but kept its disk ID: the disk has {disk.last_seq} "
                 f"entries in log epoch {epochs.text(disk.log_epoch)}, but the node had acknowledged (epoch, seq) "
                 f"{promises.stored}"
             )
@@ -136,9 +137,9 @@ class Promises(Check):
         self.world.count_check("truncation", bool(self.world.given_up))
         if self.world.given_up:
             return
-        applied = self.facts.log[persist.truncate_from - 1 :]
+        applied = between(self.facts.log, persist.truncate_from - 1)
         kept = {entry.seq: entry.epoch for entry in persist.entries}
-        for held, entry in zip(node.disk.entries[persist.truncate_from - 1 :], applied, strict=False):
+        for held, entry in zip(between(node.disk.entries, persist.truncate_from - 1), applied, strict=False):
             if held.epoch == entry.epoch != kept.get(entry.seq):
                 raise Violation(f"invariant 3: node {node.node_id} removed a committed entry from its log: {entry}")
 
@@ -161,10 +162,10 @@ class Promises(Check):
                 f"invariant 6: node {node.node_id} acknowledged {seq} entries in epoch {epochs.text(epoch)} after "
                 f"voting in the later epoch {epochs.text(view.promised)}"
             )
-        if disk.log_epoch != epoch or len(disk.entries) < seq:
+        if disk.log_epoch != epoch or disk.last_seq < seq:
             raise Violation(
                 f"invariant 6: node {node.node_id} acknowledged {seq} entries in epoch {epochs.text(epoch)} before "
-                f"they were durable: its disk has {len(disk.entries)} entries in log epoch "
+                f"they were durable: its disk has {disk.last_seq} entries in log epoch "
                 f"{epochs.text(disk.log_epoch)}"
             )
         promises = self._promises_of(node)
@@ -192,7 +193,7 @@ class Promises(Check):
         view = self.facts.views[node.node_id]
         # The candidate may have won without this grant, and its log or a later one may already have replaced this log.
         stale = view.log_epoch > grant.log_epoch or self._begun.get(node.node_id, 0) >= grant.epoch
-        if not stale and (disk.log_epoch, len(disk.entries)) < (grant.log_epoch, grant.stored):
+        if not stale and (disk.log_epoch, disk.last_seq) < (grant.log_epoch, grant.stored):
             raise Violation(f"invariant 6: {who}, but the vote reports log entries that are not on its disk: {grant}")
         if not stale and frozenset(grant.voters) != view.voters:
             raise Violation(

@@ -12,6 +12,7 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.messages import Entry
 
 #: The encoded rows of each table of a node, by the names of the table and the row.
@@ -55,7 +56,7 @@ class Recovery(SimObserver):
     """
 
     def __init__(self, world: Cluster) -> None:
-        self.world, self._seq, self._unchecked = world, len(world.applied), set(world.serving)
+        self.world, self._seq, self._unchecked = world, last_seq(world.applied), set(world.serving)
         (first, self._state), *others = ((node_id, state_of(node)) for node_id, node in world.serving.items())
         for node_id, state in others:
             _compare(state, self._state, f"node {node_id} differs from node {first}")

@@ -16,6 +16,7 @@ from txvbcast.node.formats.snapshot_format import PACKED_FRAMES, DeltaHeader, Pa
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between, count_upto, last_seq
 from txvbcast.wire.levels import LABEL_SIZE_LEVEL
 from txvbcast.wire.messages import INT64_MAX, Entry
 
@@ -37,7 +38,7 @@ class CountedSizes(Check):
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._totals = [0]  # by seq
+        self._totals = [0]  # by the number of entries
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {TakeSnapshot: self._on_snapshot}
@@ -47,12 +48,13 @@ class CountedSizes(Check):
         if self.world.given_up:
             return
         seq, counted = effect.prefix.seq, effect.prefix.payload_bytes
-        for size in _sizes(self.facts, node, self.facts.log[len(self._totals) - 1 : seq]):
+        count = count_upto(self.facts.log, seq)
+        for size in _sizes(self.facts, node, self.facts.log[len(self._totals) - 1 : count]):
             self._totals.append(self._totals[-1] + size)
-        if counted != self._totals[seq]:
+        if counted != self._totals[count]:
             raise Violation(
                 f"invariant 46: node {node.node_id} counts {counted} bytes up to seq {seq} towards its snapshots, "
-                f"but the log has {self._totals[seq]}"
+                f"but the log has {self._totals[count]}"
             )
 
 
@@ -72,11 +74,11 @@ class RetainedForAbsent(Check):
         changes = self.facts.views[node.node_id].changes
         members = next(each.members for each in reversed(changes) if each.seq <= journal.committed)
         absent = {k for k, disk_id in members.disks.items() if disk_id != NO_DISK and not members.normal(k)}
-        lacking = sorted(k for k in absent & self.world.disks.keys() if len(self.world.disks[k].entries) < begin)
+        lacking = sorted(k for k in absent & self.world.disks.keys() if self.world.disks[k].last_seq < begin)
         if not lacking or self.world.clock.seconds() > queue.max_age_s:
             return
-        undispatched = map(journal.undispatched, range(journal.dispatched + 1, journal.tail + 1))
-        entries = (*self.facts.log[begin : journal.dispatched], *undispatched)
+        undispatched = journal.undispatched_from(journal.dispatched + 1, journal.tail)
+        entries = (*between(self.facts.log, begin, journal.dispatched), *undispatched)
         size = sum(_sizes(self.facts, node, entries)) + ROW_BYTES * len(entries)
         if size <= queue.max_bytes:
             raise Violation(
@@ -92,7 +94,7 @@ class LogSizes(SimObserver):
         self._first: dict[int, int] = {}
 
     def on_life(self, node: SimNode) -> None:
-        self._first[node.node_id] = len(self.world.applied)  # a node takes no snapshot while it replays its log
+        self._first[node.node_id] = last_seq(self.world.applied)  # a node takes no snapshot while it replays its log
 
     def on_restore(self, node: SimNode, seq: int) -> None:
         self._first[node.node_id] = max(self._first[node.node_id], seq)
@@ -106,7 +108,7 @@ class LogSizes(SimObserver):
         for node_id, node in self.world.serving.items():
             if node.managers:
                 continue  # a further manager may be unable to take snapshots
-            entries = node.disk.entries[max(node.disk.begin, self._first[node_id]) :]
+            entries = between(node.disk.entries, max(node.disk.begin, self._first[node_id]))
             sizes = [
                 payload_bytes(entry) + ENTRY_BYTES for entry in entries if entry.flight
             ]  # others start no snapshot

@@ -121,7 +121,7 @@ class RevertEvidence(SimObserver):
         disk = self.world.disks[node_id]
         self._unaware[node_id] = disk.disk_id
         for peer, received in self._received.items():
-            if received.get(disk.disk_id, (0, 0)) > (disk.log_epoch, len(disk.entries)):
+            if received.get(disk.disk_id, (0, 0)) > (disk.log_epoch, disk.last_seq):
                 self._lost[peer, disk.disk_id] = received[disk.disk_id]
 
     def on_recovered(self) -> None:

@@ -11,6 +11,7 @@ from txvbcast.core.base.journal import members_of
 from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import between, last_seq
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import Entry, HandoverWhy, Standing, StandingEntry
 
@@ -71,13 +72,13 @@ class StandingCheck(Check):
                     f"invariant 14: the master appended {entry} while an earlier membership change was uncommitted "
                     f"(nodes {sorted(change.about)}, seq {change.seq})"
                 )
-        began = len(self.facts.terms[view.log_epoch].epochs)
+        began = last_seq(self.facts.terms[view.log_epoch].log)
         if view.changes[-1].seq > began:
             return
         stored_by = [
             (node_id, disk)
             for node_id, disk in self.facts.disks
-            if disk.log_epoch >= view.log_epoch and len(disk.entries) >= began
+            if disk.log_epoch >= view.log_epoch and disk.last_seq >= began
         ]
         if not view.members.has_quorum(stored_by):
             raise Violation(
@@ -91,12 +92,12 @@ class StandingCheck(Check):
         view, node_id = self.facts.views[node.node_id], standing.node_id
         if not standing.voter or node_id in view.members.voters:
             return
-        began = len(self.facts.terms[view.log_epoch].epochs)
+        began = last_seq(self.facts.terms[view.log_epoch].log)
         named = [disk for owner, disk in self.facts.disks if owner == node_id]
         named = [disk for disk in named if view.members.is_registered(node_id, disk.disk_id)]
-        caught_up = any(disk.log_epoch >= view.log_epoch and len(disk.entries) >= began for disk in named)
+        caught_up = any(disk.log_epoch >= view.log_epoch and disk.last_seq >= began for disk in named)
         if standing.standing is not Standing.NORMAL or not caught_up:
-            held = [(len(disk.entries), epochs.text(disk.log_epoch)) for disk in named]
+            held = [(disk.last_seq, epochs.text(disk.log_epoch)) for disk in named]
             raise Violation(
                 f"invariant 17: {entry} made node {node_id} a voter before it had caught up and become normal: its "
                 f"disk holds (entries, epoch) {held}, and epoch {epochs.text(view.log_epoch)} began with {began} "
@@ -113,10 +114,10 @@ class StandingCheck(Check):
     def _holds_log(self, node: SimNode, member: int) -> bool:
         """Return whether a member's registered disk has this master's log, up to its registration at least."""
         view = self.facts.views[node.node_id]
-        needed = max(len(self.facts.terms[view.log_epoch].epochs), node.driver.replica.journal.table[member].since)
+        needed = max(last_seq(self.facts.terms[view.log_epoch].log), node.driver.replica.journal.table[member].since)
         disks = (disk for owner, disk in self.facts.disks if owner == member)
         registered = (disk for disk in disks if view.members.is_registered(member, disk.disk_id))
-        return any(disk.log_epoch >= view.log_epoch and len(disk.entries) >= needed for disk in registered)
+        return any(disk.log_epoch >= view.log_epoch and disk.last_seq >= needed for disk in registered)
 
     def _check_early_votes(self, node: SimNode, entry: Entry) -> None:
         """Check that a membership entry returns at most one vote, to a disk that has forgotten nothing."""
@@ -141,14 +142,16 @@ class StandingCheck(Check):
         A disk that was lost or rolled back is no longer registered, so the check ignores it.
         """
         entry = apply.entry
-        if entry.seq != len(self.facts.log) + 1 or entry.standing is None:
+        if entry.first != last_seq(self.facts.log) + 1 or entry.standing is None:
             return
         if entry.standing.standing is not Standing.CATCHING_UP:
             return
         disks = self.facts.world.disks
-        first = len(disks[entry.standing.node_id].entries)
-        missed = self.facts.log[first:]
-        lacking = [(node_id, disk) for node_id, disk in disks.items() if disk.entries[first : entry.seq - 1] != missed]
+        first = disks[entry.standing.node_id].last_seq
+        missed = between(self.facts.log, first)
+        lacking = [
+            (node_id, disk) for node_id, disk in disks.items() if between(disk.entries, first, entry.seq - 1) != missed
+        ]
         # With last_man_standing, a later entry in this node's log may have removed the absent member's vote already.
         members = self.facts.views[node.node_id].members
         if missed and self.facts.members.are_half(lacking) and members.are_half(lacking):

@@ -48,7 +48,7 @@ class StoredEntries(Check):
         self._note(node, node.driver.applied)
 
     def _note(self, node: SimNode, applied: int) -> None:
-        self._stored[node.node_id] = max(self._stored[node.node_id], len(node.disk.entries))
+        self._stored[node.node_id] = max(self._stored[node.node_id], node.disk.last_seq)
         self._applied[node.node_id] = max(self._applied[node.node_id], applied)
 
     # --- confirmations -----------------------------------------------------------------------

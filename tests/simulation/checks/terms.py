@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Mapping
 
 import attrs
 
-from tests.simulation.checks.facts import Observations, ObservedTerm
+from tests.simulation.checks.facts import Observations, ObservedTerm, has_entry
 from tests.simulation.checks.steps import Check, StepHandler
 from txvbcast.core.base import epochs
 from txvbcast.core.base.effects import Apply, Notify, Persist
@@ -15,6 +14,7 @@ from txvbcast.core.base.inputs import Received
 from txvbcast.core.base.membership_table import NO_DISK
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import entry_at, last_seq
 from txvbcast.wire.messages import NEW_DISK, Entry, Grant, Handoff
 
 
@@ -135,7 +135,7 @@ class Terms(Check):
         # A term may start long after it was superseded, so it need not contain entries committed in later epochs.
         committed = self.facts.committed_before(epoch)
         for entry, held in zip(committed, disk.entries, strict=False):
-            if held.epoch != entry.epoch:
+            if (held.seq, held.epoch) != (entry.seq, entry.epoch):
                 raise Violation(
                     f"invariant 3: {who} has an entry from epoch {held.epoch} in place of the committed entry {entry}"
                 )
@@ -144,8 +144,7 @@ class Terms(Check):
             raise Violation(
                 f"invariant 3: {who} has only {len(disk.entries)} entries and lacks the committed entry {lacking}"
             )
-        held_epochs = array("Q", (entry.epoch for entry in disk.entries))
-        self.facts.terms[epoch] = ObservedTerm(node.node_id, node.incarnation, held_epochs)
+        self.facts.terms[epoch] = ObservedTerm(node.node_id, node.incarnation, tuple(disk.entries))
         self._newest = max(self._newest, epoch)
 
     def _check_elected(self, node: SimNode, epoch: int, who: str) -> None:
@@ -161,7 +160,8 @@ class Terms(Check):
                 continue
             had_quorum = True
             adopts = best is not candidacy.own and best.stored > 0
-            if not adopts or (len(entries) >= best.stored and entries[best.stored - 1].epoch == best.last_epoch):
+            last = entry_at(entries, best.stored)
+            if not adopts or (last is not None and last.epoch == best.last_epoch):
                 return
         if not had_quorum:
             raise Violation(
@@ -184,7 +184,7 @@ class Terms(Check):
 
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
         entry = apply.entry
-        if entry.seq != len(self.facts.log) + 1:
+        if entry.first != last_seq(self.facts.log) + 1:
             return
         epoch = node.driver.replica.journal.log_epoch
         if epochs.master_of(epoch) != node.node_id:
@@ -209,8 +209,7 @@ class Terms(Check):
         """Check that an entry committed in a superseded epoch is in the initial log of every later epoch."""
         for later in self.facts.terms.keys() - self._lost:
             term = self.facts.terms[later]
-            lacks = len(term.epochs) < entry.seq or term.epochs[entry.seq - 1] != entry.epoch
-            if later > epoch and lacks:
+            if later > epoch and not has_entry(term.log, entry):
                 raise Violation(
                     f"invariant 3: {entry} was committed in epoch {epochs.text(epoch)}, but is missing from the log of "
                     f"node {term.node_id}, master of the later epoch {epochs.text(later)}"

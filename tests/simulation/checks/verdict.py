@@ -34,6 +34,7 @@ from txvbcast.errors import Committed
 from txvbcast.sim.base.network import PACKET_BYTES
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
+from txvbcast.store.entry_lists import between, last_seq
 from txvbcast.wire.kv_operations import GrantLease, encode_command
 from txvbcast.wire.messages import Mode
 
@@ -161,7 +162,7 @@ class Verdict:
         """
         world = self._world
         self.note_slowness()
-        began_s, first_seq, able = world.clock.seconds(), len(world.applied), self._able()
+        began_s, first_seq, able = world.clock.seconds(), last_seq(world.applied), self._able()
         serving = sorted(able[Exemption.LONG_SYNCS] - world.witnesses - self._machines.cut_nodes())
         self._writers, self._steady = choose_writers(serving) if serving else (), []
         self._wait(lambda: False, RECOVERY_TIMEOUTS * self._timeout_s)
@@ -285,7 +286,7 @@ class Verdict:
     def _lengthen_short_log(self, serving: Sequence[int]) -> bool:
         """Restore the default log retention if a node lags by more than a reduced one. Return whether that was so."""
         world, queue = self._world, QueueConfig()
-        lags = (log_bytes(world, len(world.disks[node_id].entries)) for node_id in serving)
+        lags = (log_bytes(world, world.disks[node_id].last_seq) for node_id in serving)
         if world.config.queue == queue or max(lags, default=0) <= world.config.queue.max_bytes:
             return False
         journals = [world.nodes[node_id].driver.replica.journal for node_id in serving]
@@ -430,7 +431,7 @@ class Verdict:
         if not is_calm():
             errors = [each.error() or "no result" for each in self._steady if each.error() != ""]
             raise self.violation(f"invariant 38: no {calm_s:.1f} s pass without a failed request: {errors[-3:]}")
-        terms = len({entry.epoch for entry in world.applied[max(0, first_seq - 1) :]}) - 1
+        terms = len({entry.epoch for entry in between(world.applied, first_seq - 1)}) - 1
         if terms > len(world.present) + EXTRA_TERMS:
             raise self.violation(f"invariant 38: {terms} terms have begun, although the faults have not changed")
         return True

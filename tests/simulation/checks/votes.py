@@ -21,6 +21,7 @@ from txvbcast.core.base.states import CoordinatorPhase
 from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import between, count_upto
 from txvbcast.wire.messages import Decide, Entry, Flight, FlightId, Mode, Propose, Refusal, Standing, Vote
 
 _ABSENT: Final = ("node_inactive", "node_catching_up", "node_failed", "member_added", "member_removed")
@@ -199,12 +200,12 @@ class Everywhere(Check):
             self._on_reply(node, reply)
 
     def _on_reply(self, node: SimNode, reply: ReplyCommitted | ReplyForwarded) -> None:
-        entry = self.facts.log[reply.seq - 1]
+        entry = self.facts.log[count_upto(self.facts.log, reply.seq) - 1]
         if entry.flight is None or entry.flight.mode is not Mode.THREE_PHASE:
             return
         facts = self.facts
         # A member that has returned since then may not have been waited for.
-        changed = {node_id for later in facts.log[reply.seq :] for node_id in members_of(later)}
+        changed = {node_id for later in between(facts.log, reply.seq) for node_id in members_of(later)}
         stored_by = {node_id for node_id, _ in facts.disks_with(entry, 0)}
         lacking = {node_id for node_id in facts.members.standings if node_id not in changed | stored_by}
         present = (other.node_id for other in facts.world.alive if other.driver.replica.own.is_present)

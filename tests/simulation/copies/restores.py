@@ -18,6 +18,7 @@ from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between
 from txvbcast.store.memory import Disk
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import NEW_DISK, Entry, MembersEntry
@@ -25,8 +26,6 @@ from txvbcast.wire.messages import NEW_DISK, Entry, MembersEntry
 #: A restored cluster must have applied its log within this time.
 RESTORE_S: Final = 30.0
 _SNAPSHOT_NAME: Final = "0-0-0-restored"
-#: A placeholder for the entries that the snapshot covers, which a simulated disk lists but never reads.
-_COMPACTED: Final = Entry(1, 1, members=MembersEntry(()))
 
 
 def read_backup(node: SimNode) -> tuple[int, list[bytes]]:
@@ -36,7 +35,7 @@ def read_backup(node: SimNode) -> tuple[int, list[bytes]]:
     seq, level = max(driver.applied, snapshot.seq), driver.view.table.level
     deltas = [node.disk.files[each.file][each.begin : each.begin + each.size] for each in snapshot.deltas]
     driver.snapshotter.unpin_snapshot(snapshot)
-    log = tuple(map(encode_entry, node.world.applied[snapshot.seq : seq]))
+    log = tuple(map(encode_entry, between(node.world.applied, snapshot.seq, seq)))
     header = BackupHeader(seq, "simulation", "simulation", node.node_id, members, 0.0, snapshot.size, level=level)
     return seq, list(pack(header, deltas, [log] if log else []))
 
@@ -54,12 +53,12 @@ def _restored_disk(chunks: Sequence[bytes]) -> Disk:
             if isinstance(content, DeltaHeader):
                 packer, content = Packer(), msgspec.structs.replace(content, prefix=log.begin_with(content.prefix))
                 disk.begin, disk.state = content.prefix.seq, _SNAPSHOT_NAME
-                disk.entries = [_COMPACTED] * disk.begin
+                disk.entries = [Entry(disk.begin, 1, members=MembersEntry(()))]  # a placeholder that is never read
             data = packer.end() if isinstance(content, End) else packer.pack(content)
             disk.files[_SNAPSHOT_NAME] = disk.files.get(_SNAPSHOT_NAME, b"") + data
     disk.entries.append(last := log.end())
     disk.promised_epoch = disk.log_epoch = last.epoch
-    disk.committed = last.seq - 1
+    disk.committed = last.first - 1
     return disk
 
 

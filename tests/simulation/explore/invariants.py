@@ -32,6 +32,7 @@ from txvbcast.core.base.membership_table import (
     with_standing,
 )
 from txvbcast.sim.base.violations import Violation
+from txvbcast.store.entry_lists import between, entry_at, last_seq
 from txvbcast.wire.messages import Entry, Mode, Standing
 
 
@@ -92,7 +93,7 @@ class InvariantChecker:
         for name in ("promised", "log_epoch", "committed", "applied"):
             if getattr(facts, name) < getattr(was.facts, name):
                 raise Violation(f"invariant 7: the value of {name!r} on node {now.node_id} decreased without a restart")
-        if (facts.log_epoch, len(facts.log)) < (was.facts.log_epoch, len(was.facts.log)):
+        if (facts.log_epoch, last_seq(facts.log)) < (was.facts.log_epoch, last_seq(was.facts.log)):
             # Elections compare logs by (log epoch, length), so the node would appear to have lost entries.
             raise Violation(
                 f"invariant 7: the log of node {now.node_id} became shorter although its log epoch did not increase"
@@ -113,8 +114,8 @@ class InvariantChecker:
         applied = 0 if was.facts is None else was.facts.applied
         for note in notes:
             if isinstance(note, Applied):
-                applied += 1
-                past = self._on_applied(past, now, note, applied)
+                past = self._on_applied(past, now, note, applied + 1)
+                applied = note.entry.seq
             elif isinstance(note, InstalledSnapshot):
                 self._check_installed(past, now, note.seq, applied)
                 applied = note.seq
@@ -131,7 +132,7 @@ class InvariantChecker:
                 f"invariant 2: node {now.node_id} restored a snapshot at seq {seq}, although it had already applied "
                 f"seq {applied}"
             )
-        if now.durable.entries[:seq] != tuple(entry for entry, _ in past.log[:seq]):
+        if between(now.durable.entries, 0, seq) != [entry for entry, _ in past.log if entry.seq <= seq]:
             raise Violation(
                 f"invariant 1: node {now.node_id} restored a snapshot at seq {seq} that does not match the committed "
                 "log"
@@ -140,13 +141,12 @@ class InvariantChecker:
     def _on_applied(self, past: Past, now: Local, note: Applied, expected: int) -> Past:
         node_id, entry = now.node_id, note.entry
         assert now.facts is not None
-        if entry.seq != expected:
+        if entry.first != expected:
             raise Violation(
                 f"invariant 2: node {node_id} applied entries out of order: seq {entry.seq} after seq {expected - 1}"
             )
-        if entry.seq <= len(past.log):
-            if past.log[entry.seq - 1] != (entry, note.skipped):
-                known = past.log[entry.seq - 1]
+        if (known := _applied_from(past, expected)) is not None:
+            if known != (entry, note.skipped):
                 raise Violation(
                     f"invariant 1: nodes applied different entries at seq {entry.seq}: node {node_id} applied {entry} "
                     f"(fenced: {note.skipped}), but another node applied {known[0]} (fenced: {known[1]})"
@@ -187,7 +187,7 @@ class InvariantChecker:
         if facts.term in past.terms:
             raise Violation(f"invariant 6: a second master took over in epoch {text}")
         for (entry, _), committed_in in zip(past.log, past.committed_in, strict=True):
-            if committed_in < facts.term and entry not in facts.log[entry.seq - 1 : entry.seq]:
+            if committed_in < facts.term and entry != entry_at(facts.log, entry.seq):
                 raise Violation(
                     f"invariant 3: node {node_id} became master of epoch {text} without entry {entry.seq}, "
                     f"which was committed in epoch {epochs.text(committed_in)}"
@@ -217,7 +217,7 @@ class InvariantChecker:
         """Yield the membership table before a step, and after each entry that the step appended to the log."""
         table = initial(self.scope.first_ids)
         for entry in now.log:
-            if entry.seq > len(was.log):
+            if entry.seq > last_seq(was.log):
                 yield table
             table = _with(table, entry)
         yield table
@@ -244,7 +244,7 @@ class InvariantChecker:
         for note in notes:
             if not isinstance(note, ClientResult) or note.seq is None:
                 continue
-            entry, _ = past.log[note.seq - 1]
+            entry = next(entry for entry, _ in past.log if entry.seq == note.seq)
             if entry.flight is None or entry.flight.mode is not Mode.THREE_PHASE:
                 continue
             normal = _table(self.scope, past).ids_of(Standing.NORMAL)
@@ -261,12 +261,16 @@ def _payloads(entry: Entry) -> tuple[bytes, ...]:
 
 
 def _has_stored(durable: Durable, epoch: int, seq: int) -> bool:
-    return durable.log_epoch > epoch or (durable.log_epoch == epoch and len(durable.entries) >= seq)
+    return durable.log_epoch > epoch or (durable.log_epoch == epoch and last_seq(durable.entries) >= seq)
 
 
 def _holds(local: Local, entry: Entry) -> bool:
-    entries = local.durable.entries
-    return len(entries) >= entry.seq and entries[entry.seq - 1] == entry
+    return entry_at(local.durable.entries, entry.seq) == entry
+
+
+def _applied_from(past: Past, seq: int) -> tuple[Entry, bool] | None:
+    """Return the first entry from ``seq`` on that any node has applied, and whether it was fenced."""
+    return next((each for each in past.log if each[0].seq >= seq), None)
 
 
 def _table(scope: Scope, past: Past) -> MembershipTable:

@@ -27,6 +27,7 @@ from txvbcast.core.base.states import MastershipRole, OwnState
 from txvbcast.core.replica import Replica
 from txvbcast.errors import StateDiffers
 from txvbcast.store.base import KEPT
+from txvbcast.store.entry_lists import between, count_upto, last_seq, requested
 from txvbcast.wire.messages import (
     NEW_DISK,
     ChangeMember,
@@ -82,7 +83,11 @@ class Durable:
 
     def after(self, write: Persist) -> Durable:
         """Return the disk's contents after ``write``."""
-        kept = self.entries if write.truncate_from is None else self.entries[: write.truncate_from - 1]
+        kept = (
+            self.entries
+            if write.truncate_from is None
+            else self.entries[: count_upto(self.entries, write.truncate_from - 1)]
+        )
         if write.begin and write.state:
             kept = SNAPSHOTS[write.state].entries
         numbers = {name: value for name in KEPT if (value := getattr(write, name)) is not None}
@@ -105,7 +110,7 @@ class Durable:
             promised_epoch=self.promised_epoch,
             log_epoch=self.log_epoch,
             committed=self.committed,
-            last_seq=len(self.entries),
+            last_seq=last_seq(self.entries),
             was=self.was,
             start=(crc32(self.disk_id.encode()) << 16) + self.incarnation,
             begin=self.begin,
@@ -334,7 +339,7 @@ class NodeStep:
                 self._inputs.append(_completion_of(operation))
             else:
                 is_there = operation.first > self.durable.begin
-                found = self.durable.entries[operation.first - 1 : operation.last] if is_there else ()
+                found = tuple(requested(self.durable.entries, operation.first, operation.last)) if is_there else ()
                 self._inputs.append(inputs.LogRead(operation.token, found))
 
     def _persist(self, effect: Persist | ReadLog) -> None:
@@ -345,7 +350,7 @@ class NodeStep:
         durable = self.durable
         for operation in self.pending:
             durable = durable.after(operation) if isinstance(operation, Persist) else durable
-        entries = durable.entries[: prefix.seq]
+        entries = tuple(between(durable.entries, 0, prefix.seq))
         name = f"{prefix.seq}-{crc32(repr(entries).encode())}"
         SNAPSHOTS[name] = RetainedSnapshot(prefix, entries)
         self.pending.append(Persist(0, state=name))
@@ -487,7 +492,7 @@ class Locals:
                 seq = prefix.seq
                 step.do(inputs.SnapshotLoaded(prefix))
                 step.notes.append(InstalledSnapshot(seq))
-            step.do(inputs.Restored(durable.entries[seq:], last=False))
+            step.do(inputs.Restored(tuple(between(durable.entries, seq)), last=False))
             step.do(inputs.Restored((), last=True))
 
         return self._carry_out(local, step, RestorableReplica(replica, self._intern_tables[local.node_id]), start)

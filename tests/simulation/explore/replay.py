@@ -47,6 +47,7 @@ from txvbcast.runtime.steps import Steps
 from txvbcast.sim.base.clock import NodeClock, SimClock
 from txvbcast.sim.base.managers import SimManager
 from txvbcast.sim.base.violations import Violation
+from txvbcast.store.entry_lists import requested
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import Entry, MemberLine, Message
 
@@ -121,7 +122,9 @@ class HeldDisk:
         on_corrupt: object = None,
     ) -> None:
         """Queue a read, or complete it immediately unless the disk waits for ``sync`` events."""
-        self._enqueue(ReadLog(0, first, last, bytes_max), lambda: done(self.durable.entries[first - 1 : last]))
+        self._enqueue(
+            ReadLog(0, first, last, bytes_max), lambda: done(tuple(requested(self.durable.entries, first, last)))
+        )
 
     def remember(self, record: PastAbsence) -> None:
         """Ignore a record of a past absence. Such records do not affect the protocol."""

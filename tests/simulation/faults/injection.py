@@ -23,6 +23,7 @@ from txvbcast.node.absence.policy import OPERATOR, requested_policy
 from txvbcast.sim.base.network import PACKET_BYTES, SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import entry_at
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Role
 
@@ -56,7 +57,7 @@ def _swallow(failure: Failure, *expected: type[Exception]) -> None:
 
 def _log_of(node: SimNode) -> tuple[int, int]:
     """Return a sort key that orders nodes by how up to date their logs are: (log epoch, length)."""
-    return (node.disk.log_epoch, len(node.disk.entries))
+    return (node.disk.log_epoch, node.disk.last_seq)
 
 
 class CommitWatermark(SimObserver):
@@ -271,9 +272,7 @@ class FaultInjector:
             and self._is_member(other)
             and is_same_disk(newest[other].disk_id, disk.disk_id)
         )
-        return last is not None and any(
-            len(disk.entries) >= last.seq and disk.entries[last.seq - 1] == last for disk in disks
-        )
+        return last is not None and any(entry_at(disk.entries, last.seq) == last for disk in disks)
 
     def _is_member(self, node_id: int) -> bool:
         return self.newest.driver.replica.journal.table.get(node_id) is not None

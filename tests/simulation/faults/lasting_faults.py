@@ -27,6 +27,7 @@ from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between, last_seq
 
 #: The announced duration of an absence, which no run reaches.
 ABSENCE_S = 3000.0
@@ -103,7 +104,7 @@ class LastingFaults:
 
     def _run_round(self, steps: Sequence[Callable[[], None]]) -> Exemption | None:
         world, random, verdict = self._world, self._random, self._verdict
-        began_s, first_seq, had_all_votes = world.clock.seconds(), len(world.applied), not verdict.lacking_votes()
+        began_s, first_seq, had_all_votes = world.clock.seconds(), last_seq(world.applied), not verdict.lacking_votes()
         for step in steps:
             step()
             world.run(random.choice([0.0, 0.002, 0.02, 0.3, 1.0]))
@@ -126,7 +127,7 @@ class LastingFaults:
 
     def _has_kept_votes(self, first_seq: int) -> bool:
         """Return whether no entry after ``first_seq`` has taken a member's vote."""
-        logs = (disk.entries[first_seq:] for disk in self._world.disks.values())
+        logs = (between(disk.entries, first_seq) for disk in self._world.disks.values())
         return all(entry.standing.voter for log in logs for entry in log if entry.standing)
 
     def _judge(self, choose_writers: Callable[[list[int]], Sequence[int]] = list) -> Exemption | None:

@@ -43,8 +43,10 @@ from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overlo
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between, last_seq
 from txvbcast.store.memory import Disk
 from txvbcast.wire.kv_operations import PutOp, encode_command
+from txvbcast.wire.messages import INT64_MAX
 
 #: The invariants that a lost or forked history violates: agreement, outcomes, reads and the managers' calls.
 HISTORY_INVARIANTS = frozenset({1, 3, 5, 16, 18, 21, 23})
@@ -144,11 +146,13 @@ class Reverts(LastingFaults):
             return Exemption.ALL_COPIES_REVERTED
         return Exemption.ACTED_UNAWARE if self._evidence.has_acted_unaware else None
 
-    def _has_forked(self, seq: int | None = None) -> bool:
+    def _has_forked(self, seq: int = INT64_MAX) -> bool:
         """Return whether a disk has committed another entry than the cluster, up to ``seq`` if that is given."""
         world = self._world
-        logs = (world.disks[k].entries[: world.disks[k].committed] for k in world.present)
-        return any(ours != theirs for log in logs for ours, theirs in zip(world.applied[:seq], log, strict=False))
+        logs = (between(world.disks[k].entries, 0, world.disks[k].committed) for k in world.present)
+        return any(
+            ours != theirs for log in logs for ours, theirs in zip(between(world.applied, 0, seq), log, strict=False)
+        )
 
     def _judge(self, choose_writers: Callable[[list[int]], Sequence[int]] = list) -> Exemption | None:
         world, count = self._world, len(self._world.applied)
@@ -173,8 +177,8 @@ class Reverts(LastingFaults):
             return False
         disks = {k: world.disks[k] for k in voters}
         promised = max(disk.promised_epoch for disk in disks.values())
-        tail = max(len(world.applied), *(world.nodes[k].driver.view.tail for k in voters))
-        current = {k for k, disk in disks.items() if (disk.log_epoch, len(disk.entries)) >= (promised, tail)}
+        tail = max(last_seq(world.applied), *(world.nodes[k].driver.view.tail for k in voters))
+        current = {k for k, disk in disks.items() if (disk.log_epoch, disk.last_seq) >= (promised, tail)}
         return len(voters - (current - self._snapshots.keys())) >= majority
 
     @property
@@ -313,12 +317,12 @@ class Reverts(LastingFaults):
         """Return whether a disk keeps the committed log. A reverted master drops what it has not committed."""
         world, count = self._world, len(self._world.applied)
         is_image = node_id in self._snapshots and world.nodes[node_id].running
-        drops_some = is_image and count in world.nodes[node_id].driver.replica.journal.tentative
+        drops_some = is_image and last_seq(world.applied) in world.nodes[node_id].driver.replica.journal.tentative
         return world.disks[node_id].entries[:count] == world.applied and not drops_some
 
     def _repeat_request(self, node: SimNode) -> None:
         """Send the same request after the VM snapshot and after each revert, as a client inside that VM would."""
-        world, committed = self._world, len(self._world.applied)
+        world, committed = self._world, last_seq(self._world.applied)
 
         def check(result: object) -> None:
             if isinstance(result, Committed) and result.seq <= committed:

@@ -12,6 +12,7 @@ from txvbcast.core.replication.compaction import ROW_BYTES
 from txvbcast.sim.base.cpu import STEP_S
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
+from txvbcast.store.entry_lists import between
 
 #: The time to recover from several faults at once: heartbeat timeouts, plus a multiple of the injected slowness.
 RECOVERY_TIMEOUTS = 10
@@ -122,7 +123,10 @@ class Allowances:
         tail, work_s = node.driver.replica.journal.tail, 0.0
         if scarcity.cpu_quota:
             work_s += (
-                STEP_S * STEPS_PER_ENTRY * (len(world.applied[tail:]) + len(node.cpu.waiting)) / scarcity.cpu_quota
+                STEP_S
+                * STEPS_PER_ENTRY
+                * (len(between(world.applied, tail)) + len(node.cpu.waiting))
+                / scarcity.cpu_quota
             )
         if scarcity.bytes_per_s:
             size_bytes = log_bytes(world, tail)
@@ -153,4 +157,4 @@ def _waiting_bytes(node: SimNode) -> int:
 
 def log_bytes(world: Cluster, seq: int) -> int:
     """Return the size of the committed log after ``seq``."""
-    return sum(payload_bytes(entry) + label_bytes(entry) + ROW_BYTES for entry in world.applied[seq:])
+    return sum(payload_bytes(entry) + label_bytes(entry) + ROW_BYTES for entry in between(world.applied, seq))

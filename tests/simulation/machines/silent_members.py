@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from txvbcast.core.base import epochs
 from txvbcast.sim.cluster import Cluster
+from txvbcast.store.entry_lists import between, last_seq
 
 
 class SilentMembers:
@@ -23,7 +24,7 @@ class SilentMembers:
     def reset(self) -> None:
         """Forget the faults so far."""
         self._hit.clear()
-        self._first_seq = len(self._world.applied)
+        self._first_seq = last_seq(self._world.applied)
 
     def note_faults(self, machines: Iterable[int]) -> None:
         """Remember that faults or absences have hit these machines."""
@@ -39,6 +40,6 @@ class SilentMembers:
         :param leaders: the recent masters and candidates. The logs supply the earlier masters.
         """
         world = self._world
-        terms = {entry.epoch for k in world.present for entry in world.disks[k].entries[self._first_seq :]}
+        terms = {entry.epoch for k in world.present for entry in between(world.disks[k].entries, self._first_seq)}
         has_hit_master = not self._hit.isdisjoint({*leaders, *map(epochs.master_of, terms)})
         return (set(world.present) if has_hit_master else self._hit) - self._unexplained

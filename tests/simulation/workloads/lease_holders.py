@@ -22,6 +22,7 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.kv_operations import (
     ExpireLeases,
@@ -115,7 +116,7 @@ class Holders(SimObserver):
     # --- checks -----------------------------------------------------------------------------------
 
     def on_history_lost(self) -> None:
-        self._holders, self._seen = {}, len(self.world.applied)
+        self._holders, self._seen = {}, last_seq(self.world.applied)
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         """Check each lease expiry when the first node applies it."""

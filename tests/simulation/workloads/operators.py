@@ -21,6 +21,7 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.labels import CHECK_MARKER, SCAN_DATABASES
 from txvbcast.wire.messages import Entry
@@ -104,7 +105,7 @@ class Operators(SimObserver):
         driver, members = node.driver, tuple(member.id for member in node.driver.config.members)
         snapshot = driver.snapshotter.pin_snapshot()
         seq, level = max(driver.applied, snapshot.seq), driver.view.table.level
-        log = tuple(map(encode_entry, self.world.applied[snapshot.seq : seq]))
+        log = tuple(map(encode_entry, between(self.world.applied, snapshot.seq, seq)))
         await self._wait(node)
         if missing := set(snapshot.files) - node.disk.files.keys():
             raise Violation(f"invariant 61: node {node.node_id} has deleted {min(missing)} while a backup reads it")

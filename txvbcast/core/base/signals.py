@@ -57,6 +57,12 @@ class MembersChanged(msgspec.Struct, frozen=True):
     """The list of members, or a member's address, has changed."""
 
 
+class PeersOutdated(msgspec.Struct, frozen=True):
+    """The log has a gap, which the versions of these linked peers would misread."""
+
+    peers: tuple[int, ...]
+
+
 class IncarnationKept(msgspec.Struct, frozen=True):
     """This node's newly assigned incarnation number has been written to disk."""
 
@@ -80,6 +86,6 @@ class PeerChanged(msgspec.Struct, frozen=True):
 
 Signal = Union[
     ClaimWon, TermBegun, TermOpened, TermContinues, TermEnded, HandedOver, Advanced, SnapshotInstalled,
-    MembersChanged, IncarnationKept,
+    MembersChanged, PeersOutdated, IncarnationKept,
     OwnStandingChanged, PeerChanged,
 ]  # fmt: skip

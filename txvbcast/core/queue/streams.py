@@ -178,7 +178,7 @@ class Stream:
     @property
     def next_read(self) -> Fetch | FetchSnapshot:
         """The request for the first data that is neither sent nor read."""
-        return _at(self.next, position(self.next) + len(self.unsent))
+        return _at(self.next, self.unsent[-1].seq + 1 if self.unsent else position(self.next))
 
     @property
     def has_room(self) -> bool:

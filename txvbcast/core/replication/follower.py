@@ -14,6 +14,7 @@ import msgspec
 from txvbcast.core.base import epochs
 from txvbcast.core.base.context import ReplicaContext
 from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.gaps import EntryCounter
 from txvbcast.core.base.inputs import SnapshotChunkStored
 from txvbcast.core.base.journal import Journal, payload_bytes
 from txvbcast.core.base.signals import Advanced
@@ -29,6 +30,7 @@ from txvbcast.wire.messages import (
     Entry,
     FetchRefused,
     FlightId,
+    Gap,
     MembersEntry,
     Order,
     Propose,
@@ -67,6 +69,7 @@ class Follower:
     :ivar beat: the number of the master's last heartbeat.
     :ivar ahead: ORDERs that cannot be appended yet, by seq.
     :ivar founding: the bootstrap entry that ends the log being adopted, if any.
+    :ivar gaps: the gaps in the latest log that this node has begun to adopt.
     :ivar missed: the master's last seq when the latest fetch ended. Payloads up to it may have been dropped meanwhile.
     :ivar delivered: the last seq according to START and ORDER. Later entries may be queued on the master's link.
     :ivar delivered_s: when the latest ORDER arrived.
@@ -88,6 +91,7 @@ class Follower:
     ahead: dict[int, Order] = attrs.field(factory=dict)
     transfer: Transfer | None = None
     founding: MembersEntry | None = None
+    gaps: tuple[Gap, ...] = ()
     tail_at_tick: int = -1
     last_ack: tuple[int, int] = (0, 0)
     beat: int = 0
@@ -123,6 +127,12 @@ class Follower:
         while self._is_buffered(seq + 1):
             seq += 1
         return seq
+
+    def entries_between(self, after: int, last: int) -> int:
+        """Return the number of entries in the master's log after seq ``after``, up to seq ``last``."""
+        if self.epoch != self.journal.log_epoch and self.gaps:
+            return EntryCounter(self.gaps).between(after, last)
+        return self.journal.entries_between(after, last)
 
     @property
     def waits_for_own_disk(self) -> bool:
@@ -194,8 +204,8 @@ class Follower:
         last = start.runs[-1].first - 1 if is_growing else start.last
         match = journal.matching(start.base, start.runs, last)
         self.ordered = max(self.ordered, start.last)
-        self.founding = start.founding or None
-        source = self.sources.choose(self.master, last - match)
+        self.founding, self.gaps = start.founding or None, start.gaps or ()
+        source = self.sources.choose(self.master, self.entries_between(match, last))
         self._begin(Transfer(source, start.epoch, start.epoch, match, last, start.epoch))
 
     def _check_origin(self, start: Start) -> None:
@@ -415,7 +425,9 @@ class Follower:
         if transfer.source == peer:
             self.context.reach(CoverageProbe.FETCHED_AGAIN_OVER_NEW_LINK)
             self._ask(transfer, peer)
-        elif may_change and self.sources.choose(self.master, transfer.last - transfer.match) == peer:
+        elif (
+            may_change and self.sources.choose(self.master, self.entries_between(transfer.match, transfer.last)) == peer
+        ):
             self._ask(transfer, peer)
 
     # --- appending entries---------------------------------------------------------
