@@ -177,6 +177,7 @@ class MarkTests(unittest.SynchronousTestCase):
             master=1, master_committed=0, committed=0, received=0, awaits_data=True, waits_for_own_disk=False,
             tick_s=0.1, config=SimpleNamespace(heartbeat=HeartbeatConfig()),
         )  # fmt: skip
+        self.view.entries_to_receive = lambda seq: seq - self.view.received
         self.lag, self.now_s = ReceiveLag(self.view), 0.0
 
     def tick(self, count: int, took_s: float = 0.1) -> None:

@@ -14,7 +14,7 @@ from txvbcast.core.base.journal import INCARNATION_BITS, Journal
 from txvbcast.core.base.membership_table import RESTORED
 from txvbcast.node.formats.backup_format import BackupHeader
 from txvbcast.node.formats.restored_log import RestoredLog
-from txvbcast.wire.messages import LEVEL, UNSET, Entry, MemberRow, MembersEntry, Standing
+from txvbcast.wire.messages import LEVEL, UNSET, Entry, Gap, MemberRow, MembersEntry, Standing
 
 #: A log of three nodes. Node 3 fails and returns, which fences its earlier flights. A duplicate flight is fenced too.
 LOG = (
@@ -130,7 +130,7 @@ class RestoredLogTests(unittest.TestCase):
 
     def test_last_entry_admits_any_disk_in_an_epoch_of_a_new_member(self) -> None:
         self.restored(LOG, 5)
-        self.assertEqual((self.last.seq, self.last.epoch), (9, epochs.pair(3, 1)))
+        self.assertEqual((self.last.first, self.last.epoch), (9, epochs.pair(3, 1)))
         assert self.last.members
         self.assertIn("backup of cluster old (id) as of seq 8", self.last.members.reason)
         expected = [(each, RESTORED, True, LEVEL) for each in range(1, 6)]
@@ -139,9 +139,35 @@ class RestoredLogTests(unittest.TestCase):
     def test_empty_log_gets_only_the_last_entry(self) -> None:
         self.header = msgspec.structs.replace(self.header, seq=0)
         self.assertEqual(self.restored((), 2), ())
-        self.assertEqual((self.last.seq, self.last.epoch), (1, epochs.pair(1, 1)))
+        self.assertEqual((self.last.first, self.last.epoch), (1, epochs.pair(1, 1)))
 
     def test_restored_flights_use_an_incarnation_that_the_new_node_will_not(self) -> None:
         for each in self.restored(LOG, 1):
             if each.flight is not None:
                 self.assertEqual(each.flight.id.incarnation, 1 << INCARNATION_BITS)
+
+
+class GapTests(unittest.TestCase):
+    """The gaps of a log that is restored from a backup of early 2027."""
+
+    BY_CLOCK = 3_277_440_000_000
+
+    def restored(self, entries: Iterable[Entry] = LOG, cluster_id: str = "id", made_s: float = 1.8e9) -> RestoredLog:
+        log = RestoredLog(BackupHeader(8, "old", cluster_id, 2, (1, 2, 3), made_s, 0), [1])
+        self.journal = journal(context(nodes=1))
+        self.journal.restore(tuple(map(log.follow, entries)))
+        return log
+
+    def test_earlier_gaps_are_kept_and_the_last_entry_adds_one_up_to_the_time_of_the_backup(self) -> None:
+        log = self.restored((*LOG, Entry(100, E2_2, members=MembersEntry((), gap=Gap(9, 99)))))
+        self.journal.restore([log.end()])
+        self.assertEqual(self.journal.table.gaps, (Gap(9, 99), Gap(101, self.BY_CLOCK)))
+
+    def test_entry_for_etcd_access_takes_effect_and_no_seq_of_the_old_cluster(self) -> None:
+        log = self.restored()
+        found = applied(self.journal, [*log.keep_etcd_access(True), log.end()])
+        self.assertEqual(self.journal.table.gaps, (Gap(9, self.BY_CLOCK),))
+        self.assertEqual(found.keys() - LIVE.keys(), {self.BY_CLOCK + 2})
+
+    def test_etcd_snapshot_gives_the_same_log_whenever_it_is_converted(self) -> None:
+        self.assertEqual(self.restored(cluster_id="").end(), self.restored(cluster_id="", made_s=1.9e9).end())

@@ -17,6 +17,7 @@ import attrs
 from tests.sim import mutants
 from tests.sim.copy_mutants import COPY_PROFILES
 from tests.sim.difference_mutants import DIFFERENCE_PROFILES
+from tests.sim.gap_mutants import GAP_PROFILES
 from tests.sim.group_mutants import GROUP_PROFILES
 from tests.sim.instance_mutants import INSTANCE_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
@@ -29,7 +30,7 @@ COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
 PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES, **REVERT_PROFILES}
-PROFILES |= INSTANCE_PROFILES | REQUEST_ID_PROFILES
+PROFILES |= GAP_PROFILES | INSTANCE_PROFILES | REQUEST_ID_PROFILES
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -56,6 +57,7 @@ MAIN = (
     "log_is_never_compacted",
     "proposed_below_the_minimum_level",
     "forwarded_below_the_minimum_level",
+    *(name for name, each in MUTANTS.items() if each.profile in GAP_PROFILES),
     # lasting faults
     "platform_takes_votes",
     "absence_in_a_pair_takes_the_vote",

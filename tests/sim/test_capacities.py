@@ -26,6 +26,7 @@ EXEMPT = {
     "It is part of a format, or decides the result of a log entry.": """
         core.absences.proxy_announcements REVISION
         core.base.epochs _NODE_BITS
+        core.base.gaps BLIND_GAP
         core.base.hash_chain NO_HASH
         core.base.journal BOOTSTRAP_SEQ INCARNATION_BITS LABEL_BYTES
         core.node_states.vm_changes IDS_PER_START ID_RANGES STARTS_PER_DISK

@@ -15,6 +15,7 @@ from tests.simulation.bookings.options import BookingOptions
 from tests.simulation.copies.options import CopyOptions
 from tests.simulation.faults.chosen_masters import REINSTATEMENT
 from tests.simulation.faults.injection import FAULTS, UPGRADE_FAULTS
+from tests.simulation.faults.recoveries import Recoveries
 from tests.simulation.faults.revert_signs import REVERT_SIGNS
 from tests.simulation.faults.starved_masters import MOVING, STAYING
 from tests.simulation.faults.unhealthy_members import OCCASIONS
@@ -74,6 +75,8 @@ GROUP_COMMIT_SHARE = 0.25
 FULL_DISKS_SHARE = 0.4
 BAD_READS_SHARE = 0.4
 OPERATORS_SHARE = 0.4
+#: The fraction of runs with passing faults in which the cluster also recovers with gaps in its log.
+RECOVERIES_SHARE = 0.3
 #: The largest cluster with lasting faults and scarce resources. Such runs are long.
 SCARCE_NODES_MAX = 5
 #: The log between two snapshots, and the shorter retention, in a run with thin links. Its writes are large.
@@ -150,6 +153,7 @@ class Options:
     :ivar full_disks: whether the faults of :mod:`.full_disks` are added to ``faults``.
     :ivar bad_reads: whether those of :mod:`.bad_reads` are.
     :ivar operators: whether the commands of :mod:`.operators` are.
+    :ivar recoveries: the kinds of the :mod:`.recoveries` that are added to ``faults``.
     :ivar final_restart: whether all nodes are restarted after the cluster has recovered, for invariant 60.
     :ivar copies: the options of :mod:`~tests.simulation.copies`, if its workload and faults are added to ``faults``.
     """
@@ -208,6 +212,7 @@ class Options:
     full_disks: bool = False
     bad_reads: bool = False
     operators: bool = False
+    recoveries: tuple[str, ...] = ()
     final_restart: bool = False
     copies: CopyOptions | None = None
 
@@ -324,6 +329,8 @@ class Options:
         operators = Random(f"operators' commands {seed} {soak}").random() < OPERATORS_SHARE
         bad_reads = Random(f"bad reads {seed} {soak}").random() < BAD_READS_SHARE
         options = attrs.evolve(options, full_disks=full_disks, bad_reads=bad_reads, operators=operators)
+        if (recoveries := Random(f"recoveries {seed} {soak}")).random() < RECOVERIES_SHARE:
+            options = attrs.evolve(options, recoveries=Recoveries.draw_kinds(recoveries))
         if self.upgraded:
             options = attrs.evolve(options, upgrade_fault=Random(f"upgrade {seed}").choice(("", *UPGRADE_FAULTS)))
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:

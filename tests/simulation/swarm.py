@@ -26,6 +26,7 @@ from tests.simulation.faults.injection import FaultInjector, disk_failed
 from tests.simulation.faults.lasting_faults import LastingFaults
 from tests.simulation.faults.member_reverts import MemberReverts
 from tests.simulation.faults.platform_operations import PlatformOperations
+from tests.simulation.faults.recoveries import Recoveries
 from tests.simulation.faults.revert_signs import SignedReverts
 from tests.simulation.faults.reverts import Reverts
 from tests.simulation.faults.starved_masters import StarvedMasters
@@ -84,6 +85,8 @@ LEAK_POLL_INTERVAL_S = 1.0
 #: frees only four key events, and a bulk put and its deletion can leave twice ``CHANGES_AT_ONCE`` of them.
 RELEASE_WRITES = CHANGES_AT_ONCE
 WRITES_PER_POLL = 20
+#: A time in 2027.
+BEGAN_UNIX_S = 1_800_000_000.0
 #: The delays after which a node releases what a peer or client might still ask for, shortened for that wait.
 IDLE_TIMERS = {
     "core.queue.catchup.SERVED_S": 0.5,
@@ -121,6 +124,13 @@ class _KvLimits(SimObserver):
 
     def on_life(self, node: SimNode) -> None:
         node.kv_config = KvConfig(history_changes=self._options.history_changes)
+
+
+class _WallClock(SimObserver):
+    """An observer that sets the date, from which recoveries take their seqs. Otherwise each skips a fixed number."""
+
+    def on_world(self, world: Cluster) -> None:
+        world.began_unix_s = BEGAN_UNIX_S
 
 
 class Swarm:
@@ -201,7 +211,11 @@ class Swarm:
             options.conditions,
             options.disk_s,
             options.config(),
-            observers=(_KvLimits(options), *observers),
+            observers=(
+                _KvLimits(options),
+                *((_WallClock(),) if options.recoveries or options.reverts else ()),
+                *observers,
+            ),
             vote_delay=self._vote_delay if options.vote_s else None,
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),
@@ -247,6 +261,8 @@ class Swarm:
         world.clock.post(1.5, self._inject)
         if options.upgraded and options.upgrade_fault:
             self._injector.delay_upgrade(options.upgrade_fault, options.seconds * self._injector.random.random())
+        if options.has_passing_faults and not self.copies:
+            Recoveries(self._injector, Random(f"recoveries {self.seed}"), options.recoveries).begin(options.seconds)
         if self.copies:
             self.copies.begin(self._injector)
         if options.aimed and not (options.must_commit or options.lossy):

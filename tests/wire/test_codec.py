@@ -396,6 +396,8 @@ def values(cls: type) -> st.SearchStrategy[Any]:
     if cls is m.Flight:
         parts["indices"] = st.none()
         return st.one_of(st.builds(cls, **parts), st.builds(cls, **parts).map(with_indices))
+    if cls is m.Entry:  # a gap must fit the seq
+        parts["members"] = values(m.MembersEntry).map(lambda found: msgspec.structs.replace(found, gap=msgspec.UNSET))
     if cls is m.Order:
         parts["proposal"] = values(m.Flight).map(lambda flight: msgspec.structs.replace(flight, mode=m.Mode.BROADCAST))
     if cls not in samples.ONE_OF:
@@ -455,6 +457,11 @@ class PropertyTests(unittest.TestCase):
     @given(values(m.Entry))
     def test_any_entry_round_trips(self, entry: m.Entry) -> None:
         self.assertEqual(decode_entry(encode_entry(entry)), entry)
+
+    def test_entry_whose_gap_does_not_end_just_before_it_is_rejected(self) -> None:
+        for first, last in ((5, 8), (5, 10), (10, 9)):
+            members = m.MembersEntry((), gap=m.Gap(first, last))
+            self.assertRaises(ValueError, m.Entry, 10, samples.EPOCH, members=members)
 
     @QUICK
     @given(st.lists(ANY_MESSAGE, max_size=6), st.data())

@@ -30,6 +30,7 @@ _LINE_BYTES = 32
 LATER_FIELDS = {
     "AbsenceTraits.snapshot",
     "ClientHello.wants_applied",
+    "Committed.failed",
     "DatabaseDifference.disks",
     "DatabaseDifference.majority",
     "DatabaseDifference.outvoted",
@@ -37,7 +38,6 @@ LATER_FIELDS = {
     "DatabaseResult.scan_seqs",
     "EndChanges.owner",
     "Failed.applied",
-    "Committed.failed",
     "Failed.code",
     "Failed.veto",
     "Fetch.empty_databases",
@@ -53,8 +53,8 @@ LATER_FIELDS = {
     "Heartbeat.level",
     "Heartbeat.plain",
     "Heartbeat.wait",
-    "HeartbeatReply.backlogged",
     "HeartbeatReply.apply_lag_ms",
+    "HeartbeatReply.backlogged",
     "HeartbeatReply.chain",
     "HeartbeatReply.databases",
     "HeartbeatReply.plain",
@@ -73,6 +73,7 @@ LATER_FIELDS = {
     "Label.instances",
     "Label.since",
     "LogSummary.tentative",
+    "MembersEntry.gap",
     "PeerSettings.duplicates",
     "Pong.applied",
     "ProbeReply.newer",
@@ -85,10 +86,11 @@ LATER_FIELDS = {
     "Refused.code",
     "Refused.node_id",
     "SpanRead.listing",
+    "Start.gaps",
     "Submit.since",
-    "Welcome.applied",
     "Vote.attempts",
     "Vote.confirmed",
+    "Welcome.applied",
     "Withdraw.retry",
 }
 
@@ -185,6 +187,7 @@ def datagram_vectors() -> list[Vector]:
 def stored_vectors() -> list[Vector]:
     """Return the vectors of stored log entries."""
     found = {"flight": samples.FLIGHT_ENTRY, "standing": samples.STANDING_ENTRY, "members": samples.MEMBERS_ENTRY}
+    found["gap"] = samples.GAP_ENTRY
     return [
         Vector(f"Entry.{name}.stored", entry, "stored entry", codec.encode_entry, codec.decode_entry)
         for name, entry in found.items()

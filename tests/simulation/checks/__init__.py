@@ -64,6 +64,7 @@ from tests.simulation.checks.confirmations import Confirmations
 from tests.simulation.checks.duties import Duties
 from tests.simulation.checks.ended_absences import EndedAbsences
 from tests.simulation.checks.facts import Observations
+from tests.simulation.checks.gaps import Gaps
 from tests.simulation.checks.histories import NoFalseAlarm, SingleHistory
 from tests.simulation.checks.levels import LevelCheck
 from tests.simulation.checks.plain_managers import EqualPlainManagers
@@ -106,5 +107,5 @@ def all_checks(lossy: bool = False, strict: bool = False) -> tuple[SimObserver, 
         *((Confirmations(facts), StoredEntries(facts), Duties(facts), RetainedForAbsent(facts)) if strict else ()),
     )
     observers = (EqualSnapshots(), ReadCheck(), NoFalseAlarm(), IntactDisks())
-    strict_observers = (MergedSnapshots(), Positions(), EqualPlainManagers()) if strict else ()
+    strict_observers = (MergedSnapshots(), Positions(), EqualPlainManagers(), Gaps()) if strict else ()
     return (Steps(facts, checks), Agreement(), *checks, *observers, *strict_observers)

@@ -56,6 +56,16 @@ class CountedSizes(Check):
                 f"invariant 46: node {node.node_id} counts {counted} bytes up to seq {seq} towards its snapshots, "
                 f"but the log has {self._totals[count]}"
             )
+        self._check_cadence(node, seq)
+
+    def _check_cadence(self, node: SimNode, seq: int) -> None:
+        """Check that the log has grown past a multiple of ``state_bytes`` between the latest two compaction points."""
+        seqs = [0, *(mark.seq for mark in node.driver.replica.journal.marks if mark.seq <= seq)][-2:]
+        counts = [count_upto(self.facts.log, each) for each in seqs]
+        if len(counts) == 2:
+            before, after = ((self._totals[n] + ENTRY_BYTES * n) // node.driver.config.state_bytes for n in counts)
+            if before == after:
+                raise Violation(f"invariant 46: node {node.node_id} takes a snapshot at seq {seqs[1]} before it is due")
 
 
 class RetainedForAbsent(Check):

@@ -30,6 +30,7 @@ from itertools import dropwhile
 import attrs
 
 from tests.simulation.checks.agreement import Agreement
+from tests.simulation.checks.gaps import Gaps
 from tests.simulation.checks.histories import NoFalseAlarm
 from tests.simulation.checks.outcomes import check_outcomes
 from tests.simulation.checks.reads import ReadCheck
@@ -115,7 +116,7 @@ class Reverts(LastingFaults):
         self._repeated = RepeatedOutcomes()
         self._has_lost_all_copies = False
         self._may_fork = False
-        checks = (Agreement(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence, self._repeated)
+        checks = (Agreement(), Gaps(), ReadCheck(), NoFalseAlarm(), IntactDisks(), self._evidence, self._repeated)
         self._add_observers(*checks, self._generations)
 
     def run(self, seconds: float) -> None:

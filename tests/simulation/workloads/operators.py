@@ -116,8 +116,10 @@ class Operators(SimObserver):
         for content in unpack(pack(header, deltas, [log] if log else [])):
             if isinstance(content, DeltaHeader):
                 restored.begin_with(content.prefix)
-            elif isinstance(content, Entry) and bool(restored.follow(content).flight) != self._has_effect[content.seq]:
-                raise Violation(f"invariant 61: a restore from node {node.node_id} changes the effect of {content}")
+            elif isinstance(content, Entry):
+                kept = restored.follow(content)
+                if (kept.first, bool(kept.flight)) != (content.first, self._has_effect[content.seq]):
+                    raise Violation(f"invariant 61: a restore from node {node.node_id} changes the effect of {content}")
 
     async def _run_job(self, node: SimNode) -> None:
         """Announce a member's absence as ``vbcast inactive run`` does, prolong it, and end it in one of three ways."""

@@ -69,7 +69,7 @@ class Follower:
     :ivar beat: the number of the master's last heartbeat.
     :ivar ahead: ORDERs that cannot be appended yet, by seq.
     :ivar founding: the bootstrap entry that ends the log being adopted, if any.
-    :ivar gaps: the gaps in the latest log that this node has begun to adopt.
+    :ivar gaps: the gaps in the log being adopted.
     :ivar missed: the master's last seq when the latest fetch ended. Payloads up to it may have been dropped meanwhile.
     :ivar delivered: the last seq according to START and ORDER. Later entries may be queued on the master's link.
     :ivar delivered_s: when the latest ORDER arrived.
@@ -397,6 +397,7 @@ class Follower:
         if transfer.adopting:
             found = self._bootstrap_entry() if transfer.next_seq == transfer.last + 1 else None  # or in the snapshot
             self.journal.adopt(transfer.match, transfer.received, transfer.adopting, found, transfer.snapshot)
+            self.gaps = ()
         else:
             self.journal.append(transfer.received)
         self._forget_appended()
