@@ -337,6 +337,8 @@ class Databases(SimObserver):
         self.world.clock.post(self._random.expovariate(1 / BACKUP_EVERY_S), self._back_up)
         if able := [node for node in self.world.serving.values() if node.able and not node.driver.is_starting]:
             node = self._random.choice(able)
+            if not node.driver.view.tail:
+                return  # the HTTP API refuses to back up an empty disk
             wait, ledger = node.driver.dump_waits.for_backup(), self._ledgers[node.node_id]
             self._backups[wait] = node
             self._poll_backup(wait, ledger, getattr(ledger, "opened", 0), node.driver.applied)
