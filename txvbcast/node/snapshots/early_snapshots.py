@@ -1,5 +1,7 @@
 """Decide when to take a snapshot before it is due, so that deleted data leaves the disk even if few writes follow.
 
+The next regular snapshot may be far off, because a deletion adds little to the log.
+
 Nodes compare checksums only if they take their snapshots at the same seqs, and busy nodes poll at different seqs. So an
 early snapshot waits for a pause in the log, unless the deletion lasts or the disk is short of space.
 """
