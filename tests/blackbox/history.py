@@ -112,7 +112,7 @@ def applied_lines(log: Sequence[Entry]) -> list[tuple[int, str]]:
 def _unequal_logs(logs: Mapping[int, Sequence[Entry]]) -> list[str]:
     first, *others = sorted(logs)
     complaints = []
-    if [entry.seq for entry in logs[first]] != list(range(1, len(logs[first]) + 1)):
+    if [entry.first - 1 for entry in logs[first]] != [0, *(entry.seq for entry in logs[first])][:-1]:
         complaints.append(f"the log of node {first} has gaps or duplicates")
     for other in others:
         pairs = zip(logs[first], logs[other], strict=False)

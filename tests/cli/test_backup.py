@@ -24,6 +24,7 @@ from tests.store.samples import entries
 from tests.tiers import extended
 from txvbcast.cli.hosts.manager_databases import AFTER_RESTORE
 from txvbcast.config.file import load
+from txvbcast.core.base.gaps import BLIND_GAP
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import StoreError
 from txvbcast.node.formats.backup_format import pack
@@ -145,7 +146,7 @@ class RestoreTests(BackupCase):
         log = list(dump(self.data_dir()))
         self.assertEqual([each.flight and each.flight.items for each in log[:-1]], self.items(entries(1, 300)))
         found = inspect(self.data_dir())
-        self.assertEqual((found["committed"], found["last_seq"], found["begin"]), (300, 301, 0))
+        self.assertEqual((found["committed"], found["last_seq"], found["begin"]), (300, 301 + BLIND_GAP, 0))
 
     @extended
     async def test_files_that_root_restores_get_the_owner_of_the_parent_directory(self) -> None:
@@ -173,9 +174,9 @@ class RestoreTests(BackupCase):
         document = await self.to_json("restore", "-", str(self.new), "--node", "2", stdin=data)
         self.assertEqual((document["data_dir"], document["node_id"]), (str(self.data_dir(2)), 2))
         found = inspect(self.data_dir(2))
-        self.assertEqual((found["begin"], found["committed"], found["last_seq"]), (5, 7, 8))
+        self.assertEqual((found["begin"], found["committed"], found["last_seq"]), (5, 7, 8 + BLIND_GAP))
         text = await self.text("verify", str(self.data_dir(2)))
-        self.assertIn("data of node 2: snapshot at seq 5, and log up to seq 8", text)
+        self.assertIn(f"data of node 2: snapshot at seq 5, and log up to seq {8 + BLIND_GAP}", text)
         await self.fails(1, "restore", self.backup, str(self.new), says="node2 is not empty")
 
     async def test_invalid_backups_are_rejected_and_a_valid_one_can_follow(self) -> None:

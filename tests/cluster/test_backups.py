@@ -23,6 +23,7 @@ from tests.tiers import extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
+from txvbcast.core.base.gaps import BLIND_GAP
 from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.errors import StoreError
 from txvbcast.node.formats.backup_format import BackupHeader, pack, unpack
@@ -249,7 +250,7 @@ class SeparateRestoreTests(BackupsCase):
             cluster = self.restored(*seqs)
             for node_id, other in ((1, 2), (2, 1)):
                 self.wait_blocked(cluster, node_id, f"node {other} has a different log than the backup")
-                self.assertEqual(inspect(cluster[node_id].data_dir)["last_seq"], seqs[node_id - 1] + 1)
+                self.assertEqual(inspect(cluster[node_id].data_dir)["last_seq"], seqs[node_id - 1] + 1 + BLIND_GAP)
             cluster[2].stop()
             shutil.rmtree(cluster[2].data_dir)
             cluster[2].start()

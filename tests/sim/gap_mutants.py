@@ -24,8 +24,8 @@ GAP_PROFILES = {
     "copied disks": _COPIED,
     "replaced disks": attrs.evolve(_COPIED, seconds=8.0, recoveries=("replaced",)),
     "copied disks and backups": attrs.evolve(_COPIED, seconds=8.0, state_bytes=QUIET.state_bytes, operators=True),
-    "replaced disks and crashes": attrs.evolve(
-        _COPIED, seconds=8.0, faults=("crashed",), fault_every_s=0.7, state_bytes=4000, recoveries=("replaced",)
+    "copied disks and crashes": attrs.evolve(
+        _COPIED, seconds=8.0, faults=("crashed",), fault_every_s=0.7, state_bytes=4000
     ),
     "a rolled-back disk in a pair": attrs.evolve(QUIET, nodes=2, seconds=4.0, faults=("set_back",), fault_every_s=1.0),
 }

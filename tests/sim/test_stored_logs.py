@@ -18,7 +18,7 @@ from txvbcast.errors import NoQuorum
 from txvbcast.sim.base.violations import Violation
 from txvbcast.store.memory import Disk
 from txvbcast.wire.codec import encode_entry
-from txvbcast.wire.messages import LEVEL, LEVEL_MIN, NEW_DISK, ChangeMember, MemberChange, Mode
+from txvbcast.wire.messages import LEVEL, NEW_DISK, ChangeMember, MemberChange, Mode
 
 #: By feature level, the digest of the log that the release's own simulator wrote for the same transactions. It had
 #: three nodes, of which the last was a witness, and its random numbers were all 1.
@@ -286,9 +286,10 @@ class LostMemberTests(StoredLogCase):
             self.recover(level)
             outcomes = self.submit_everywhere(LONG_S)
             self.world.run(2.0)
-            self.assertEqual(({outcome.kind for outcome in outcomes}, self.levels()), ({"committed"}, {LEVEL_MIN}))
+            self.assertEqual(({outcome.kind for outcome in outcomes}, self.levels()), ({"committed"}, {LEVEL}))
 
     def test_lost_member_that_keeps_its_level_is_a_violation(self):
         self.patch(bootstrap, "LEVEL_MIN", 1)
+        self.patch(bootstrap, "_at_gap_level", lambda entry: entry)
         self.assertRaisesRegex(Violation, "invariant 64: the log is at feature level 7 after", self.recover, 7)
         self.flushLoggedErrors(Violation)

@@ -16,6 +16,7 @@ from tests.node.test_backup_format import packed, pieces, run, title
 from tests.store.samples import CLUSTER, NODE, entry
 from txvbcast.config.file import load
 from txvbcast.core.base.effects import Persist
+from txvbcast.core.base.gaps import BLIND_GAP
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.formats.backup_format import pack
@@ -110,7 +111,7 @@ class SnapshotAndLogTests(VerifyCase):
         config = load(path)
         restore(pack(title(7, state), [state], pieces(6, 7)), config)
         self.data_dir = config.data_dir
-        self.assertEqual(verify(self.data_dir), Verified(config.cluster_id, 1, 5, 8))
+        self.assertEqual(verify(self.data_dir), Verified(config.cluster_id, 1, 5, 8 + BLIND_GAP))
 
     def execute(self, statement: str) -> None:
         """Execute SQL directly on the database."""
@@ -146,7 +147,7 @@ class SnapshotAndLogTests(VerifyCase):
             return seq
 
         self.patch(verifying, "_read_snapshot", drop)
-        self.assertEqual(verify(self.data_dir).seq, 8)
+        self.assertEqual(verify(self.data_dir).seq, 8 + BLIND_GAP)
 
     def test_altered_meta_value_is_detected(self) -> None:
         self.execute("UPDATE meta SET value = 3 WHERE key = 'committed'")

@@ -12,7 +12,7 @@ from tests.stored.contents import NODES
 from tests.stored.stored_case import StoredCase, fixture_of
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.wire.messages import LEVEL, LEVEL_MIN
+from txvbcast.wire.messages import LEVEL
 
 PRESENT: Final = (1, 2)
 #: The end of the reason for the wait.
@@ -116,7 +116,7 @@ class _RemovalTests:
 
         self.wait("nodes 1 and 2 are linked", is_linked)
         self.vbcast("members", "replace", 3)
-        self.assert_recovered(PRESENT, LEVEL_MIN)  # node 3 may yet return with an earlier release
+        self.assert_recovered(PRESENT)
         self.assertTrue(self.new_members_entries()[0].founding)
 
 

@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 from collections.abc import Iterable
+from types import SimpleNamespace
 from typing import Any
 
 import yaml
@@ -84,6 +85,7 @@ class Node:
 
     def __init__(self) -> None:
         self.node_metrics = NodeMetrics()
+        self.view = SimpleNamespace(count_entries=lambda seq: seq)
         self.document = real_status()
         self.document["security"]["etcd"] = {"valid_ms": 1000, "client_ca_valid_ms": 2000}
 

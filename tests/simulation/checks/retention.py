@@ -85,6 +85,8 @@ class RetainedForAbsent(Check):
         members = next(each.members for each in reversed(changes) if each.seq <= journal.committed)
         absent = {k for k, disk_id in members.disks.items() if disk_id != NO_DISK and not members.normal(k)}
         lacking = sorted(k for k in absent & self.world.disks.keys() if self.world.disks[k].last_seq < begin)
+        if journal.table.gaps and journal.table.gaps[-1].first > begin:
+            lacking = sorted(absent)  # a bootstrap has given them the entries, but the same limits apply
         if not lacking or self.world.clock.seconds() > queue.max_age_s:
             return
         undispatched = journal.undispatched_from(journal.dispatched + 1, journal.tail)
@@ -93,7 +95,7 @@ class RetainedForAbsent(Check):
         if size <= queue.max_bytes:
             raise Violation(
                 f"invariant 13: node {node.node_id} compacts its log up to seq {begin}, which the absent nodes "
-                f"{lacking} lack, although only {size} bytes follow and queue.max_bytes is {queue.max_bytes}"
+                f"{lacking} may lack, although only {size} bytes follow and queue.max_bytes is {queue.max_bytes}"
             )
 
 
