@@ -229,7 +229,7 @@ class StoredCase(unittest.TestCase):
     def new_members_entries(self, node_id: int = 1) -> list[MembersEntry]:
         """Return the ``members`` entries that a node has added to the fixture's log."""
         added = [entry for entry in dump(self.cluster[node_id].data_dir) if entry.seq > self.last_seq]
-        self.assertEqual([entry.first - 1 for entry in added], [self.last_seq, *(entry.seq for entry in added)][:-1])
+        self.assertEqual([entry.first - 1 for entry in added], [self.last_seq, *(e.seq for e in added)][:-1])
         return [entry.members for entry in added if entry.members is not UNSET]
 
     def assert_contents(self, expected: Mapping[str, Any], node_ids: tuple[int, ...] = NODES) -> None:

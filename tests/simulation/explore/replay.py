@@ -179,7 +179,7 @@ class ReplayNode:
             self,
             ObservedManagers(Manager(refused), self.notes.append),
             self.clock,
-            self._time.seconds,
+            lambda: 0.0,  # the model has no wall clock
             self._halted,
             on_step=self._check_effects,
         )
