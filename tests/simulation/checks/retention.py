@@ -16,6 +16,7 @@ from txvbcast.node.formats.snapshot_format import PACKED_FRAMES, DeltaHeader, Pa
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
+from txvbcast.store.entry_lists import between, count_upto, last_seq
 from txvbcast.wire.levels import LABEL_SIZE_LEVEL
 from txvbcast.wire.messages import INT64_MAX, Entry
 
@@ -37,7 +38,7 @@ class CountedSizes(Check):
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._totals = [0]  # by seq
+        self._totals = [0]  # by the number of entries
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {TakeSnapshot: self._on_snapshot}
@@ -47,13 +48,24 @@ class CountedSizes(Check):
         if self.world.given_up:
             return
         seq, counted = effect.prefix.seq, effect.prefix.payload_bytes
-        for size in _sizes(self.facts, node, self.facts.log[len(self._totals) - 1 : seq]):
+        count = count_upto(self.facts.log, seq)
+        for size in _sizes(self.facts, node, self.facts.log[len(self._totals) - 1 : count]):
             self._totals.append(self._totals[-1] + size)
-        if counted != self._totals[seq]:
+        if counted != self._totals[count]:
             raise Violation(
                 f"invariant 46: node {node.node_id} counts {counted} bytes up to seq {seq} towards its snapshots, "
-                f"but the log has {self._totals[seq]}"
+                f"but the log has {self._totals[count]}"
             )
+        self._check_cadence(node, seq)
+
+    def _check_cadence(self, node: SimNode, seq: int) -> None:
+        """Check that the log has grown past a multiple of ``state_bytes`` between the latest two compaction points."""
+        seqs = [0, *(mark.seq for mark in node.driver.replica.journal.marks if mark.seq <= seq)][-2:]
+        counts = [count_upto(self.facts.log, each) for each in seqs]
+        if len(counts) == 2:
+            before, after = ((self._totals[n] + ENTRY_BYTES * n) // node.driver.config.state_bytes for n in counts)
+            if before == after:
+                raise Violation(f"invariant 46: node {node.node_id} takes a snapshot at seq {seqs[1]} before it is due")
 
 
 class RetainedForAbsent(Check):
@@ -72,16 +84,18 @@ class RetainedForAbsent(Check):
         changes = self.facts.views[node.node_id].changes
         members = next(each.members for each in reversed(changes) if each.seq <= journal.committed)
         absent = {k for k, disk_id in members.disks.items() if disk_id != NO_DISK and not members.normal(k)}
-        lacking = sorted(k for k in absent & self.world.disks.keys() if len(self.world.disks[k].entries) < begin)
+        lacking = sorted(k for k in absent & self.world.disks.keys() if self.world.disks[k].last_seq < begin)
+        if journal.table.gaps and journal.table.gaps[-1].first > begin:
+            lacking = sorted(absent)  # a bootstrap has given them the entries, but the same limits apply
         if not lacking or self.world.clock.seconds() > queue.max_age_s:
             return
-        undispatched = map(journal.undispatched, range(journal.dispatched + 1, journal.tail + 1))
-        entries = (*self.facts.log[begin : journal.dispatched], *undispatched)
+        undispatched = journal.undispatched_from(journal.dispatched + 1, journal.tail)
+        entries = (*between(self.facts.log, begin, journal.dispatched), *undispatched)
         size = sum(_sizes(self.facts, node, entries)) + ROW_BYTES * len(entries)
         if size <= queue.max_bytes:
             raise Violation(
                 f"invariant 13: node {node.node_id} compacts its log up to seq {begin}, which the absent nodes "
-                f"{lacking} lack, although only {size} bytes follow and queue.max_bytes is {queue.max_bytes}"
+                f"{lacking} may lack, although only {size} bytes follow and queue.max_bytes is {queue.max_bytes}"
             )
 
 
@@ -92,7 +106,7 @@ class LogSizes(SimObserver):
         self._first: dict[int, int] = {}
 
     def on_life(self, node: SimNode) -> None:
-        self._first[node.node_id] = len(self.world.applied)  # a node takes no snapshot while it replays its log
+        self._first[node.node_id] = last_seq(self.world.applied)  # a node takes no snapshot while it replays its log
 
     def on_restore(self, node: SimNode, seq: int) -> None:
         self._first[node.node_id] = max(self._first[node.node_id], seq)
@@ -106,7 +120,7 @@ class LogSizes(SimObserver):
         for node_id, node in self.world.serving.items():
             if node.managers:
                 continue  # a further manager may be unable to take snapshots
-            entries = node.disk.entries[max(node.disk.begin, self._first[node_id]) :]
+            entries = between(node.disk.entries, max(node.disk.begin, self._first[node_id]))
             sizes = [
                 payload_bytes(entry) + ENTRY_BYTES for entry in entries if entry.flight
             ]  # others start no snapshot
