@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import attrs
 import msgspec
@@ -26,7 +26,6 @@ from txvbcast.wire.levels import AUTH_REVISION_LEVEL, USERS_LEVEL
 from txvbcast.wire.users import (
     ALL_MEMBERS,
     USERS_MANAGER,
-    AddInvitation,
     AddRole,
     AddSessionKey,
     AddToken,
@@ -36,7 +35,6 @@ from txvbcast.wire.users import (
     ChangeRoleActions,
     ChangeRoleAnnouncing,
     ChangeUser,
-    ClaimInvitation,
     Command,
     EndSession,
     InvitationCommand,
@@ -45,7 +43,6 @@ from txvbcast.wire.users import (
     RemoveRole,
     RemoveToken,
     RemoveUser,
-    RevokeInvitation,
     RevokeKey,
     UserFailure,
     UserOutcome,
@@ -107,7 +104,7 @@ class UsersManager:
             AddSessionKey: self._add_session_key,
             EndSession: self._end_session,
             KeepEtcdAccess: self._keep_etcd_access,
-            **dict.fromkeys((AddInvitation, ClaimInvitation, RevokeInvitation), self._change_invitation),
+            **dict.fromkeys(get_args(InvitationCommand), self._change_invitation),
         }
 
     # --- IResourceManager, ILevelManager, IRevisionedResourceManager ---
@@ -181,7 +178,7 @@ class UsersManager:
         revision = [(_REVISION, _revision_row(self._users.revision))] if self._users.revision else []
         actions = ((_ACTIONS + name, AccountRow(names)) for name, names in self._users.actions.copy().items())
         invitations = [
-            (f"{_INVITATION}{node_id}", _encoded(each)) for node_id, each in self._users.invitations.by_node.items()
+            (f"{_INVITATION}{k}", _encoded(each.stored())) for k, each in self._users.invitations.by_node.items()
         ]
         announce = ((_ANNOUNCE + name, _members_row(ids)) for name, ids in self._users.announceable.copy().items())
         had_auth = self._users.etcd_had_auth
@@ -457,7 +454,7 @@ def _encoded(value: object) -> AccountRow:
 
 
 def _invitation_rows(changes: Changes) -> dict[str, AccountRow | None]:
-    return {f"{_INVITATION}{node_id}": None if each is None else _encoded(each) for node_id, each in changes.items()}
+    return {f"{_INVITATION}{k}": None if each is None else _encoded(each.stored()) for k, each in changes.items()}
 
 
 def _invitation(row: AccountRow) -> Invitation:

@@ -101,6 +101,7 @@ class NodeSpec:
     :ivar is_signer: whether the node gets the CA key, and issues the certificates of joining nodes.
     :ivar listen: the host on which the node listens, if that is not ``host``.
     :ivar etcd: the etcd port, if that is not the node's fourth port with default settings.
+    :ivar former_name: the node's name in the member list, if it has one from a restored backup.
     """
 
     number: int
@@ -111,6 +112,7 @@ class NodeSpec:
     is_signer: bool = False
     listen: str = ""
     etcd: EtcdPortSpec | None = None
+    former_name: str = ""
 
     def __attrs_post_init__(self) -> None:
         try:
@@ -120,7 +122,7 @@ class NodeSpec:
 
     @property
     def name(self) -> str:
-        """The node's name. Its configuration file and data directory are named after it."""
+        """The name of the node's configuration file, data directory and certificate, and its default member name."""
         return f"node{self.number}"
 
     def address(self, offset: int) -> str:
@@ -135,7 +137,7 @@ class NodeSpec:
     @property
     def member(self) -> MemberSpec:
         """The node's entry in ``members``."""
-        return MemberSpec(self.number, self.name, self.address(0))
+        return MemberSpec(self.number, self.former_name or self.name, self.address(0))
 
 
 class MemberSpec(NamedTuple):
@@ -355,6 +357,7 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
             metrics = f"  etcd_metrics: {json.dumps(str(node.etcd.metrics))}      # etcd's metrics and health\n"
     text = _TEMPLATE.format(
         node=node,
+        member_name=_text(node.member.name),
         peer=json.dumps(node.listen_address(0)),
         client=json.dumps(node.listen_address(1)),
         http=json.dumps(node.listen_address(2)),
@@ -408,7 +411,7 @@ cluster:
 {generation}{permit}
 node:
   id: {node.number}
-  name: {node.name}
+  name: {member_name}
   #vms: []    # names of the virtual machines on this host
   {witness}    # a witness votes and stores the log, but serves no data and is never master
 

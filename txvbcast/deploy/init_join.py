@@ -7,18 +7,19 @@ import os
 import shutil
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 import attrs
 
 from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.admin_client.http_client import CHANGE_S, Api
+from txvbcast.admin_client.http_client import CHANGE_S, Api, ApiResponse
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.config.file import load
+from txvbcast.core.base.former_members import FormerMember
 from txvbcast.deploy.init_files import CERTS, PORTS_PER_NODE, NodeSpec, bare, certify, write_nodes
 from txvbcast.deploy.join_settings import fetch_settings, joined_cluster
 from txvbcast.deploy.unit import unit_name
@@ -75,9 +76,8 @@ def join(request: JoinRequest, on_recovered: Callable[[], None] = lambda: None) 
     mode = _mode(request.api, request.insecure)
     _wait_for_master(request.api)
     response = request.api.get("/v1/members")
-    members = response.objects("members")
     host = bare(request.host) if request.host else own_address(request.api.url)
-    node = _node(request, host, members, response.field("removed", list))
+    node = _node(request, host, response)
     line = node.member
     cluster = joined_cluster(response, node, mode, fetch_settings(request.api))
     certs = CertDirectory(request.directory / CERTS)
@@ -131,14 +131,20 @@ def _wait_for_master(api: Api) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _node(request: JoinRequest, host: str, members: Sequence[Mapping[str, Any]], removed: Sequence[int]) -> NodeSpec:
+def _node(request: JoinRequest, host: str, listed: ApiResponse) -> NodeSpec:
     if request.node_id:
         return request.node(request.node_id, host)
+    members, is_restored = listed.objects("members"), "awaited" in listed.to_json()
+    used = [*(member["node_id"] for member in members), *listed.field("removed", list)]
     for member in members:  # reuse the member that an earlier attempt added
         node = request.node(member["node_id"], host)
         if not member.get("has_joined") and (member["name"], member["peer"]) == (node.name, node.address(0)):
             return node
-    return request.node(1 + max([*(member["node_id"] for member in members), *removed]), host)
+    for each in listed.objects("awaited") if is_restored else ():
+        former, node = FormerMember(each["node_id"], each["name"], each["peer"]), request.node(each["node_id"], host)
+        if former.is_at(node.address(0)) and former.node_id not in used:
+            return attrs.evolve(node, former_name=former.name)
+    return request.node(1 + max(used + (listed.field("reserved", list) if is_restored else [])), host)
 
 
 def own_address(url: str) -> str:

@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import Role
-from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand
+from txvbcast.wire.users import AddInvitation, AddPinnedInvitation, ClaimInvitation, ClaimInvitationAs, InvitationCommand
 
 #: Maximum number of stored invitations. When it is reached, a new one replaces an expired or revoked one.
 INVITATIONS_MAX: Final = 1000
@@ -27,6 +27,7 @@ class Invitation(msgspec.Struct, frozen=True, array_like=True):
     :ivar digest: the SHA-256 digest of the token's secret. The secret itself is not stored.
     :ivar expires_s: the Unix time from which the invitation cannot be used.
     :ivar key: the digest of the public key that first used the invitation, or empty if it is unused.
+    :ivar is_pinned: whether an operator of a restored cluster has chosen the ID.
     """
 
     node_id: int
@@ -35,10 +36,19 @@ class Invitation(msgspec.Struct, frozen=True, array_like=True):
     expires_s: int
     key: bytes = b""
     is_revoked: bool = False
+    is_pinned: bool = False
 
     def is_live(self, now_s: float) -> bool:
         """Return whether the invitation is neither revoked nor expired at the Unix time ``now_s``."""
         return not self.is_revoked and now_s < self.expires_s
+
+    def keeps_id(self, now_s: float) -> bool:
+        """Return whether the invitation's ID cannot go to another host at the Unix time ``now_s``."""
+        return self.is_live(now_s) and (self.is_pinned or bool(self.key))
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields of the snapshot row. It equals that of earlier versions unless the ID is pinned."""
+        return astuple(self) if self.is_pinned else astuple(self)[:-1]
 
 
 #: Changed invitations by node id. None stands for a deleted one.
@@ -65,6 +75,8 @@ class Invitations:
         found = self.find(command.digest)
         if found is None or found.is_revoked:
             return {}
+        if isinstance(command, ClaimInvitationAs):
+            return self._store(self._claimed_as(found, command))
         if isinstance(command, ClaimInvitation):
             return self._store({} if found.key else {found.node_id: replace(found, key=command.key)})
         return self._store({found.node_id: replace(found, is_revoked=True)})
@@ -76,7 +88,8 @@ class Invitations:
     def _added(self, command: AddInvitation) -> Changes:
         node_id = command.node_id if command.is_exact else max(command.node_id, max(self.by_node, default=0) + 1)
         ended = [each.node_id for each in self.by_node.values() if not each.is_live(command.now_s)]
-        changes: Changes = {node_id: Invitation(node_id, command.role, command.digest, command.expires_s)}
+        added = Invitation(node_id, command.role, command.digest, command.expires_s)
+        changes: Changes = {node_id: replace(added, is_pinned=isinstance(command, AddPinnedInvitation))}
         if node_id > NODE_ID_MAX or self.find(command.digest) is not None:
             return {}
         if node_id in self.by_node:
@@ -84,6 +97,13 @@ class Invitations:
         if len(self.by_node) >= INVITATIONS_MAX:
             return changes | {min(ended): None} if ended else {}
         return changes
+
+    def _claimed_as(self, found: Invitation, command: ClaimInvitationAs) -> Changes:
+        other = self.by_node.get(command.node_id)
+        if found.key or found.is_pinned or (other is not None and other.keeps_id(command.now_s)):
+            return {}
+        vacated: Changes = {found.node_id: None if other is None else replace(other, node_id=found.node_id)}
+        return vacated | {command.node_id: replace(found, node_id=command.node_id, key=command.key)}
 
     def _store(self, changes: Changes) -> Changes:
         for node_id, invitation in changes.items():

@@ -15,6 +15,7 @@ from txvbcast.config import Address
 from txvbcast.config.addresses import is_wildcard, parse_address
 from txvbcast.config.names import check_name, short_repr
 from txvbcast.errors import Unsafe
+from txvbcast.node import returning_hosts
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import ADMIN, ANY, OPERATE
 from txvbcast.wire.limits import NODE_ID_MAX
@@ -59,7 +60,12 @@ class MemberRequests:
     def list_all(self, request: Request) -> bytes:
         """List the members, with the settings that a joining node needs."""
         read_query(request.uri)
-        return respond(request, listed(self._node.status()))
+        document, table = listed(self._node.status()), self._node.view.table
+        if table.former:
+            awaited = returning_hosts.awaited(table)
+            document["awaited"] = [{"node_id": each.node_id, "name": each.name, "peer": each.peer} for each in awaited]
+            document["reserved"] = [each.node_id for each in returning_hosts.reserved(table)]
+        return respond(request, document)
 
     @route("POST", "/v1/members", ADMIN)
     async def add(self, request: Request) -> bytes:

@@ -24,6 +24,7 @@ from txvbcast.wire.users import USERS_MANAGER
 
 if TYPE_CHECKING:
     from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
+    from txvbcast.core.base.former_members import FormerMember
     from txvbcast.deploy.takeover import Takeover
 
 from typing import Final
@@ -37,6 +38,7 @@ LACKS_POLICY: Final = (
 class BackupOrigin:
     """The history of a backup's cluster, which is filled in as the backup is read.
 
+    :ivar members: its members, if the backup has their names and addresses.
     :ivar removed: the IDs of its removed members.
     :ivar highest_id: the highest ID that a member has ever had.
     :ivar had_auth: whether the etcd from which its data came had authentication enabled, or None if that is unknown.
@@ -47,6 +49,7 @@ class BackupOrigin:
     :ivar parts: the names of the snapshot's parts, and those that its transactions address.
     """
 
+    members: tuple[FormerMember, ...] = ()
     removed: frozenset[int] = frozenset()
     highest_id: int = 0
     had_auth: bool | None = None
@@ -83,10 +86,12 @@ class BackupOrigin:
 
         :raises StoreError: if the backup is corrupt.
         """
+        from txvbcast.core.base.former_members import FormerMember
         from txvbcast.node.formats.restored_log import membership_of
 
         origin = cls()
         table = membership_of(chunks, origin.unpack)
+        origin.members = tuple(FormerMember(each.node_id, each.name, each.peer) for each in table.members if each.peer)
         origin.removed = frozenset(table.removed)
         origin.highest_id = max((*table.removed, *(each.node_id for each in table.members)), default=0)
         return origin

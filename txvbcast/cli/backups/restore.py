@@ -19,6 +19,7 @@ from txvbcast.cli.backups.restored_access import (
     restore_warnings,
     restored_port,
 )
+from txvbcast.cli.backups.restored_names import describe_names, restored_node
 from txvbcast.cli.backups.restored_settings import settings_warnings
 from txvbcast.cli.hosts.create import (
     INVITE_OTHERS,
@@ -100,6 +101,7 @@ def restore(
 
     With --host, this host becomes the cluster's only node, as with vbcast create; then invite the other hosts. If the
     old cluster's CA is available, its client certificates remain valid, and the ids of removed members are not reused.
+    A host that restores or joins at the peer address of one of the backup's members gets its name and id back.
 
     With DIR, a directory that vbcast init wrote and whose nodes have never run, the backup is written to one node's
     data directory. The cluster resumes once all its nodes are up.
@@ -143,10 +145,9 @@ def restore(
         host.check_free(node, [*freed, *(takeover.etcd_ports if takeover else ())] if dry_run else ())
         return host.plan(node, takeover.with_limits(cluster) if takeover else cluster)
 
-    defaults, examines = partial(check_free, node, takeover.port if takeover else None), kept is not None or serves_etcd
-    with _restoring(file), read_backup(file, defaults, not skip_hash_check, examines) as (chunks, from_etcd, origin):
-        if kept is not None and node.number in origin.removed:  # its certificate would otherwise be valid again
-            node = attrs.evolve(node, number=origin.highest_id + 1)
+    defaults = partial(check_free, node, takeover.port if takeover else None)
+    with _restoring(file), read_backup(file, defaults, not skip_hash_check, True) as (chunks, from_etcd, origin):
+        node = restored_node(origin, node, keeps_ca=kept is not None)
         etcd = restored_port(origin, host, node, takeover, keep_access)
         check_free(node, etcd.port)
         node = attrs.evolve(node, etcd=etcd.port)
@@ -163,6 +164,7 @@ def restore(
     warn(settings_warnings(header, origin, config, is_new=True))
     warn_if_loopback(node)
     details, text = describe(header, from_etcd, end=".")
+    text = "\n".join([text, *describe_names(origin, node)])
     about_ca = "The CA was kept, so existing client certificates remain valid."
     if kept is None:
         use = " for its nodes and administrators" if serves_etcd else ", so its clients need new certificates"

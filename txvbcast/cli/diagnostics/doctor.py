@@ -18,6 +18,7 @@ from txvbcast.cli.diagnostics.dump_checks import of_copies, of_initial_rows
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.cli.diagnostics.identity_checks import of_duplicates, of_machine_id
+from txvbcast.cli.diagnostics.permission_checks import of_permissions
 from txvbcast.cli.diagnostics.replaced_rows_checks import of_replaced_rows
 from txvbcast.cli.diagnostics.security_checks import (
     of_imported_certificates,
@@ -105,6 +106,7 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
         return of_unreachable(failed, session.named), False
     findings = with_waiting_members(of_status(session.api.url, status), status)
     findings += of_renewal(session.api, status)
+    findings += of_permissions(session.api, status)
     if is_local(session.api):
         findings += of_imported_certificates(status["security"])
         found = of_running_node(Machine(), session.api, status)

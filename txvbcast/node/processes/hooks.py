@@ -48,13 +48,18 @@ class Hooks:
         self._problems: Sequence[str] = check_programs(config.hooks)
         self._hooks = [self._make_hook(index, hook) for index, hook in enumerate(config.hooks)]
         self._former: list[Hook] = []  # hooks removed by a reload that are still busy
+        self._former_id: Callable[[int], int] = lambda node_id: node_id
         self._unsubscribe: Callable[[], None] = lambda: None
 
     def _make_hook(self, index: int, config: HookConfig) -> Hook:
         return Hook(index, config, self._variables, self._reactor, self._problems[index])
 
-    def start(self, events: EventLog) -> None:
-        """Subscribe to the node's events."""
+    def start(self, events: EventLog, former_id: Callable[[int], int] = lambda node_id: node_id) -> None:
+        """Subscribe to the node's events.
+
+        :param former_id: returns the ID that a member had before a restore, by which a hook may still select it.
+        """
+        self._former_id = former_id
         self._warn()
         self._unsubscribe = events.subscribe(self._on_event)
 
@@ -82,8 +87,9 @@ class Hooks:
         self._names.update({node_id: name for name, node_id in self._members.items()})
         name = self._names.get(event["node_id"], "")
         details = cast(Event, {**event, "node_name": name, "told_by": self._node_id})
+        as_before = cast(Event, {**event, "node_id": self._former_id(event["node_id"])})
         for hook in self._hooks:
-            if hook.matches(event):
+            if hook.matches(event) or hook.matches(as_before):
                 hook.enqueue(details)
 
     async def stop(self) -> None:
