@@ -10,6 +10,7 @@ from typing import Any, Final
 import attrs
 
 from txvbcast.config.declaration import Unconfigured
+from txvbcast.config.etcd import EtcdConfig
 from txvbcast.config.settings import CONFIG, Config
 
 #: The cluster-wide settings.
@@ -74,6 +75,14 @@ def shared_settings(config: Config) -> dict[str, Any]:
     return nested({key: values[key] for key in values if key.partition(".")[0] in changed and stated.get(key, True)})
 
 
+def with_shared_etcd(own: EtcdConfig, shared: EtcdConfig) -> EtcdConfig:
+    """Return a host's own settings of the etcd port, with the cluster's where they leave a cluster-wide one unset."""
+    entries = (entry for entry in CLUSTER_WIDE if entry.key.startswith("etcd."))
+    defaults = {entry.attribute.removeprefix("etcd."): entry.setting.default for entry in entries}
+    unset = (name for name, default in defaults.items() if getattr(own, name) == default)
+    return attrs.evolve(own, **{name: getattr(shared, name) for name in unset})
+
+
 def nested(values: Mapping[str, Any]) -> dict[str, Any]:
     """Convert settings by dotted YAML key to settings by top-level key."""
     settings: dict[str, Any] = {}
@@ -131,4 +140,8 @@ def compared_settings(config: Config, managers: Iterable[str]) -> dict[str, str]
     for name, action in config.actions.items():
         args = ", ".join(f"{arg}={pattern}" for arg, pattern in sorted(action.args.items()))
         settings[f"actions.{name}"] = f"with the arguments {args}" if args else "without arguments"
-    return settings if config.listen.etcd is None else settings | config.etcd.compared()
+    if config.listen.etcd is None:  # the delay also gives leaders on the other ports time to step down
+        return {
+            key: value for key, value in settings.items() if key == "etcd.drain_delay" or not key.startswith("etcd.")
+        }
+    return settings | config.etcd.compared()

@@ -9,7 +9,7 @@ import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import attrs
 import yaml
@@ -17,10 +17,10 @@ import yaml
 from txvbcast.config import Address, EtcdConfig, KvConfig, LimitsConfig
 from txvbcast.config.addresses import check_host, check_peer_listener, is_wildcard
 from txvbcast.config.comments import commented_settings
-from txvbcast.config.file import parse
+from txvbcast.config.file import parse, parse_section
 from txvbcast.config.names import check_name
 from txvbcast.config.schema import COPIED
-from txvbcast.config.shared import MANAGERS
+from txvbcast.config.shared import MANAGERS, with_shared_etcd
 from txvbcast.deploy.config_mode import make_private, may_have_secrets
 from txvbcast.deploy.unit import unit, unit_name
 from txvbcast.errors import ConfigError
@@ -350,8 +350,11 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
     advertise = _advertise(node)
     sections: dict[str, object] = {"kv": cluster.kv, "limits": cluster.limits}
     etcd, metrics = json.dumps(node.listen_address(3)), ""
+    copied: dict[str, Any] = dict(cluster.settings)
     if node.etcd is not None:
-        sections["etcd"] = node.etcd.settings
+        if node.etcd.settings != EtcdConfig():  # the file's own section would replace a copied one
+            shared = parse_section(EtcdConfig, copied.pop("etcd", {}), "the cluster's etcd settings")
+            sections["etcd"] = with_shared_etcd(node.etcd.settings, shared)
         etcd = json.dumps([str(address) for address in node.etcd.listen])
         if node.etcd.metrics is not None:
             metrics = f"  etcd_metrics: {json.dumps(str(node.etcd.metrics))}      # etcd's metrics and health\n"
@@ -375,7 +378,7 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
         permit=_PERMIT_KEY.format(path=path(f"{node.name}/{PERMIT}")) if needs_permit else "",
         data_dir=path(node.name),
     )
-    for key, value in cluster.settings.items():
+    for key, value in copied.items():
         text += f"\n{COPIED}\n{yaml.safe_dump({key: value}, allow_unicode=True, sort_keys=False)}"
     return text
 

@@ -26,7 +26,9 @@ def reserved(table: MembershipTable) -> tuple[FormerMember, ...]:
 
     There are none until a member has a former address, so that a cluster on new hosts is numbered from 1.
     """
-    is_matched = (each.has_returned or any(each.is_at(member.peer) for member in table.members) for each in table.former)
+    is_matched = (
+        each.has_returned or any(each.is_at(member.peer) for member in table.members) for each in table.former
+    )
     return table.former if any(is_matched) else ()
 
 

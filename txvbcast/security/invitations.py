@@ -12,7 +12,13 @@ from msgspec.structs import astuple, replace
 
 from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import Role
-from txvbcast.wire.users import AddInvitation, AddPinnedInvitation, ClaimInvitation, ClaimInvitationAs, InvitationCommand
+from txvbcast.wire.users import (
+    AddInvitation,
+    AddPinnedInvitation,
+    ClaimInvitation,
+    ClaimInvitationAs,
+    InvitationCommand,
+)
 
 #: Maximum number of stored invitations. When it is reached, a new one replaces an expired or revoked one.
 INVITATIONS_MAX: Final = 1000

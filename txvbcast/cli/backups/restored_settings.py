@@ -18,9 +18,11 @@ def settings_warnings(header: BackupHeader, origin: BackupOrigin, config: Config
     file = config.file or "the configuration"
     if isinstance(header.settings, dict):
         own = cluster_wide_values(config)
+        # The backups of earlier releases omit this section, whatever its values were.
+        defaults = {key: value for key, value in DEFAULTS.items() if not key.startswith("etcd.")}
         differences = [
             f"{key} is {_shown(own[key])} instead of {_shown(saved)}" if key in own else f"{_shown(key)} is unknown"
-            for key, saved in (DEFAULTS | flattened(header.settings)).items()
+            for key, saved in (defaults | flattened(header.settings)).items()
             if key != MANAGERS and own.get(key) != saved
         ]
         if differences:

@@ -9,8 +9,9 @@ from cryptography import x509
 
 from txvbcast.cli.hosts.host import PACKAGE_USER, Host
 from txvbcast.cli.hosts.takeover import EtcdSource, describe, settings_text
-from txvbcast.config import Config, EtcdConfig
+from txvbcast.config import Config
 from txvbcast.config.addresses import is_wildcard
+from txvbcast.config.shared import with_shared_etcd
 from txvbcast.deploy import etcd_inheritance as inheritance
 from txvbcast.deploy.etcd_certificates import COPIES, ETCD_CERTS, make_copies_directory
 from txvbcast.deploy.init_files import EtcdPortSpec, NodeSpec
@@ -27,6 +28,7 @@ class JoiningPort:
     :ivar takeover: their origin, if that is this host's etcd.
     :ivar authorities: the inherited client CAs.
     :ivar origin: the node from which the port is inherited.
+    :ivar offer: the signer's port, with which the node's final configuration is compared.
     """
 
     port: EtcdPortSpec | None = None
@@ -34,6 +36,7 @@ class JoiningPort:
     authorities: tuple[x509.Certificate, ...] = ()
     warnings: tuple[str, ...] = ()
     origin: str = inheritance.SIGNER
+    offer: EtcdOffer = attrs.field(factory=EtcdOffer)
 
     @classmethod
     def taken_over(cls, source: EtcdSource, offer: EtcdOffer) -> JoiningPort:
@@ -49,7 +52,7 @@ class JoiningPort:
             takeover = inheritance.with_inherited_limits(takeover, offer)
         may_bypass = offer.had_auth and not takeover.port.settings.has_policy
         takeover = takeover.with_authentication(may_bypass or offer.authentication)
-        return cls(takeover.port, takeover.with_warnings(*inheritance.differences(takeover.port.settings, offer)))
+        return cls(takeover.port, takeover, offer=offer)
 
     @classmethod
     def inherited(
@@ -57,7 +60,7 @@ class JoiningPort:
     ) -> JoiningPort:
         """Return the port of a host without an etcd; see :func:`~txvbcast.deploy.etcd_inheritance.inherited_port`."""
         if not offer.settings:
-            return cls(warnings=tuple(inheritance.differences(EtcdConfig(), offer)))
+            return cls(offer=offer)
         port, warnings = inheritance.inherited_port(offer, node, has_port, local, origin)
         warnings += certificate_advice(offer, host, node, port)
         return cls(port, None, inheritance.client_authorities(offer), tuple(warnings), origin)
@@ -74,11 +77,13 @@ class JoiningPort:
 
     def describe(self, config: Config, host: Host) -> tuple[dict[str, Any], str]:
         """Describe the port, as fields of the JSON output and as text. Both are empty for an ordinary one."""
+        warnings = (*self.warnings, *inheritance.differences(config.etcd, self.offer))
         if self.takeover is not None:
-            return describe(self.takeover.within(config), host)
-        settings = {} if self.port is None else port_settings(self.port)
-        text = settings_text(self.origin, settings, self.warnings)
-        return {"etcd": {"settings": settings, "warnings": self.warnings}} if text else {}, text
+            return describe(self.takeover.with_warnings(*warnings).within(config), host)
+        port = self.port and attrs.evolve(self.port, settings=with_shared_etcd(self.port.settings, config.etcd))
+        settings = {} if port is None else port_settings(port)
+        text = settings_text(self.origin, settings, warnings)
+        return {"etcd": {"settings": settings, "warnings": warnings}} if text else {}, text
 
 
 def certificate_advice(offer: EtcdOffer, host: Host, node: NodeSpec, port: EtcdPortSpec) -> list[str]:
