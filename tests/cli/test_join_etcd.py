@@ -19,6 +19,7 @@ from tests.cli.test_takeover import YAML_FILE, EtcdFiles
 from tests.cluster.embedded import until
 from tests.cluster.running import LONG_TIMEOUT_S
 from tests.cluster.test_etcd_access import Client, call
+from tests.config.test_file import LEAST
 from tests.net.samples import free_port
 from tests.patience import WAIT_S
 from tests.tiers import extended
@@ -32,6 +33,7 @@ from txvbcast.cli.hosts.join_etcd import JoiningPort
 from txvbcast.cli.hosts.takeover import EtcdSource
 from txvbcast.client import Unreachable, blocking
 from txvbcast.config import EtcdConfig
+from txvbcast.config.file import parse
 from txvbcast.config.shared import shared_settings
 from txvbcast.deploy.etcd_flags import read_flags
 from txvbcast.deploy.etcd_inheritance import inherited_port
@@ -86,7 +88,8 @@ class InheritanceTests(SynchronousTestCase):
         signer = EtcdOffer(False, EtcdConfig(admit_plaintext=True).compared())
         found = JoiningPort.inherited(signer, Host(Path()), node_at(2, "192.0.2.2", 9000), False, "")
         self.assertIsNone(found.port)
-        self.assertIn("etcd.admit_plaintext is false instead of true", found.warnings[0])
+        _, text = found.describe(parse(LEAST, "node1.yaml"), Host(Path()))
+        self.assertIn("etcd.admit_plaintext is false instead of true", text)
 
     def test_own_file_that_is_more_open_than_the_cluster_needs_consent(self) -> None:
         etcd = EtcdFiles(Path(self.mktemp()).absolute())

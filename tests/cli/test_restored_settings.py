@@ -45,6 +45,8 @@ corruption_check_interval: off
 kv: {quota: 80MiB, history_changes: 77, history_bytes: 9MiB}
 leases: {hold_max: 7s}
 limits: {payload: 4MiB, flight_bytes: 5MiB}
+etcd: {drain: always, drain_timeout: 3s, drain_delay: 2s, progress_interval: 5s, strict_health: false, max_txn_ops: 99,
+  tls_min_version: TLS1.3}
 """
 
 
@@ -127,6 +129,15 @@ class RestoredSettingsTests(SynchronousTestCase):
         self.assertRegex(warnings, r"backup's: kv.quota is \w+ instead of 80MiB, limits\.")
         config = self.host.config()
         self.assertEqual((config.kv.history_changes, config.protocol.heartbeat.timeout_s), (77, 5))
+        self.assertEqual((config.etcd.drain, config.etcd.cert is None), ("always", False))
+
+    def test_own_setting_of_etcd_wins_and_is_no_difference_from_a_backup_without_that_section(self) -> None:
+        file = EtcdFiles(self.folder).serving(free_port())
+        file.write_text(f"{file.read_text()}\nexperimental-watch-progress-notify-interval: 7000000000\n")
+        for text, is_reported in ((CHANGED, True), ("", False)):
+            warnings = self.restore(components(text).with_settings(HEADER), "--from-etcd", file)
+            self.assertEqual(self.host.config().etcd.progress_interval_s, 7)
+            self.assertEqual("etcd.progress_interval is 7s" in warnings, is_reported)
 
     def test_existing_configuration_wins_and_its_differences_are_named(self) -> None:
         (path,) = write_cluster(self.folder, 1, ["127.0.0.1"], self.port, "new", insecure=True)

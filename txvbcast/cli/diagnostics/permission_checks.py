@@ -27,7 +27,7 @@ def of_permissions(api: Api, status: NodeStatus) -> list[Finding]:
 
 def _stray(role: str, node_id: int) -> Finding:
     advice = (
-        f"unless that node has yet to join, run vbcast role forbid {role} announce {node_id}; if its host is now "
+        f"unless that node has yet to join, run vbcast role forbid {role} --announce {node_id}; if its host is now "
         f"another member, also run vbcast role allow {role} announce MEMBER"
     )
     return Finding(WARNING, f"role {role}", f"may announce for node {node_id}, which is not a member", advice)
