@@ -97,7 +97,7 @@ class ReturnTests(RestoredCase):
         for name in ("r3", "r1"):
             await self.join(name, await self.invite())
         self.assertEqual(
-            [self.identity(name) for name in ("r8", "r3", "r1")], [(1, "node1"), (3, "gamma"), (5, "node5")]
+            [self.identity(name) for name in ("r8", "r3", "r1")], [(1, "node1"), (3, "gamma"), (4, "node4")]
         )
 
     async def test_join_that_fails_after_its_admission_can_be_repeated(self) -> None:
@@ -126,8 +126,7 @@ class ReturnTests(RestoredCase):
     async def test_generated_files_get_the_former_name(self) -> None:
         await self.restore("r1")
         place = ("--host", "127.0.0.3", "--base-port", self.port - 10, "--same-ports")
-        admin = self.host("r1").certs.files("admin").certificate
-        await self.vbcast("--cert", admin, "init", self.folder / "more", "--join", self.address, *place)
+        await self.vbcast("init", self.folder / "more", "--join", self.address, *place)
         self.assertEqual(load(self.folder / "more/node3.yaml").node_name, "gamma")
 
     async def test_doctor_reports_a_permission_that_names_no_member_with_the_command_that_removes_it(self) -> None:

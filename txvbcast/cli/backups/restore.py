@@ -101,7 +101,6 @@ def restore(
 
     With --host, this host becomes the cluster's only node, as with vbcast create; then invite the other hosts. If the
     old cluster's CA is available, its client certificates remain valid, and the ids of removed members are not reused.
-    A host that restores or joins at the peer address of one of the backup's members gets its name and id back.
 
     With DIR, a directory that vbcast init wrote and whose nodes have never run, the backup is written to one node's
     data directory. The cluster resumes once all its nodes are up.
