@@ -73,6 +73,7 @@ CONDITIONS: dict[str, list[str]] = {
     "history_checks._prediction": [
         "absences_overdue_total", *["absences_announced_seconds_total absences_actual_seconds_total"] * 2,
     ],
+    "permission_checks._stray": [Exempt("This follows an operator's change of the members, and cannot begin later.")],
     "security_checks.of_security": ["certificate_valid_seconds ca_valid_seconds", "certificate_problems", CHOSEN],
     "security_checks.of_renewal": ["certificate_problems"],
     "security_checks.of_imported_certificates": [LOCAL],

@@ -82,6 +82,7 @@ LATER_FIELDS = {
     "Refusal.retry",
     "Refusal.veto",
     "Refused.cluster_id",
+    "MembersEntry.former",
     "Refused.code",
     "Refused.node_id",
     "SpanRead.listing",
