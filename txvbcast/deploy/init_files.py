@@ -9,7 +9,7 @@ import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import attrs
 import yaml
@@ -17,11 +17,11 @@ import yaml
 from txvbcast.config import Address, EtcdConfig, KvConfig, LimitsConfig
 from txvbcast.config.addresses import check_host, check_peer_listener, is_wildcard
 from txvbcast.config.comments import commented_settings
-from txvbcast.config.file import parse
+from txvbcast.config.file import parse, parse_section
 from txvbcast.config.names import check_name
 from txvbcast.config.permit import PERMIT
 from txvbcast.config.schema import COPIED
-from txvbcast.config.shared import MANAGERS
+from txvbcast.config.shared import MANAGERS, with_shared_etcd
 from txvbcast.deploy.config_mode import make_private, may_have_secrets
 from txvbcast.deploy.unit import unit, unit_name
 from txvbcast.errors import ConfigError
@@ -102,6 +102,7 @@ class NodeSpec:
     :ivar is_signer: whether the node gets the CA key, and issues the certificates of joining nodes.
     :ivar listen: the host on which the node listens, if that is not ``host``.
     :ivar etcd: the etcd port, if that is not the node's fourth port with default settings.
+    :ivar former_name: the node's name in the member list, if it has one from a restored backup.
     """
 
     number: int
@@ -112,6 +113,7 @@ class NodeSpec:
     is_signer: bool = False
     listen: str = ""
     etcd: EtcdPortSpec | None = None
+    former_name: str = ""
 
     def __attrs_post_init__(self) -> None:
         try:
@@ -121,7 +123,7 @@ class NodeSpec:
 
     @property
     def name(self) -> str:
-        """The node's name. Its configuration file and data directory are named after it."""
+        """The name of the node's configuration file, data directory and certificate, and its default member name."""
         return f"node{self.number}"
 
     def address(self, offset: int) -> str:
@@ -136,7 +138,7 @@ class NodeSpec:
     @property
     def member(self) -> MemberSpec:
         """The node's entry in ``members``."""
-        return MemberSpec(self.number, self.name, self.address(0))
+        return MemberSpec(self.number, self.former_name or self.name, self.address(0))
 
 
 class MemberSpec(NamedTuple):
@@ -347,13 +349,17 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
     advertise = _advertise(node)
     sections: dict[str, object] = {"kv": cluster.kv, "limits": cluster.limits}
     etcd, metrics = json.dumps(node.listen_address(3)), ""
+    copied: dict[str, Any] = dict(cluster.settings)
     if node.etcd is not None:
-        sections["etcd"] = node.etcd.settings
+        if node.etcd.settings != EtcdConfig():  # the file's own section would replace a copied one
+            shared = parse_section(EtcdConfig, copied.pop("etcd", {}), "the cluster's etcd settings")
+            sections["etcd"] = with_shared_etcd(node.etcd.settings, shared)
         etcd = json.dumps([str(address) for address in node.etcd.listen])
         if node.etcd.metrics is not None:
             metrics = f"  etcd_metrics: {json.dumps(str(node.etcd.metrics))}      # etcd's metrics and health\n"
     text = _TEMPLATE.format(
         node=node,
+        member_name=_text(node.member.name),
         peer=json.dumps(node.listen_address(0)),
         client=json.dumps(node.listen_address(1)),
         http=json.dumps(node.listen_address(2)),
@@ -371,7 +377,7 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
         permit=_PERMIT_KEY.format(path=path(f"{node.name}/{PERMIT}")),
         data_dir=path(node.name),
     )
-    for key, value in cluster.settings.items():
+    for key, value in copied.items():
         text += f"\n{COPIED}\n{yaml.safe_dump({key: value}, allow_unicode=True, sort_keys=False)}"
     return text
 
@@ -407,7 +413,7 @@ cluster:
 {generation}{permit}
 node:
   id: {node.number}
-  name: {node.name}
+  name: {member_name}
   #vms: []    # names of the virtual machines on this host
   {witness}    # a witness votes and stores the log, but serves no data and is never master
 
