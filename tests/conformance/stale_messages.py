@@ -68,7 +68,7 @@ STALE_MESSAGE_CASES = {
     "CLIENT-25": "test_request_with_a_fingerprint_counts_as_applied",
     "INPUT-3": "test_connection_that_does_not_begin_with_exactly_one_hello_is_closed",
     "INPUT-5": "test_messages_of_a_deposed_master_have_no_effect",
-    "INPUT-7": "test_entries_of_another_fetch_or_after_a_gap_are_not_appended",
+    "INPUT-7": "test_entries_of_another_fetch_or_after_a_missing_one_are_not_appended",
     "INPUT-8": "test_master_counts_no_stale_or_impossible_response",
     "INPUT-10": "test_useless_messages_leave_the_link_open",
 }
@@ -82,17 +82,17 @@ OTHER_MUSTS = {
         "TLS": (1, 2, 3, 4, 6, 7),
         "DGRAM": (1, 2, 3, 4),
         "BEAT": (1, 2, 3, 7, 12, 13),
-        "REPL": (2, 3, 7, 10, 11, 14, 17, 20, 21),
+        "REPL": (2, 3, 7, 10, 11, 14, 17, 20, 21, 24),
         "VOTE": (3, 4, 5, 9, 10, 13, 15, 16, 18, 21),
         "ABS": (1, 5, 6, 9, 10, 11, 12, 13, 17, 19, 21, 22, 23, 24, 26, 27, 29, 32),
         "CATCH": (4, 5, 7, 8, 10),
-        "ELECT": (1, 6, 9, 11, 12, 13, 14, 15, 18, 19),
+        "ELECT": (1, 6, 9, 11, 12, 13, 14, 15, 18, 19, 20, 21),
         "HAND": (2, 3, 4, 7, 8, 11),
         "SNAP": (3, 5, 6),
         "MEMB": (1, 2, 3, 4, 5, 6, 8, 9, 12),
         "REVERT": (3, 5, 6, 7, 9, 10, 11, 13, 14, 16, 17, 18, 19),
         "CLIENT": (1, 2, 3, 4, 5, 7, 8, 10, 11, 13, 14, 16, 20, 23),
-        "INPUT": (1, 2, 4, 6, 9),
+        "INPUT": (1, 2, 4, 6, 9, 11),
     }.items()
     for number in numbers
 }

@@ -5,7 +5,9 @@ from __future__ import annotations
 import hashlib
 import struct
 import zlib
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -28,6 +30,8 @@ from txvbcast.wire.messages import (
 #: What a log entry can hold.
 Content = Flight | StandingEntry | MembersEntry
 
+_seq = attrgetter("seq")
+
 
 def next_epoch(epoch: int, master: int) -> int:
     """Return the epoch of ``master`` whose counter is one above that of ``epoch``."""
@@ -44,6 +48,11 @@ def accepted_part(flight: Flight, accepted: tuple[int, ...] | None) -> Flight:
     if accepted is None:
         return flight
     return msgspec.structs.replace(flight, items=tuple(flight.items[index] for index in accepted), indices=accepted)
+
+
+def first_seq(entry: Entry) -> int:
+    """Return the first seq that ``entry`` occupies: that of its gap, or else its own."""
+    return entry.members.gap.first if entry.members and entry.members.gap else entry.seq
 
 
 @attrs.frozen
@@ -138,7 +147,7 @@ class Table:
 class Log:
     """The log of a simulated member.
 
-    :ivar entries: all entries; the one at index 0 has seq 1.
+    :ivar entries: all entries. In a log without gaps, the one at index 0 has seq 1.
     :ivar epoch: the log epoch, which is that of the master whose log this is.
     :ivar committed: the last seq that is known to be committed.
     """
@@ -153,7 +162,7 @@ class Log:
     @property
     def last(self) -> int:
         """The seq of the last entry, or 0."""
-        return len(self.entries)
+        return self.entries[-1].seq if self.entries else 0
 
     @property
     def table(self) -> Table:
@@ -164,7 +173,8 @@ class Log:
     def runs(self) -> tuple[Run, ...]:
         """The runs of entries with equal epochs."""
         epochs = [0, *(entry.epoch for entry in self.entries)]
-        return tuple(Run(entry.seq, entry.epoch) for entry in self.entries if entry.epoch != epochs[entry.seq - 1])
+        pairs = zip(self.entries, epochs, strict=False)
+        return tuple(Run(first_seq(entry), entry.epoch) for entry, previous in pairs if entry.epoch != previous)
 
     @property
     def founding(self) -> MembersEntry | None:
@@ -172,19 +182,29 @@ class Log:
         members = self.entries[-1].members if self.entries else UNSET
         return members if members and members.founding else None
 
+    def between(self, first: int, last: int) -> list[Entry]:
+        """Return the entries that occupy a seq from ``first`` to ``last``."""
+        return self.entries[
+            bisect_left(self.entries, first, key=_seq) : bisect_right(self.entries, last, key=first_seq)
+        ]
+
+    def _count(self, seq: int) -> int:
+        """Return the number of entries up to ``seq``."""
+        return bisect_right(self.entries, seq, key=_seq)
+
     def table_at(self, seq: int) -> Table:
         """Return the membership table as of ``seq``."""
-        return self._tables[seq]
+        return self._tables[self._count(seq)]
 
     def hash_at(self, seq: int) -> int:
         """Return the chain hash of the entry at ``seq``, or 0 if the hash chain has not started there."""
-        return self._hashes[seq]
+        return self._hashes[self._count(seq)]
 
     def chain_points(self) -> tuple[ChainPoint, ...]:
         """Return the start of the hash chain, the last committed entry and the last entry, where these exist."""
-        start = next((seq for seq, value in enumerate(self._hashes) if value), 0)
-        seqs = sorted({start, self.committed, self.last} - {0})
-        return tuple(ChainPoint(seq, self.entries[seq - 1].epoch, self._hashes[seq]) for seq in seqs)
+        start = next((count for count, value in enumerate(self._hashes) if value), 0)
+        counts = sorted({start, self._count(self.committed), len(self.entries)} - {0})
+        return tuple(ChainPoint(self.entries[n - 1].seq, self.entries[n - 1].epoch, self._hashes[n]) for n in counts)
 
     def seq_of(self, flight: FlightId) -> int:
         """Return the seq of the first entry that holds a flight, or 0."""
@@ -193,8 +213,9 @@ class Log:
     def append(self, content: Content, epoch: int | None = None) -> Entry:
         """Append and return an entry that is ordered in ``epoch``, by default the log epoch."""
         is_founding = isinstance(content, MembersEntry) and content.founding
+        gap = content.gap if isinstance(content, MembersEntry) else UNSET
         entry = Entry(
-            self.last + 1,
+            (gap.last if gap else self.last) + 1,
             epoch or self.epoch,
             flight=content if isinstance(content, Flight) else None,
             standing=content if isinstance(content, StandingEntry) else None,
@@ -217,7 +238,7 @@ class Log:
     def copy(self, last: int | None = None) -> Log:
         """Return an independent copy of the log, up to the seq ``last`` if it is given."""
         copy = Log(self._tables[0].rows)
-        for entry in self.entries[:last]:
+        for entry in self.entries[: None if last is None else self._count(last)]:
             copy.add(entry)
         copy.epoch, copy.committed = self.epoch, min(self.committed, copy.last)
         return copy

@@ -9,6 +9,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
+from txvbcast.conformance.cluster import Cluster
+from txvbcast.conformance.gap_steps import begin_recovery, recover, require_gaps
 from txvbcast.conformance.inbox import QUIET_S, AtLeast
 from txvbcast.conformance.log import master_of, next_epoch
 from txvbcast.conformance.steps import (
@@ -24,12 +26,16 @@ from txvbcast.conformance.steps import (
     leave_without_handover,
     switch_off,
 )
+from txvbcast.wire.levels import GAP_LEVEL
 from txvbcast.wire.messages import (
     LEVEL_MIN,
     Claim,
     ClaimWhy,
     Fetch,
+    Gap,
     Grant,
+    MemberRow,
+    MembersEntry,
     Order,
     Probe,
     ProbeReply,
@@ -43,6 +49,8 @@ from txvbcast.wire.messages import (
 #: The pause between the probes that wait for the node to lose its master, and their maximum number.
 _PROBE_INTERVAL_S: Final = 0.1
 _PROBES_MAX: Final = 150
+#: The start of 2026 in Unix microseconds, from which the seqs after a gap count.
+_CLOCK_START_US: Final = 1_767_225_600 * 10**6
 
 
 class ProbeTests(ConformanceCase):
@@ -260,7 +268,7 @@ class BootstrapTests(ConformanceCase):
         grant = master.expect(Grant, epoch=master.claim())
         self.assertEqual((grant.stored, grant.voters), (1, ()))
 
-    @checks("ELECT-6", "ELECT-11", "ELECT-13")
+    @checks("ELECT-6", "ELECT-11", "ELECT-13", "ELECT-20")
     def test_bootstrap_needs_the_grant_and_the_acknowledgement_of_every_member(self) -> None:
         cluster = self.start_node(node_id=1, config=SHORT_TIMEOUT)
         prompt, slow = cluster.followers
@@ -280,6 +288,7 @@ class BootstrapTests(ConformanceCase):
         expected = cluster.founding_entry()
         rows = [{replace(row, advertised=UNSET) for row in each.rows} for each in (start.founding, expected)]
         self.assertEqual(*rows)  # recording the advertised addresses is optional
+        self.assertEqual((start.founding.gap, start.founding.min_revision), (UNSET, UNSET))
         self.assertEqual((start.founding.founding, start.founding.starts_chain), (True, expected.starts_chain))
 
         cluster.wait_until("the members to have the entry", lambda: prompt.acknowledged[1] and slow.log.last)
@@ -310,3 +319,125 @@ class BootstrapTests(ConformanceCase):
         assert founding
         self.assertEqual([row.level >= LEVEL_MIN for row in founding.rows], [True] * 3)
         self.assertTrue(founding.starts_chain, "the entry must start the hash chain")
+
+
+class RecoveryTests(ConformanceCase):
+    def _start_candidate(self, size: int = 3, level: int = GAP_LEVEL) -> Cluster:
+        """Bootstrap with the node as member 1, and with the last member at ``level``. Nobody responds to its probes."""
+        cluster = self.start_node(size=size, node_id=1, config=SHORT_TIMEOUT)
+        switch_off(cluster, "elections")
+        cluster[size].level = level
+        for member in cluster.members.values():
+            member.disk_id = f"new-first-of-{member.id}"
+        cluster.connect()
+        require_gaps(cluster)
+        cluster.bootstrap()
+        return cluster
+
+    def _bootstrap_with_copies(self, cluster: Cluster, *copied: int) -> MembersEntry:
+        """Restart these members with copies of their disks, and return the entry with which the node bootstraps."""
+        switch_off(cluster, "heartbeats", "starts", "standings")
+        for node_id in copied:
+            cluster[node_id].disk_id = f"new-second-of-{node_id}"
+            cluster[node_id].restart()
+        return self._elect(cluster)
+
+    def _elect(self, cluster: Cluster) -> MembersEntry:
+        for member in cluster.members.values():
+            member.auto.elections = True
+        founding = cluster[2].expect(Start, founding=bool).founding
+        assert founding
+        return founding
+
+    def _restore(self, level: int, gap: Gap | None = None) -> Cluster:
+        """Give the simulated members a log that a node of ``level`` has restored. The node's own log is empty."""
+        cluster = self.start_node(node_id=1, config=SHORT_TIMEOUT)
+        switch_off(cluster, "elections")
+        rows = tuple(MemberRow(node_id, "new-restored", True, Standing.NORMAL, 0, 0, level) for node_id in (1, 2, 3))
+        for member in cluster.members.values():
+            log, member.level = member.log, level
+            log.append(MembersEntry((), level=level), next_epoch(0, 1))
+            log.epoch = member.promised = next_epoch(log.entries[0].epoch, 1)
+            log.append(MembersEntry(rows, level=level, gap=gap or UNSET))
+        cluster.connect()
+        require_gaps(cluster)
+        return cluster
+
+    def _expect_gap_by_clock(self, founding: MembersEntry, last: int, since_s: float) -> None:
+        """Check that a recovery since ``since_s`` has skipped the seqs after ``last``."""
+        now_us = founding.min_revision or 0
+        self.assertTrue(since_s <= now_us / 1e6 <= time.time(), f"min_revision is {now_us}, which is not the time")
+        self.assertEqual(founding.gap, Gap(last + 1, (now_us - _CLOCK_START_US) // 10))
+        self.assertEqual([row for row in founding.rows if row.level < GAP_LEVEL], [])
+
+    @checks("ELECT-12")
+    def test_first_acknowledgement_of_a_recovery_covers_the_entry_after_the_gap(self) -> None:
+        cluster = self.start_follower()
+        master = cluster[2]
+        switch_off(cluster, "fetches", "commits")
+
+        entry = begin_recovery(cluster, master)
+
+        self.assertEqual(master.expect(Stored, epoch=master.epoch).seq, entry.seq)
+        expect_log(master, master.log.entries)
+        grant = master.expect(Grant, epoch=master.claim())
+        self.assertEqual((grant.stored, grant.voters, grant.runs), (entry.seq, (), master.log.runs))
+
+    @checks("ELECT-20", "ELECT-13")
+    def test_bootstrap_with_mostly_changed_disks_leaves_a_gap_up_to_the_clock(self) -> None:
+        since_s, cluster = time.time(), self._start_candidate()
+        member, last = cluster[2], cluster[2].log.last
+
+        founding = self._bootstrap_with_copies(cluster, 2, 3)
+
+        self._expect_gap_by_clock(founding, last, since_s)
+        assert founding.gap
+        self.assertEqual(member.last.message.runs[-1].first, last + 1)
+        order = member.expect(Order, seq=founding.gap.last + 2, members__rows=())
+        expect_commit(member, order.seq)
+        self.assertEqual(order.parent, member.log.hash_at(order.seq - 1))
+
+    @checks("ELECT-20")
+    def test_recovery_skips_a_fixed_number_of_seqs_if_the_clock_is_behind_the_log(self) -> None:
+        cluster = self._start_candidate()
+        recover(cluster, cluster.master, 10**17)
+        last = cluster.master.log.last
+
+        self.assertEqual(self._bootstrap_with_copies(cluster, 2, 3).gap, Gap(last + 1, last + 10**9))
+
+    @checks("ELECT-20")
+    def test_bootstrap_in_which_half_of_the_disks_have_changed_is_no_recovery(self) -> None:
+        founding = self._bootstrap_with_copies(self._start_candidate(size=4), 3, 4)
+
+        self.assertEqual((founding.gap, founding.min_revision), (UNSET, UNSET))
+
+    @checks("ELECT-20", "ELECT-21")
+    def test_automatic_recovery_at_a_lower_level_neither_waits_nor_leaves_a_gap(self) -> None:
+        founding = self._bootstrap_with_copies(self._start_candidate(level=GAP_LEVEL - 1), 2, 3)
+
+        self.assertEqual((founding.gap, bool(founding.min_revision)), (UNSET, True))
+        self.assertEqual(min(row.level for row in founding.rows), GAP_LEVEL - 1)
+
+    @checks("ELECT-20", "ELECT-9")
+    def test_bootstrap_from_a_restored_log_adds_a_gap_to_that_of_the_restore(self) -> None:
+        since_s, cluster = time.time(), self._restore(GAP_LEVEL, Gap(2, 10**10))
+        restored = list(cluster[2].log.entries)
+
+        self._expect_gap_by_clock(self._elect(cluster), 10**10 + 1, since_s)
+
+        cluster.wait_master()
+        expect_log(cluster[2], restored)
+
+    @checks("ELECT-21", "ELECT-20")
+    def test_bootstrap_from_a_restored_log_waits_until_all_members_support_gaps(self) -> None:
+        since_s, cluster = time.time(), self._restore(GAP_LEVEL - 1)
+        upgraded, old = cluster.members.values()
+        upgraded.level = GAP_LEVEL
+        upgraded.restart()
+
+        upgraded.auto.elections = old.auto.elections = True
+        upgraded.expect_none(Start, quiet_s=2 * SHORT_TIMEOUT_S)
+
+        old.level = GAP_LEVEL
+        old.restart()
+        self._expect_gap_by_clock(self._elect(cluster), 2, since_s)

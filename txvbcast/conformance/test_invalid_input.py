@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
 from txvbcast.conformance.cluster import Cluster
+from txvbcast.conformance.gap_steps import miss_recovery, recovery_entry
 from txvbcast.conformance.link_steps import link_with
 from txvbcast.conformance.log import next_epoch
 from txvbcast.conformance.member import Member
@@ -121,6 +122,35 @@ class MalformedInputTests(ConformanceCase):
             ],
         )
 
+    @checks("INPUT-11", "INPUT-4")
+    def test_misplaced_gap_closes_the_link(self) -> None:
+        cluster = self.start_follower(size=5)
+        master = cluster.master
+        epoch, later, founding = master.epoch, next_epoch(master.epoch, master.id), recovery_entry(cluster, master, 7)
+        entry = {"seq": 10, "epoch": epoch}
+        order, entries = m.Order(epoch, 10, 2, 2, members=m.MembersEntry(())), m.Entries(epoch, epoch, ())
+        start = m.Start(later, 0, (*master.log.runs, m.Run(3, later)), 10)
+
+        def skipping(first: int, last: int) -> m.MembersEntry:
+            return replace(founding, gap=m.Gap(first, last))
+
+        _expect_each_to_close_a_link(
+            cluster,
+            [
+                *(_with_fields(order, seq=seq, members=founding) for seq in (3, 10)),
+                *(
+                    _with_fields(entries, entries=[{**entry, "members": skipping(*gap)}])
+                    for gap in ((3, 8), (3, 10), (10, 9), (0, 9))
+                ),
+                *(_with_fields(start, founding=skipping(*gap)) for gap in ((2, 9), (4, 9), (3, 2), (3, 10))),
+                _with_fields(start, founding=founding, runs=()),
+                _with_fields(start, founding=founding, runs=(m.Run(3, epoch),)),
+            ],
+        )
+
+        master.replicate()
+        expect_log(master, master.log.entries)
+
 
 class StaleMessageTests(ConformanceCase):
     @checks("INPUT-5")
@@ -155,7 +185,7 @@ class StaleMessageTests(ConformanceCase):
         self.assertEqual((grant.log_epoch, grant.stored, grant.committed), (master.epoch, 3, 2))
 
     @checks("INPUT-7")
-    def test_entries_of_another_fetch_or_after_a_gap_are_not_appended(self) -> None:
+    def test_entries_of_another_fetch_or_after_a_missing_one_are_not_appended(self) -> None:
         cluster = self.start_follower()
         master = cluster.master
         switch_off(cluster, "fetches")
@@ -173,6 +203,27 @@ class StaleMessageTests(ConformanceCase):
         serve_fetches(cluster)
         master.wait_stored()
         expect_log(master, entries.entries)
+
+    @checks("INPUT-7", "REPL-24")
+    def test_entry_whose_gap_does_not_begin_at_the_end_of_the_log_is_not_appended(self) -> None:
+        cluster = self.start_follower()
+        new = cluster[2]
+        switch_off(cluster, "fetches")
+        entry = miss_recovery(cluster, new)
+        assert entry.members
+        new.lead(new.epoch)
+        source, fetch = expect_fetch(cluster, first=3)
+
+        for gap in (m.Gap(2, entry.seq - 1), m.Gap(4, entry.seq - 1), UNSET):
+            other = replace(entry, members=replace(entry.members, gap=gap))
+            source.send(m.Entries(fetch.epoch, fetch.log_epoch, (other,)))
+        source.sync()
+        expect_unacknowledged(new, 3)
+
+        source.send(source.entries(fetch))
+        serve_fetches(cluster)
+        new.wait_stored()
+        expect_log(new, new.log.entries)
 
     @checks("INPUT-8")
     def test_master_counts_no_stale_or_impossible_response(self) -> None:
