@@ -200,7 +200,7 @@ class ThirdMemberCase(unittest.SynchronousTestCase):
         with contextlib.closing(sqlite3.connect(self.follower.data_dir / "follower.sqlite3")) as database:
             rows = database.execute("SELECT entry FROM log WHERE seq <= ? ORDER BY seq", (seq,)).fetchall()
         entries = [msgspec.msgpack.decode(row[0], type=Entry) for row in rows]
-        self.assertEqual(entries, list(dump(self.cluster[node_id].data_dir))[:seq])
+        self.assertEqual(entries, [entry for entry in dump(self.cluster[node_id].data_dir) if entry.seq <= seq])
         for text in ("Traceback", "differs", "lacks"):
             self.assertNotIn(text, self.follower.log.read_text())
 
@@ -305,6 +305,49 @@ class ThirdMemberTests(ThirdMemberCase):
         self.wait_for(1, master=1, standings={3: "normal"})
         self.cluster[2].kill()
         self.assert_follower_has_log_of(1)
+
+
+class RecoveryTests(ThirdMemberCase):
+    def assert_follower_votes_after(self, gaps: int) -> None:
+        """Check that the log has this many gaps, and that the follower has it and makes the quorum with node 1."""
+        self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
+        self.assertEqual(sum(entry.first != entry.seq for entry in dump(self.cluster[1].data_dir)), gaps)
+        self.cluster[2].kill()
+        self.wait_for(1, master=1, standings={2: "failed", 3: "normal"})
+        self.assertGreater(self.put(1, "2pc")["seq"], 2**32)
+        self.assertEqual(len(self.keys(1)), self.count)
+        self.assert_follower_has_log_of(1)
+
+    @extended
+    def test_follower_takes_part_in_recoveries_from_copied_disks_and_restarts(self) -> None:
+        for _ in range(2):
+            self.put(1, "3pc")
+            for node_id in (1, 2):
+                self.cluster[node_id].kill()
+            for node_id in (1, 2):
+                mark_new_disk(self.cluster[node_id].data_dir)
+                self.cluster[node_id].start()
+            self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
+        self.put(1, "3pc")
+        self.follower.kill()
+        self.wait_for(1, master=1, standings={3: "failed"})
+        self.follower.start()
+        self.assert_follower_votes_after(gaps=2)
+
+    @extended
+    def test_follower_whose_disk_was_given_up_fetches_the_log_with_its_gap(self) -> None:
+        self.put(1, "3pc")
+        for node_id in (2, 3):
+            self.cluster[node_id].kill()
+            shutil.rmtree(self.cluster[node_id].data_dir)
+        self.cluster.wait("the master is lost", lambda: not (self.cluster[1].status() or {"master": 1})["master"])
+        for node_id in (2, 3):
+            self.cluster[1].api.send("POST", f"/v1/members/{node_id}/replace", wait_s=TIMEOUT_S)
+        self.wait_for(1, master=1, standings={2: "failed", 3: "failed"})
+        self.put(1)
+        for node_id in (2, 3):
+            self.cluster[node_id].start()
+        self.assert_follower_votes_after(gaps=1)
 
 
 class CompactionTests(ThirdMemberCase):

@@ -350,17 +350,20 @@ class RecoveryTests(ConformanceCase):
         return founding
 
     def _restore(self, level: int, gap: Gap | None = None) -> Cluster:
-        """Give the simulated members a log that a node of ``level`` has restored. The node's own log is empty."""
+        """Give all members, which link at ``level``, a restored log of that level. The node has to fetch it."""
         cluster = self.start_node(node_id=1, config=SHORT_TIMEOUT)
-        switch_off(cluster, "elections")
+        switch_off(cluster, "elections", "heartbeats", "starts", "commits", "standings")
         rows = tuple(MemberRow(node_id, "new-restored", True, Standing.NORMAL, 0, 0, level) for node_id in (1, 2, 3))
         for member in cluster.members.values():
-            log, member.level = member.log, level
-            log.append(MembersEntry((), level=level), next_epoch(0, 1))
-            log.epoch = member.promised = next_epoch(log.entries[0].epoch, 1)
-            log.append(MembersEntry(rows, level=level, gap=gap or UNSET))
+            member.level = level
         cluster.connect()
         require_gaps(cluster)
+        source = cluster[2]
+        epoch = source.log.append(MembersEntry((), level=level), next_epoch(0, source.id)).epoch
+        epoch = source.log.append(MembersEntry(rows, level=level, gap=gap or UNSET), next_epoch(epoch, source.id)).epoch
+        source.lead(epoch)
+        source.send(source.start())
+        source.wait_stored()
         return cluster
 
     def _expect_gap_by_clock(self, founding: MembersEntry, last: int, since_s: float) -> None:
@@ -418,14 +421,13 @@ class RecoveryTests(ConformanceCase):
         self.assertEqual((founding.gap, bool(founding.min_revision)), (UNSET, True))
         self.assertEqual(min(row.level for row in founding.rows), GAP_LEVEL - 1)
 
-    @checks("ELECT-20", "ELECT-9")
+    @checks("ELECT-20")
     def test_bootstrap_from_a_restored_log_adds_a_gap_to_that_of_the_restore(self) -> None:
         since_s, cluster = time.time(), self._restore(GAP_LEVEL, Gap(2, 10**10))
         restored = list(cluster[2].log.entries)
 
         self._expect_gap_by_clock(self._elect(cluster), 10**10 + 1, since_s)
 
-        cluster.wait_master()
         expect_log(cluster[2], restored)
 
     @checks("ELECT-21", "ELECT-20")
