@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 
 import attrs
@@ -178,7 +178,7 @@ class Stream:
     @property
     def next_read(self) -> Fetch | FetchSnapshot:
         """The request for the first data that is neither sent nor read."""
-        return _at(self.next, position(self.next) + len(self.unsent))
+        return _at(self.next, self.unsent[-1].seq + 1 if self.unsent else position(self.next))
 
     @property
     def has_room(self) -> bool:
@@ -216,8 +216,9 @@ class Stream:
 
     def take_response(self, count_max: int) -> tuple[Entry, ...]:
         """Remove and return the entries of the next response, if any are read and requested."""
-        requested = self.next.last + 1 - self.next.first if isinstance(self.next, Fetch) else 0
-        part = first_entries(islice(self.unsent, max(0, min(count_max, requested))), self.response_bytes)
+        last = self.next.last if isinstance(self.next, Fetch) else 0
+        requested = takewhile(lambda entry: entry.first <= last, self.unsent)
+        part = first_entries(islice(requested, count_max), self.response_bytes)
         for _ in part:
             self.unsent_bytes -= stream_bytes(self.unsent.popleft())
         return part
