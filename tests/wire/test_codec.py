@@ -398,6 +398,8 @@ def values(cls: type) -> st.SearchStrategy[Any]:
         return st.one_of(st.builds(cls, **parts), st.builds(cls, **parts).map(with_indices))
     if cls is m.Order:
         parts["proposal"] = values(m.Flight).map(lambda flight: msgspec.structs.replace(flight, mode=m.Mode.BROADCAST))
+    if cls is m.MembersEntry:  # a gap is valid only in some places
+        parts["gap"] = st.just(msgspec.UNSET)
     if cls not in samples.ONE_OF:
         return st.builds(cls, **parts)
     defaults = {field.name: field.default for field in msgspec.structs.fields(cls)}
