@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
+from txvbcast.conformance.gap_steps import recover
 from txvbcast.conformance.inbox import QUIET_S
 from txvbcast.conformance.link_steps import expect_rejected, link_with
 from txvbcast.conformance.log import next_epoch
@@ -237,6 +238,21 @@ class DiskTests(ConformanceCase):
 
 
 class DivergenceTests(ConformanceCase):
+    @checks("LINK-18", "REPL-24")
+    def test_entry_at_a_skipped_seq_conflicts_only_if_it_is_committed(self) -> None:
+        cluster = self.start_follower(node_id=2)
+        member, old = cluster[3], cluster.master.log.copy()
+        discarded = old.append(cluster.master.flight())
+        recover(cluster, cluster.master)
+        member.log, member.promised = old, cluster.master.epoch
+
+        link_with(member, log=_summary(member, has_quorum=False))
+
+        member.disconnect()
+        old.committed = discarded.seq
+        changes = {"start": 2, "incarnation": 2, "log": _summary(member, has_quorum=False)}
+        self.assertIsInstance(expect_rejected(member.handshake(**changes)).diverged, m.Hello)
+
     @checks("LINK-18", "LINK-19")
     def test_conflicting_logs_are_rejected_and_the_node_stops_if_its_disk_was_given_up(self) -> None:
         cluster = self.start_follower(node_id=2)

@@ -31,4 +31,18 @@ WRONG = (
         old="if last < self.committed or epoch not in",
         new="if epoch not in",
     ),
+    WrongNode(
+        name="streams_the_entry_after_a_gap_again",
+        case="test_stream_continues_across_gaps",
+        module="txvbcast.core.queue.streams",
+        old="self.unsent[-1].seq + 1 if",
+        new="position(self.next) + len(self.unsent) if",
+    ),
+    WrongNode(
+        name="ignores_a_fetched_entry_with_a_gap",
+        case="test_missed_recoveries_are_fetched_during_and_after_the_adoption",
+        module="txvbcast.core.queue.catchup",
+        old="if entry.first == self.next_seq and",
+        new="if entry.seq == self.next_seq and",
+    ),
 )

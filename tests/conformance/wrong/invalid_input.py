@@ -24,4 +24,18 @@ WRONG = (
         old="if term is not None and message.flight.origin == peer:",
         new="if term is not None:",
     ),
+    WrongNode(
+        name="accepts_a_gap_in_an_order",
+        case="test_misplaced_gap_closes_the_link",
+        module="txvbcast.wire.messages",
+        old="if self.members and self.members.gap:",
+        new="if False:",
+    ),
+    WrongNode(
+        name="accepts_a_misplaced_gap_in_a_start",
+        case="test_misplaced_gap_closes_the_link",
+        module="txvbcast.wire.messages",
+        old="gap = self.founding.gap if self.founding else UNSET",
+        new="gap = UNSET",
+    ),
 )

@@ -67,7 +67,21 @@ WRONG = (
         name="ignores_the_parent_of_a_fetched_entry",
         case="test_fetched_entry_with_another_parent_is_not_appended",
         module="txvbcast.core.queue.catchup",
-        old="journal.check_hash(self.source, self.received[0].seq - 1, self.received[0].parent)",
+        old="journal.check_hash(self.source, self.received[0].first - 1, self.received[0].parent)",
         new="pass",
+    ),
+    WrongNode(
+        name="begins_a_run_after_its_gap",
+        case="test_log_and_its_hash_chain_continue_after_several_gaps_and_a_restart",
+        module="txvbcast.core.base.journal",
+        old="Run(entry.first, entry.epoch)",
+        new="Run(entry.seq, entry.epoch)",
+    ),
+    WrongNode(
+        name="hashes_the_first_seq_of_a_gap",
+        case="test_hash_chain_can_start_at_the_entry_after_a_gap",
+        module="txvbcast.core.base.hash_chain",
+        old="parent, entry.seq,",
+        new="parent, entry.first,",
     ),
 )
