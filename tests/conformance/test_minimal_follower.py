@@ -19,6 +19,7 @@ import yaml
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.cli.invocation import vbcast
 from tests.cluster.forked import ForkedCluster, ForkedNode
 from tests.cluster.running import POLL_INTERVAL_S, ProgramNode, tolerate_stalls
 from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, tree_of
@@ -144,7 +145,7 @@ class ProfileTests(unittest.SynchronousTestCase):
         for result in run.having(Outcome.SKIPPED):
             self.assertRegex(result.evidence.reason, "applies only to the full profile|a follower", result.case)
         self.assertLessEqual(
-            {"BEAT-12", "VOTE-18", "LINK-21", "ABS-32"},
+            {"BEAT-12", "VOTE-18", "LINK-21", "ABS-32", "REPL-24", "INPUT-11"},
             {name for result in run.having(Outcome.PASSED) for name in result.requirements},
         )
 
@@ -325,7 +326,7 @@ class RecoveryTests(ThirdMemberCase):
             for node_id in (1, 2):
                 self.cluster[node_id].kill()
             for node_id in (1, 2):
-                mark_new_disk(self.cluster[node_id].data_dir)
+                vbcast("new-disk", self.cluster[node_id].data_dir)
                 self.cluster[node_id].start()
             self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
         self.put(1, "3pc")
