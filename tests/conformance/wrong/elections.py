@@ -73,7 +73,7 @@ WRONG = (
         name="recovers_with_an_old_participant",
         case="test_bootstrap_from_a_restored_log_waits_until_all_members_support_gaps",
         module="txvbcast.core.disks.disk_identity",
-        old="self._below_gap_level(bootstrap_members)",
-        new="False",
+        old=".level < GAP_LEVEL",
+        new=".level < 0",
     ),
 )
