@@ -49,6 +49,7 @@ from txvbcast.wire.users import (
     RevokeKey,
     UserFailure,
     UserOutcome,
+    WithdrawUser,
     decode_command,
     encode_outcome,
 )
@@ -65,6 +66,7 @@ _ROLE: Final = "role "
 _INVITATION: Final = "invitation "
 _REVISION: Final = "revision"
 _REVOKED: Final = "revoked "
+_REMOVED: Final = "removed "
 _SESSION_KEYS: Final = "session keys "
 _LOGOUTS: Final = "logouts "
 _ACTIONS: Final = "actions "
@@ -96,6 +98,7 @@ class UsersManager:
             AddUser: self._add_user,
             ChangeUser: self._change_user,
             RemoveUser: self._remove_user,
+            WithdrawUser: self._withdraw_user,
             AddToken: self._add_token,
             RemoveToken: self._remove_token,
             AddRole: self._add_role,
@@ -193,6 +196,7 @@ class UsersManager:
         table = self._users.withdrawals
         return [
             *((_REVOKED + key_id.hex(), AccountRow((note,))) for key_id, note in table.revoked.items()),
+            *((_REMOVED + name, _encoded(at_us)) for name, at_us in table.removals.items()),
             *((f"{_SESSION_KEYS}{node_id}", _encoded(keys)) for node_id, keys in table.session_keys.items()),
             *((_LOGOUTS + name, _encoded(ended)) for name, ended in table.logouts.items()),
         ]
@@ -203,6 +207,7 @@ class UsersManager:
 
         table, decode = self._users.withdrawals, msgspec.msgpack.decode
         table.revoked = {bytes.fromhex(key_id): row.roles[0] for key_id, row in with_prefix(_REVOKED)}
+        table.removals = {name: decode(row.password, type=int) for name, row in with_prefix(_REMOVED)}
         table.session_keys = {
             int(node): decode(row.password, type=tuple[AddSessionKey, ...]) for node, row in with_prefix(_SESSION_KEYS)
         }
@@ -274,6 +279,13 @@ class UsersManager:
         self._user(command.name)
         self._check_admin(command.name, ())
         self._put_user(command.name, None)
+
+    def _withdraw_user(self, command: WithdrawUser) -> None:
+        self._remove_user(command)
+        table = self._users.withdrawals
+        if forgotten := table.add_removal(command.name, command.now_us, self._users.users):
+            self._changed[_REMOVED + forgotten] = None
+        self._changed[_REMOVED + command.name] = _encoded(table.removals[command.name])
 
     def _check_roles(self, names: Iterable[str]) -> None:
         """Reject the command if one of these roles does not exist."""

@@ -56,6 +56,7 @@ class Credential(msgspec.Struct, frozen=True, array_like=True):
     :ivar node_id: the node that a certificate names, or 0.
     :ivar password: for a password or a session, a fingerprint of the user's password hash.
     :ivar begun_ms: the Unix time at which a session began.
+    :ivar issued_us: the Unix time at which txvbcast issued a user's certificate, or 0 if it has another issuer.
     """
 
     kind: CredentialKind
@@ -63,6 +64,7 @@ class Credential(msgspec.Struct, frozen=True, array_like=True):
     node_id: int = 0
     password: bytes = b""
     begun_ms: int = 0
+    issued_us: int = 0
 
     @property
     def id(self) -> str:
@@ -82,12 +84,14 @@ class AuthContext:
         For an ``ADMITTED`` caller, it is only a label for the log.
     :ivar credential: the credential that the caller presented, if any. It does not count in comparisons.
     :ivar is_grpc_only: whether the JSON gateway rejects the caller, as etcd's does if a common name is the user.
+    :ivar refusal: why the caller's certificate names no user, if a removal has withdrawn it.
     """
 
     trust: Trust
     user: str = ""
     credential: Credential | None = attrs.field(default=None, eq=False)
     is_grpc_only: bool = False
+    refusal: str = attrs.field(default="", eq=False)
 
     @property
     def has_all_permissions(self) -> bool:

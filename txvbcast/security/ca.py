@@ -22,6 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from txvbcast.errors import ConfigError
 from txvbcast.security.files import PrivateKey
 from txvbcast.security.identity import NodeIdentity, UserIdentity, cluster_uri, uri_of
+from txvbcast.security.issue_times import serial_number, unix_us
 
 AUTHORITY_LIFETIME: Final = datetime.timedelta(days=20 * 365)
 NODE_LIFETIME: Final = datetime.timedelta(days=2 * 365)
@@ -129,16 +130,19 @@ class CertificateAuthority:
         now: datetime.datetime,
         lifetime: datetime.timedelta = USER_LIFETIME,
         has_common_name: bool = True,
+        removed_us: int = 0,
     ) -> x509.Certificate:
         """Issue a client certificate that binds ``public_key`` to ``user``.
 
         ``now`` and ``lifetime`` have the same meaning as in :meth:`certify_node`.
 
         :param has_common_name: if False, the subject holds the name as a user ID. Nodes identify users by the URI.
+        :param removed_us: when a user of this name was last removed. The certificate counts as later, whatever ``now``.
         """
         names = [x509.UniformResourceIdentifier(uri_of(user))]
         subject = _name(user.name, NameOID.COMMON_NAME if has_common_name else NameOID.USER_ID)
-        builder = _builder(subject, public_key, now, self._end(now, lifetime))
+        serial = serial_number(max(unix_us(now), removed_us + 1))
+        builder = _builder(subject, public_key, now, self._end(now, lifetime), serial)
         return self._certify(builder, names, [ExtendedKeyUsageOID.CLIENT_AUTH])
 
     def _end(self, now: datetime.datetime, lifetime: datetime.timedelta) -> datetime.datetime:
@@ -233,13 +237,17 @@ def format_time(time: datetime.datetime) -> str:
 
 
 def _builder(
-    subject: x509.Name, public_key: CertificatePublicKeyTypes, now: datetime.datetime, until: datetime.datetime
+    subject: x509.Name,
+    public_key: CertificatePublicKeyTypes,
+    now: datetime.datetime,
+    until: datetime.datetime,
+    serial: int = 0,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .public_key(public_key)
-        .serial_number(x509.random_serial_number())
+        .serial_number(serial or x509.random_serial_number())
         .not_valid_before(now - BACKDATED)
         .not_valid_after(until)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)

@@ -4,6 +4,7 @@
 ``ca.pem``, ``ca-key.pem``    the cluster's CA; the key is needed only to issue certificates
 ``node3.pem`` ...             a node's certificate, with its key in ``node3-key.pem``
 ``admin.pem`` ...             the first operator's certificate; each user's is named after that user
+``eve.removed`` ...           when the cluster last removed that user, as a Unix time in microseconds
 ============================= ======================================================================
 """
 
@@ -16,9 +17,11 @@ from pathlib import Path
 from typing import Final
 
 import attrs
+import msgspec
 from cryptography import x509
 
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.files import replace_file
 from txvbcast.runtime.links import make_directories
 from txvbcast.runtime.paths import exists
 from txvbcast.security.ca import (
@@ -32,6 +35,7 @@ from txvbcast.security.ca import (
 from txvbcast.security.credentials import CredentialFiles, load_authority, read_authorities
 from txvbcast.security.files import PrivateKey, read_certificates, read_key, replace_key, write_certificates, write_key
 from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity, check_user, cluster_of, principal_of
+from txvbcast.wire.users import UnixUs
 
 #: The user name of the first operator.
 ADMIN: Final = "admin"
@@ -39,6 +43,7 @@ ADMIN: Final = "admin"
 _CA: Final = "ca"
 _SUFFIX: Final = ".pem"
 _KEY_SUFFIX: Final = "-key.pem"
+_REMOVED_SUFFIX: Final = ".removed"
 
 #: User names that would collide with other files in the directory, or that are unsuitable as file names.
 _RESERVED: Final = re.compile(r"ca|node[0-9]*|.*-key|[.-].*|.*/.*", re.DOTALL)
@@ -216,12 +221,31 @@ class CertDirectory:
         authority = self.authority()
         key = new_key() if with_new_key else read_key(files.key)
         hosts, has_common_name = tuple(hosts) or hosts_of(before), bool(_name_of(before))
-        certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name, before)
+        certificate = self._certify(authority, principal, key, now, hosts, lifetime, has_common_name, before)
         if with_new_key:
             replace_key(files.certificate, files.key, certificate, key, authority.cross_certificates)
         else:
             write_certificates(files.certificate, authority.chain_of(certificate))
         return certificate
+
+    def note_removal(self, name: str, removed_us: int) -> None:
+        """Record when a user was removed, so that later certificates count as later even if this clock is behind.
+
+        This does nothing if the directory cannot issue certificates for that name.
+
+        :raises OSError: the note cannot be written.
+        """
+        if exists(self.ca_key) and not _RESERVED.fullmatch(name):
+            replace_file(self.path / f"{name}{_REMOVED_SUFFIX}", b"%d\n" % removed_us, 0o644)
+
+    def _removed_us(self, name: str) -> int:
+        path = self.path / f"{name}{_REMOVED_SUFFIX}"
+        try:
+            return msgspec.json.decode(path.read_bytes(), type=UnixUs)  # type: ignore[no-any-return]
+        except FileNotFoundError:
+            return 0
+        except (OSError, msgspec.MsgspecError) as error:
+            raise ConfigError(f"{path}: cannot read the time of the removal: {error}; delete the file") from error
 
     def _add(
         self,
@@ -236,25 +260,26 @@ class CertDirectory:
         for path in (files.certificate, files.key):
             if exists(path):
                 raise ConfigError(f"{path}: already exists; renew it or choose another name")
-        certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name)
+        certificate = self._certify(authority, principal, key, now, hosts, lifetime, has_common_name)
         write_key(files.key, key)
         write_certificates(files.certificate, authority.chain_of(certificate))
         return files
 
-
-def _certify(
-    authority: CertificateAuthority,
-    principal: Principal,
-    key: PrivateKey,
-    now: datetime.datetime,
-    hosts: Iterable[str],
-    lifetime: datetime.timedelta | None,
-    has_common_name: bool,
-    previous: x509.Certificate | None = None,
-) -> x509.Certificate:
-    if isinstance(principal, NodeIdentity):
-        return authority.certify_node(principal, key.public_key(), now, hosts, lifetime, previous)
-    return authority.certify_user(principal, key.public_key(), now, lifetime or USER_LIFETIME, has_common_name)
+    def _certify(
+        self,
+        authority: CertificateAuthority,
+        principal: Principal,
+        key: PrivateKey,
+        now: datetime.datetime,
+        hosts: Iterable[str],
+        lifetime: datetime.timedelta | None,
+        has_common_name: bool,
+        previous: x509.Certificate | None = None,
+    ) -> x509.Certificate:
+        if isinstance(principal, NodeIdentity):
+            return authority.certify_node(principal, key.public_key(), now, hosts, lifetime, previous)
+        lifetime, removed_us = lifetime or USER_LIFETIME, self._removed_us(principal.name)
+        return authority.certify_user(principal, key.public_key(), now, lifetime, has_common_name, removed_us)
 
 
 def _file_name(node: NodeIdentity) -> str:

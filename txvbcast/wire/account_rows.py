@@ -19,8 +19,8 @@ class AccountRow(msgspec.Struct, frozen=True, array_like=True):
     run actions or announce absences has a further row for each, which lists the actions or members in ``roles``. An
     invitation is encoded in ``password``, because stored snapshots and their checksums have no other field.
 
-    A revoked key's row has its note in ``roles``. A node's session keys and a user's logouts are encoded in
-    ``password``.
+    A revoked key's row has its note in ``roles``. A node's session keys, a user's logouts and the time of a user's
+    removal are encoded in ``password``.
     """
 
     roles: tuple[str, ...] = ()

@@ -51,9 +51,11 @@ class Accounts:
 
         console().print(table(headings, map(row, found)))
 
-    def add(self, session: CommandSession, body: Document, timeout_s: float) -> None:
-        """Add a user or role, and print it."""
-        self._print(session, session.nodes.send("POST", self._path, {"timeout_ms": to_ms(timeout_s)}, body, timeout_s))
+    def add(self, session: CommandSession, body: Document, timeout_s: float) -> Document:
+        """Add a user or role. Print and return the response."""
+        response = session.nodes.send("POST", self._path, {"timeout_ms": to_ms(timeout_s)}, body, timeout_s)
+        self._print(session, response)
+        return response.to_json()
 
     def change(
         self,
@@ -72,10 +74,11 @@ class Accounts:
         query = {"timeout_ms": to_ms(timeout_s)}
         self._print(session, (nodes or session.nodes).send("PUT", self._path_of(name), query, body, timeout_s), text)
 
-    def remove(self, session: CommandSession, name: str, timeout_s: float) -> None:
-        """Remove a user or role."""
+    def remove(self, session: CommandSession, name: str, timeout_s: float) -> Document:
+        """Remove a user or role, and return the response."""
         response = session.nodes.send("DELETE", self._path_of(name), {"timeout_ms": to_ms(timeout_s)}, wait_s=timeout_s)
         session.emit(response.to_json(), f"{self.kind} {printable(name)} removed")
+        return response.to_json()
 
     def _path_of(self, name: str) -> str:
         return f"{self._path}/{quote(text_argument(name, 'name'), safe='')}"
