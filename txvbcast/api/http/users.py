@@ -204,11 +204,15 @@ class UserRequests:
         await self._wait_until_current(request)
         return self._respond_user(request, name)
 
-    def _respond_user(self, request: Request, name: str) -> bytes:
+    def _respond_user(self, request: Request, name: str, **details: int) -> bytes:
         user = self._admin.users.users.get(name)
         if user is None:
             raise Problem("not-found", f"user {name} not found", {"user": name})
-        return respond(request, _user(name, user))
+        return respond(request, _user(name, user) | details)
+
+    def _removal(self, name: str) -> dict[str, int]:
+        removed_us = self._admin.users.withdrawals.removals.get(name)
+        return {} if removed_us is None else {"removed_us": removed_us}
 
     @route("POST", "/v1/users", ADMIN)
     async def add_user(self, request: Request) -> bytes:
@@ -220,7 +224,7 @@ class UserRequests:
             raise bad_field("name", str(error)) from error
         password = await self._admin.hash(body.password)
         await self._submit(request, AddUser(body.name, password, body.roles))
-        return self._respond_user(request, body.name)
+        return self._respond_user(request, body.name, **self._removal(body.name))
 
     @route("PUT", "/v1/users/<anything:name>", OWN_PASSWORD)
     async def change_user(self, request: Request, name: str) -> bytes:
@@ -240,7 +244,7 @@ class UserRequests:
     async def remove_user(self, request: Request, name: str) -> bytes:
         """Remove a user."""
         await self._submit(request, RemoveUser(name))
-        return respond(request, {"name": name})
+        return respond(request, {"name": name, **self._removal(name)})
 
     @route("POST", "/v1/tokens", ADMIN)
     async def add_token(self, request: Request) -> bytes:
