@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -13,6 +12,7 @@ from twisted.logger import Logger
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import TOO_MANY, Backend
 from txvbcast.api.etcd.dbfile.accounts import role_records, user_records
+from txvbcast.api.etcd.dbfile.withdrawn import Withdrawn
 from txvbcast.api.etcd.dbfile.writer import Contents, encode
 from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.proto.messages import ResponseHeader, SnapshotRequest, SnapshotResponse
@@ -32,9 +32,13 @@ QUORUM_S: Final = 3.0
 #: A transfer is cancelled if the client reads nothing for this long.
 STALL_S: Final = 60.0
 
-BEHIND: Final = CallStatus(Code.UNAVAILABLE, "etcdserver: this node is behind the cluster; use another node")
 STALLED: Final = CallStatus(Code.DEADLINE_EXCEEDED, "etcdserver: the client stopped reading the snapshot")
 FAILED: Final = CallStatus(Code.INTERNAL, "etcdserver: cannot encode the snapshot; see the node's log")
+_NO_QUORUM: Final = (
+    "no quorum has confirmed that this node has every acknowledged write, so a snapshot may be stale; "
+    "use another node, or try again later"
+)
+_RESCUE: Final = "to rescue this node's data nevertheless, use 'vbcast backup --force' with a new file"
 _NO_PASSWORD: Final = (
     "the snapshot has no administrator's password, so an etcd restored from it would have authentication disabled"
 )
@@ -81,17 +85,18 @@ class Snapshot:
 
     async def _begin(self) -> None:
         node, caller = self._service.node, self._stream.caller
-        is_current = False
-        with suppress(SubmissionError):  # a stale snapshot may be all that can be saved
+        try:
             await node.driver.read_barrier(QUORUM_S)
-            is_current = True
-        if not is_current and node.driver.view.has_quorum:  # the file cannot be marked as stale
-            self._stream.end(BEHIND)
+        except SubmissionError:
+            self._refuse(f"{_NO_QUORUM}; {_RESCUE}")
+            return
+        if doubt := node.doubt():
+            self._refuse(f"{doubt}; {_RESCUE}")
             return
         reader = await node.kv.reader(is_range=True)
         if self not in self._service.transfers:
             return
-        omitted = "passwords, tokens, revocations, the role 'operate', the key history and other resource managers"
+        omitted = "passwords, tokens, the role 'operate', the key history and other resource managers"
         users: dict[str, User] = {}
         has_passwords = False
         if node.users is not None and node.access.may(caller.auth, Action.ADMIN):
@@ -111,8 +116,6 @@ class Snapshot:
             "use 'vbcast backup' for a complete backup",
             revision=reader.revision, client=caller.peer, omitted=omitted,
         )  # fmt: skip
-        if not is_current:
-            log.warn("the etcd snapshot for {client} may be stale: no quorum confirmed it", client=caller.peer)
         self._header = node.header(reader.revision)
         rows = iter(reader.range(b"", None))  # the listing closes once the iterator is exhausted
         if has_auth and ADMIN in users and not is_bcrypt(users[ADMIN].password):
@@ -120,8 +123,25 @@ class Snapshot:
         accounts = user_records(users, has_passwords), roles
         # The file lacks the policy. A restore uses etcd's old addresses, which must keep the authentication they had.
         leases, had_auth = reader.lease_ttls(), offer.had_auth or offer.authentication
-        self._chunks = encode(Contents(reader.revision, rows, leases, *accounts, had_auth, offer.kept_access, has_auth))
+        access = had_auth, offer.kept_access, has_auth
+        self._chunks = encode(Contents(reader.revision, rows, leases, *accounts, *access, self._withdrawn()))
         self.ready()
+
+    def _withdrawn(self) -> Withdrawn:
+        """Copy what the cluster has withdrawn. Only an administrator gets the notes on revoked keys."""
+        node = self._service.node
+        members = node.driver.view.dispatched_table
+        highest_id = max((node.node_id, *members.removed, *(each.node_id for each in members.members)))
+        if node.users is None:
+            return Withdrawn({}, {}, members.removed, highest_id)
+        table, is_admin = node.users.users.withdrawals, node.access.may(self._stream.caller.auth, Action.ADMIN)
+        revoked = table.revoked.copy() if is_admin else dict.fromkeys(table.revoked, "")
+        return Withdrawn(revoked, table.removals.copy(), members.removed, highest_id)
+
+    def _refuse(self, reason: str) -> None:
+        """End the call with a status after which etcdctl gives up. It would retry after UNAVAILABLE without a limit."""
+        log.warn("refused an etcd snapshot for {client}: {reason}", client=self._stream.caller.peer, reason=reason)
+        self._stream.end(CallStatus(Code.FAILED_PRECONDITION, f"etcdserver: {reason}"))
 
     def _check_administrators(self, users: Mapping[str, User]) -> bool:
         """Return whether a snapshot with these users' passwords can enable authentication, and refuse it otherwise.
@@ -131,9 +151,7 @@ class Snapshot:
         client = self._stream.caller.peer
         if not any(ADMIN in user.roles and is_bcrypt(user.password) for user in users.values()):
             remedy = "log in as an administrator, on a node with etcd.authentication"
-            reason = f"{_NO_PASSWORD}; " + ("set one with 'etcdctl user passwd'" if users else remedy)
-            log.warn("refused an etcd snapshot for {client}: {reason}", client=client, reason=reason)
-            self._stream.end(CallStatus(Code.FAILED_PRECONDITION, f"etcdserver: {reason}"))
+            self._refuse(f"{_NO_PASSWORD}; " + ("set one with 'etcdctl user passwd'" if users else remedy))
             return False
         if ADMIN not in users.get(ROOT, User()).roles:
             log.warn(

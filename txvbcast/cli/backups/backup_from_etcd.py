@@ -32,7 +32,6 @@ UNKNOWN_TTL_S: Final = 60
 
 #: The data that a node leaves out of its etcd snapshots.
 _NOT_WRITTEN: Final = (
-    "revocations",
     "access tokens",
     "passwords set with 'vbcast user'",
     "the permissions operate, announce and run",
@@ -56,6 +55,7 @@ class EtcdImport:
         self._store_name = "kv" if config is None else _store_name(config)
         self._keeps_access = snapshot.kept_access or (config is not None and config.etcd.has_policy)
         self._accounts = ImportedAccounts(snapshot.roles(), snapshot.users(), snapshot.had_auth, self._keeps_access)
+        self._accounts.withdraw(snapshot.withdrawn)
         self._made_unix_s = time.time()
         self._counts: Counter[str] = Counter()
         self._size_bytes = sum(map(len, self._frames(self._counts)))
@@ -89,11 +89,13 @@ class EtcdImport:
         ]
 
     def _lacking(self) -> tuple[str, ...]:
-        return _NOT_WRITTEN if self._accounts.users else ("all users, passwords and roles", *_NOT_WRITTEN)
+        lacking = _NOT_WRITTEN if self._snapshot.has_withdrawn else ("revocations", *_NOT_WRITTEN)
+        return lacking if self._accounts.users else ("all users, passwords and roles", *lacking)
 
     def _describe_lacking(self) -> Iterator[str]:
         yield f"Unlike a file from 'vbcast backup', this one lacks: {'; '.join(self._lacking())}."
-        yield "Revoked certificates and those of removed members work again if their CA is trusted; revoke them."
+        if not self._snapshot.has_withdrawn:
+            yield "Revoked certificates and those of removed members work again if their CA is trusted; revoke them."
         if names := self._accounts.without_password:
             more = f" and {len(names) - WARNINGS_MAX} more" if len(names) > WARNINGS_MAX else ""
             yield f"Users without a password: {', '.join(names[:WARNINGS_MAX])}{more}."
@@ -138,7 +140,8 @@ class EtcdImport:
             USERS_MANAGER: self._accounts.rows(),
             name: self._key_rows(counts),
         }
-        prefix = CompactedPrefix(_SEQ, 0, (Run(_SEQ, epochs.pair(1, _NODE_ID)),), members=(), seen=())
+        runs, removed = (Run(_SEQ, epochs.pair(1, _NODE_ID)),), self._snapshot.withdrawn.removed_members
+        prefix = CompactedPrefix(_SEQ, 0, runs, members=(), seen=(), removed=removed)
         packer = Packer()
         yield packer.pack(DeltaHeader(VERSION, prefix, 0, tuple(parts), (), self._made_unix_s))
         for part, rows in parts.items():

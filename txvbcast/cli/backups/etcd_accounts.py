@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from txvbcast.api.etcd.dbfile.accounts import BUILT_IN_ROLES, permissions_of
+from txvbcast.api.etcd.dbfile.withdrawn import Withdrawn
 from txvbcast.builtin.users import UsersManager
 from txvbcast.interfaces import Tx
 from txvbcast.security.identity import check_user
@@ -51,7 +52,7 @@ class ImportedAccounts:
     ) -> None:
         self.roles = self.users = self.passwords = 0
         self.without_password: list[str] = []
-        table = Users()
+        table = self._table = Users()
         table.etcd_had_auth, table.kept_etcd_access = had_auth, keeps_access
         self._manager = UsersManager(table)
         self._manager.on_level(LEVEL, 1)
@@ -65,6 +66,10 @@ class ImportedAccounts:
                 except ValueError as error:
                     name = record.name[: 2 * NAME_CHARS_MAX].decode(errors="replace")
                     self._warn(f"{kind} {name!r} is not carried over: {error}")
+
+    def withdraw(self, withdrawn: Withdrawn) -> None:
+        """Carry over the revoked keys and the removals of users."""
+        self._table.withdrawals.revoked, self._table.withdrawals.removals = withdrawn.revoked, withdrawn.removals
 
     def rows(self) -> Iterator[tuple[str, AccountRow]]:
         """Return the snapshot rows of all users and roles."""

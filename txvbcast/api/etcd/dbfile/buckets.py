@@ -16,6 +16,8 @@ AUTH: Final = b"auth"
 META: Final = b"meta"
 MEMBERS: Final = b"members"
 ALL: Final = (KEYS, LEASES, USERS, ROLES, ALARMS, AUTH, META, b"cluster", MEMBERS, b"members_removed")
+#: The bucket in which txvbcast records revoked keys, removed users and removed members. etcd ignores it.
+WITHDRAWN: Final = b"txvbcastWithdrawn"
 
 #: The key in ``AUTH`` whose value is the byte 1 while authentication is enabled.
 AUTH_ENABLED: Final = b"authEnabled"

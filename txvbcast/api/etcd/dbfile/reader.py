@@ -13,10 +13,12 @@ from contextlib import closing, contextmanager
 from typing import IO, Final
 
 import apsw
+import msgspec
 from google.protobuf.message import DecodeError
 
 from txvbcast.api.etcd.dbfile import bolt, buckets
 from txvbcast.api.etcd.dbfile.bolt_reader import BoltReader, Extent, corrupt, read_extent
+from txvbcast.api.etcd.dbfile.withdrawn import Withdrawn
 from txvbcast.api.etcd.proto.messages import KeyValue, Lease, Role, User
 from txvbcast.errors import StoreError
 
@@ -68,6 +70,8 @@ class EtcdSnapshot:
         this is whether the cluster or the etcd that it replaced required it, or None if that is unknown.
     :ivar is_from_node: whether txvbcast wrote the file, which then has an empty list of members.
     :ivar kept_access: whether the data come from a cluster with etcd's access policy.
+    :ivar withdrawn: the revoked keys, removed users and removed members of the cluster that wrote the file.
+    :ivar has_withdrawn: whether the file has such a record.
     :ivar has_alarms: whether an alarm was raised.
     :ivar has_corrupt_meta: whether one of the database's two meta pages is corrupt.
     :ivar has_lease_0: whether a lease with the invalid ID 0 was skipped. txvbcast 0.2 could write one.
@@ -75,7 +79,8 @@ class EtcdSnapshot:
 
     def __init__(self, file: IO[bytes], index: apsw.Connection, checks_hash: bool) -> None:
         self.revision = 1
-        self.has_auth = self.has_alarms = self.has_lease_0 = self.kept_access = False
+        self.has_auth = self.has_alarms = self.has_lease_0 = self.kept_access = self.has_withdrawn = False
+        self.withdrawn = Withdrawn()
         self.had_auth: bool | None = None
         self._file = file
         self._index = index
@@ -178,6 +183,12 @@ class EtcdSnapshot:
             if key == buckets.HAD_AUTH:
                 self.had_auth = read_extent(self._file, extent) != b"\0"
             self.kept_access |= key == buckets.KEPT_ACCESS
+        for _, extent in database.items(buckets.WITHDRAWN):
+            self.has_withdrawn = True
+            try:
+                self.withdrawn.add(read_extent(self._file, extent))
+            except (ValueError, msgspec.MsgspecError) as error:
+                raise corrupt(extent.offset, f"invalid record of withdrawn credentials: {error}") from error
         has_members = any(database.items(buckets.MEMBERS))
         self.is_from_node = database.has_bucket(buckets.MEMBERS) and not has_members
         if self.has_auth or has_members:

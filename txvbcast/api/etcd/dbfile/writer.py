@@ -13,6 +13,7 @@ import attrs
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.api.etcd.dbfile.bolt_writer import BoltWriter, Items
+from txvbcast.api.etcd.dbfile.withdrawn import Withdrawn
 from txvbcast.api.etcd.proto.messages import Lease, Role, User
 from txvbcast.kv.reader import Row
 from txvbcast.runtime.steps import Steps
@@ -34,6 +35,7 @@ class Contents:
     :ivar had_auth: whether the cluster's policy or the etcd that it replaced required authentication, if known.
     :ivar kept_access: whether the cluster has had etcd's access policy.
     :ivar has_auth: whether to enable authentication.
+    :ivar withdrawn: the revoked keys, removed users and removed members. They must not change during the encoding.
     """
 
     revision: int
@@ -44,6 +46,7 @@ class Contents:
     had_auth: bool | None = None
     kept_access: bool = False
     has_auth: bool = False
+    withdrawn: Withdrawn = attrs.field(factory=Withdrawn)
 
 
 class _SortedPairs[A, B]:
@@ -93,6 +96,7 @@ def encode(contents: Contents) -> Generator[tuple[bytes, int] | None]:
             buckets.META: [(name, compacted) for name in buckets.COMPACTIONS if contents.revision] + origin,
             buckets.USERS: users,
             buckets.ROLES: roles,
+            buckets.WITHDRAWN: contents.withdrawn.records(),
         }
 
     counted, size = BoltWriter(), 0
