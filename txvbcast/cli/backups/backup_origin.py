@@ -71,6 +71,8 @@ class BackupOrigin:
 
         has_admin = snapshot.has_auth and any(user.name == ADMIN.encode() for user in snapshot.users())
         return cls(
+            removed=frozenset(snapshot.withdrawn.removed_members),
+            highest_id=snapshot.withdrawn.highest_id or 0,
             had_auth=snapshot.had_auth,
             has_etcd_admin=has_admin,
             is_from_node=snapshot.is_from_node,

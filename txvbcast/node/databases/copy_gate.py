@@ -57,6 +57,10 @@ class CopyGate:
             return "this witness has yet to replace the snapshot that it held during a difference; use a data node"
         return ""
 
+    def memory_doubt(self) -> str:
+        """Return the reason to doubt the data in memory, which includes the key-value store, or an empty string."""
+        return self._memory.reason()
+
     def _difference(self) -> str:
         health = self._health
         if health.view.config.witness:  # it does not know whose snapshot it holds
