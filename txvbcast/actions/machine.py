@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from txvbcast.config.actions import ActionConfig
 from txvbcast.node.processes.command_process import CommandProcess, CommandSpec, ProcessResult, program_problem
 from txvbcast.runtime.files import replace_file, sync_directory
-from txvbcast.wire.actions import Attempts, HostReport, StartedCheck
+from txvbcast.wire.actions import Attempts, HostReport, ReportLoss, StartedCheck
 
 log = Logger()
 
@@ -25,10 +25,11 @@ _REPORT: Final = ".report"
 _LOCK: Final = ".lock"
 _ATTEMPTS: Final = ".attempts"
 _CHECK: Final = ".check"
+_LOST: Final = ".lost"
 
 
 class LocalMachine:
-    """Runs commands as child processes, and keeps each action's last report, attempt count and check in files.
+    """Runs commands as child processes, and keeps each action's last report, attempt count, check and loss in files.
 
     It implements :class:`~txvbcast.actions.runner.Machine`, and creates no file before its first command.
 
@@ -67,6 +68,11 @@ class LocalMachine:
         deleted = deferToThreadPool(self._reactor, self._reactor.getThreadPool(), _delete, path)
         return deleted.addErrback(lambda failure: log.warn(text, path=str(path), error=failure.getErrorMessage()))
 
+    def save_loss(self, action: str, loss: ReportLoss) -> Deferred[None]:
+        """Durably replace the lost results of an action. An error is only logged."""
+        text = "cannot record the loss of run {run}: {error}; it counts as applied if the node stops before reporting it"
+        return self._save(action + _LOST, loss, text, loss.results[-1].run)
+
     def load(self) -> Mapping[str, HostReport]:
         """Return the last saved report of each action. An unreadable file is logged and ignored."""
         return self._load(_REPORT, HostReport)
@@ -78,6 +84,10 @@ class LocalMachine:
     def load_checks(self) -> Mapping[str, StartedCheck]:
         """Return the started check of each action that has one. An unreadable file is logged and ignored."""
         return self._load(_CHECK, StartedCheck)
+
+    def load_losses(self) -> Mapping[str, ReportLoss]:
+        """Return the last lost results of each action that has any. An unreadable file is logged and ignored."""
+        return self._load(_LOST, ReportLoss)
 
     def _save(self, name: str, record: msgspec.Struct, warning: str, run: str) -> Deferred[None]:
         content, pool = msgspec.msgpack.encode(record), self._reactor.getThreadPool()

@@ -15,9 +15,10 @@ from typing import Final
 import msgspec
 from zope.interface import implementer
 
+from txvbcast.actions.lost_runs import new_results
 from txvbcast.actions.state import ActionState
 from txvbcast.interfaces import IIncrementalResourceManager, IRevisionedResourceManager, IScannableRows, Tx
-from txvbcast.wire.actions import ACTIONS_MANAGER, HostAlarm, RunRecord, decode_command
+from txvbcast.wire.actions import ACTIONS_MANAGER, HostAlarm, HostReport, HostState, RunRecord, decode_command
 
 _RUN: Final = "run "
 _ALARMS: Final = "alarms "
@@ -44,6 +45,8 @@ class ActionsManager:
     It does not track the feature level, because no node sends a command before the log has reached its level.
 
     :ivar on_change: called after each change of the state, while the node is applying the log.
+    :ivar before_result: called before the state records that a host has applied a run, with the run's action, the
+        host's report, and the seq of the entry or snapshot.
     """
 
     name = ACTIONS_MANAGER
@@ -54,6 +57,7 @@ class ActionsManager:
         self.applied_seq = 0
         self.state = ActionState()
         self.on_change: Callable[[], None] = lambda: None
+        self.before_result: Callable[[str, HostReport, int], None] = lambda action, result, seq: None
 
     @property
     def is_unused(self) -> bool:
@@ -70,6 +74,8 @@ class ActionsManager:
     def commit(self, tx: Tx) -> bytes:
         """Apply ``tx``. Return the reason why it was rejected in UTF-8, or empty bytes if it was not."""
         command = decode_command(tx.payload)
+        if isinstance(command, HostReport) and command.state is HostState.APPLIED and self.state.accepts(command):
+            self.before_result(self.state.runs[command.run].action, command, tx.seq)
         rejection = "the command is malformed" if command is None else self.state.apply(command, tx.seq)
         self.on_change()
         return rejection.encode()
@@ -102,8 +108,12 @@ class ActionsManager:
     def restore_rows(self, rows: dict[str, ActionRow], seq: int) -> None:
         """Replace the state with ``rows``."""
         contents = [(key.partition(" ")[2], row.content) for key, row in rows.items()]
+        runs = sorted((each for _, each in contents if isinstance(each, RunRecord)), key=lambda run: run.seq)
+        for run in runs:
+            for result in new_results(self.state.runs, run):
+                self.before_result(run.action, result, seq)
         self.state.load(
-            [each for _, each in contents if isinstance(each, RunRecord)],
+            runs,
             {key.removeprefix(_ALARMS): row.alarms for key, row in rows.items() if row.alarms},
             {int(node_id): each for node_id, each in contents if isinstance(each, dict)},
             {int(number): each for number, each in contents if isinstance(each, bytes)},

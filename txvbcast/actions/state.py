@@ -15,8 +15,10 @@ from msgspec.structs import replace
 from txvbcast.actions.forgotten_ids import ForgottenIds
 from txvbcast.wire.actions import (
     NO_RESULT,
+    ROLLED_BACK,
     AbortRun,
     ActionCommand,
+    CommandResult,
     CommitRun,
     DeclarePolicies,
     DismissAlarms,
@@ -25,6 +27,7 @@ from txvbcast.wire.actions import (
     HostReport,
     HostState,
     ProposeRun,
+    ReportLoss,
     RetryRun,
     RunRecord,
     RunRequest,
@@ -154,6 +157,12 @@ class ActionState:
         allowed = {RunState.VOTING: _WHILE_VOTING, RunState.COMMITTED: _IF_COMMITTED}.get(run.state, _IF_NOT_COMMITTED)
         return report.retries == host.retries and report.state in allowed.get(host.state, ())
 
+    def counts_as_applied(self, result: HostReport) -> bool:
+        """Return whether a host's record of a run is the success that ``result`` reports."""
+        run = self.runs.get(result.run)
+        host = run.host(result.node_id) if run is not None and run.seq == result.seq else None
+        return host is not None and (host.state, host.retries) == (HostState.APPLIED, result.retries)
+
     # --- commands ---
 
     def apply(self, command: ActionCommand, seq: int) -> str:
@@ -163,6 +172,9 @@ class ActionState:
                 return self._propose(command, seq)
             case HostReport():
                 return self._report(command)
+            case ReportLoss():
+                self._lose(command)
+                return ""
             case RetryRun():
                 return self._retry(command)
             case DismissAlarms():
@@ -222,6 +234,14 @@ class ActionState:
         self._trim(run.action)
         return ""
 
+    def _lose(self, loss: ReportLoss) -> None:
+        for result in filter(self.counts_as_applied, loss.results):
+            run = self.runs[result.run]
+            (applied,) = (host for host in run.hosts if host.node_id == result.node_id)
+            host = replace(applied, state=HostState.FAILED, result=CommandResult(ROLLED_BACK))
+            self._update_alarm(run, host, ROLLED_BACK)
+            self._put(_with_hosts(run, [host]))
+
     def _decide(self, decision: CommitRun | AbortRun) -> str:
         run = self.runs.get(decision.run)
         if run is None or run.seq != decision.seq or run.state is not RunState.VOTING:
@@ -269,7 +289,7 @@ class ActionState:
         """Raise or clear a host's alarm after its report on a committed run."""
         failed = self.runs.get(self._alarm(run.action, host.node_id).failed_run)
         if failed is not None and failed.seq > run.seq:
-            return  # a recovery has cancelled both runs, and only this one had a saved result
+            return  # the later run has failed first, as after a recovery or a rollback
         if run.has_failed(host):
             command = "check" if host.state is HostState.REFUSED else "apply"
             self._change_alarm(run.action, host.node_id, failed_run=run.id, problem=f"{command}: {problem}")

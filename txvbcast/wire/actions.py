@@ -19,6 +19,8 @@ ACTIONS_MANAGER: Final = "(actions)"
 INPUT_BYTES_MAX: Final = 1 << 20
 #: The problem in the alarm of a host whose commands a recovery has cancelled. Stored records hold it.
 NO_RESULT: Final = "no result is recorded: the cluster was restored or recovered, and may have lost log entries"
+#: The problem of a host that has lost the effects of a run. Stored records hold it.
+ROLLED_BACK: Final = "undone, because the host's disk was rolled back to a time before this command had finished"
 
 #: The name of an action, or the ID of a run.
 Name = Annotated[str, msgspec.Meta(pattern=ACTION_NAME.pattern)]
@@ -170,7 +172,18 @@ class DeclarePolicies(_Record, frozen=True, tag="policies"):
     hosts: tuple[NodeId, ...]
 
 
-ActionCommand = Union[ProposeRun, HostReport, CommitRun, AbortRun, RetryRun, DismissAlarms, DeclarePolicies]
+class ReportLoss(_Record, frozen=True, tag="loss"):
+    """Turns a host's successful results of one action into failures, because its disk was rolled back.
+
+    No host sends this command below ``LOST_RUNS_LEVEL``.
+
+    :ivar results: the reports that no longer hold. One whose run has since been retried has no effect.
+    """
+
+    results: tuple[HostReport, ...]
+
+
+ActionCommand = Union[ProposeRun, HostReport, CommitRun, AbortRun, RetryRun, DismissAlarms, DeclarePolicies, ReportLoss]
 
 
 # --- replicated records ---

@@ -10,6 +10,7 @@
 * A host runs one command of an action at a time, applies runs in commit order, and checks a run only after it has
   finished the earlier ones.
 * No command is repeated once its result is in the log or on the host's disk, except by a retry.
+* A host reports the loss of a run only if it has had another disk.
 * No committed run is dropped for a host that has declared ``missed: all``.
 * Once the faults end, every vote ends, and every host finishes each committed run as its ``missed`` policy requires.
 """
@@ -36,6 +37,7 @@ from txvbcast.wire.actions import (
     HostRecord,
     HostReport,
     HostState,
+    ReportLoss,
     RunRecord,
     RunState,
     decode_command,
@@ -157,6 +159,9 @@ class ActionChecks:
             and command.run in self._always_normal
         ):
             self._refused.add(command.run)
+        for lost in command.results if isinstance(command, ReportLoss) else ():
+            has_changed = any(owner == lost.node_id for owner, _ in self._world.lost_disks)
+            self._require(has_changed, f"node {lost.node_id} reported the loss of {lost.run}, but has kept its disk")
         self.state.apply(command, seq)
         self._follow_state()
 

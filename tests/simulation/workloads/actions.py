@@ -20,7 +20,7 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
-from txvbcast.wire.actions import Attempts, HostReport, RunRequest, StartedCheck
+from txvbcast.wire.actions import Attempts, HostReport, ReportLoss, RunRequest, StartedCheck
 from txvbcast.wire.messages import Entry
 
 #: One action for each ``missed`` policy, named after it. Each command is a single word that names its kind.
@@ -56,6 +56,7 @@ class SimMachine:
     :ivar reports: the saved reports on the host's disk.
     :ivar attempts: the attempt counts on that disk.
     :ivar started: the started checks on that disk.
+    :ivar losses: the lost results on that disk.
     """
 
     actions: SimActions
@@ -63,6 +64,7 @@ class SimMachine:
     reports: dict[str, HostReport]
     attempts: dict[str, Attempts]
     started: dict[str, StartedCheck]
+    losses: dict[str, ReportLoss]
 
     def start(self, action: str, command: CommandSpec, on_end: Callable[[ProcessResult], None]) -> SimCommand:
         """Start a command, whose duration and result :attr:`SimActions.behave` chooses."""
@@ -117,6 +119,14 @@ class SimMachine:
         """Return the saved checks."""
         return self.started
 
+    def save_loss(self, action: str, loss: ReportLoss) -> Deferred[None]:
+        """Save lost results after a delay, during which a crash loses them."""
+        return self._write(lambda: self.losses.update({action: loss}))
+
+    def load_losses(self) -> Mapping[str, ReportLoss]:
+        """Return the saved lost results."""
+        return self.losses
+
     def _write(self, change: Callable[[], object]) -> Deferred[None]:
         written: Deferred[None] = Deferred()
 
@@ -143,6 +153,7 @@ class SimActions(SimObserver):
         self._reports: list[tuple[Disk, dict[str, HostReport]]] = []
         self._attempts: dict[int, dict[str, Attempts]] = {}  # by the id() of a disk that _reports keeps alive
         self._started: dict[int, dict[str, StartedCheck]] = {}  # likewise
+        self._losses: dict[int, dict[str, ReportLoss]] = {}  # likewise
         self._numbers = iter(range(1, 1 << 31))
         self._is_loaded = False
 
@@ -155,7 +166,8 @@ class SimActions(SimObserver):
     def on_life(self, node: SimNode) -> None:
         """Create the node's service, and start it once the node has replayed its log."""
         reports, attempts = self.reports_on(node.disk), self._attempts.setdefault(id(node.disk), {})
-        machine = SimMachine(self, node, reports, attempts, self._started.setdefault(id(node.disk), {}))
+        started, losses = self._started.setdefault(id(node.disk), {}), self._losses.setdefault(id(node.disk), {})
+        machine = SimMachine(self, node, reports, attempts, started, losses)
 
         def configs() -> Mapping[str, ActionConfig]:
             return self.configs.get(node.node_id, ACTIONS)
