@@ -25,6 +25,7 @@ from txvbcast.wire.actions import (
     HostReport,
     HostState,
     ProposeRun,
+    ReportLoss,
     RunRequest,
     StartedCheck,
     encode_command,
@@ -117,6 +118,11 @@ class MachineTests(unittest.TestCase):
         self.assertEqual(LocalMachine(reactor, self.folder).load_checks(), {"a": check})
         await self.machine.delete_check("a")
         self.assertEqual(list(self.folder.glob("actions/*")), [])
+
+    async def test_lost_results_are_saved(self) -> None:
+        loss = ReportLoss((HostReport("r", 1, 1, 0, HostState.APPLIED),))
+        await self.machine.save_loss("a", loss)
+        self.assertEqual(LocalMachine(reactor, self.folder).load_losses(), {"a": loss})
 
     async def test_repair_leaves_the_reports_in_place(self) -> None:
         report = HostReport("r", 1, 1, 0, HostState.APPLIED)

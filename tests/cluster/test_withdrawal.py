@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from txvbcast.security.identity import NodeIdentity
 
 #: Every credential, with every way to end it.
 TABLE: Final = {
-    "certificate": ("revoke", "remove_user"),
+    "certificate": ("revoke", "remove_user", "replace_user"),
     "token": ("remove_token", "remove_user"),
     "password": ("change_password", "remove_user"),
     "session": ("log_out", "change_password", "remove_user"),
@@ -119,6 +120,16 @@ class TableTests(WithdrawalCase):
 
     def remove_user(self, name: str, secret: Secret) -> None:
         self.send("DELETE", f"/v1/users/{name}")
+
+    def replace_user(self, name: str, secret: Secret) -> None:
+        self.remove_user(name, secret)
+        self.send("POST", "/v1/users", {"name": name, "roles": ["write"]})
+        self.catch_up(2)
+        listen, cause = self.listen(2), f"issued before user {name} was removed".encode()
+        self.assertIn(cause, secret.ask(listen, "GET", "/v1/status")[1])
+        with contextlib.closing(secret.connect(listen.etcd)) as connection:
+            connection.request("POST", "/v3/kv/range", '{"key": "YQ=="}')
+            self.assertIn(cause, connection.getresponse().read())
 
     def remove_token(self, name: str, secret: Secret) -> None:
         (token,) = self.send("GET", f"/v1/users/{name}")["tokens"]

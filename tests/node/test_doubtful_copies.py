@@ -211,6 +211,9 @@ class MemoryTieTests(TieTests):
     def data(self, node):
         return list(self.world.nodes[node].kv_managers[0].items())
 
+    def test_etcd_snapshots_share_the_doubt(self):
+        self.assertIn(self.words, self.driver(1).copy_gate.memory_doubt())
+
     def test_restart_of_all_nodes_that_undoes_the_damage_ends_the_doubt(self):
         for node in (1, 2):
             self.world.crash(node)
@@ -261,6 +264,7 @@ class ThreeContentsTests(CopyCase):
         self.join()
         self.refused(4)
         self.assertIn("table differs", self.back_up(1))
+        self.assertEqual(self.driver(1).copy_gate.memory_doubt(), "")
         self.remove(3)
         self.refused(4)
         self.assertEqual([self.dumps(node) for node in (1, 2, 3)], [1] * 3)

@@ -18,8 +18,12 @@ from txvbcast.api.etcd import snapshot
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.dbfile.reader import open_snapshot
 from txvbcast.api.grpc.calls import CallError
+from txvbcast.cli.backups.backup_from_etcd import EtcdImport
+from txvbcast.cli.backups.backup_origin import BackupOrigin
 from txvbcast.config import EtcdConfig
+from txvbcast.core.base.membership_table import initial
 from txvbcast.errors import NoQuorum
+from txvbcast.node.formats.restored_log import membership_of
 from txvbcast.security.access import OPEN, AuthContext, Trust
 from txvbcast.security.users import User, Users
 from txvbcast.wire.etcd_offer import EtcdOffer
@@ -138,19 +142,35 @@ class SnapshotServiceTests(SynchronousTestCase):
 
     def test_restore_names_what_the_file_lacks(self) -> None:
         report = self.read(Stream(self.service, OPEN)).report
-        self.assertEqual((report["lacks"][0], report["users_without_password"]), ("revocations", ["admin", "reader"]))
+        self.assertEqual((report["lacks"][0], report["users_without_password"]), ("access tokens", ["admin", "reader"]))
         self.assertIn("all users", self.read(Stream(self.service, AuthContext(Trust.ADMITTED))).report["lacks"][0])
 
-    def test_node_without_a_quorum_sends_its_data_and_warns(self) -> None:
-        self.apply(PutOp(b"a", b"", 0))
-        self.driver.failure, self.driver.view.has_quorum = NoQuorum("alone"), False
-        self.assertEqual(len(self.read(Stream(self.service, OPEN)).keys), 1)
-        self.assertIn("may be stale", formatEvent(self.logged[-1]))
+    def test_file_keeps_what_was_withdrawn_but_only_an_administrator_gets_the_notes(self) -> None:
+        table, view = self.service.node.access.withdrawals, self.driver.view
+        table.revoked, table.removals = {b"12345678": "stolen"}, {"reader": 500}
+        view.dispatched_table = attrs.evolve(initial([1, 4]), removed=(2, 3))
+        for name, note in (("admin", "stolen"), ("reader", "")):
+            found = self.read(stream := Stream(self.service, AuthContext(Trust.NAMED, name))).users.withdrawals
+            self.assertEqual((found.revoked, found.removals), ({b"12345678": note}, {"reader": 500}))
+            with open_snapshot(io.BytesIO(b"".join(each.blob for each in stream.sent))) as file:
+                self.assertEqual(membership_of(EtcdImport(file).backup()).removed, (2, 3))
+                origin = BackupOrigin.of_etcd(file)
+            self.assertEqual((origin.removed, origin.highest_id), ({2, 3}, 4))
 
-    def test_node_that_lags_behind_a_working_cluster_sends_nothing(self) -> None:
-        self.driver.failure, self.driver.view.has_quorum = NoQuorum("this node is lagging"), True
+    def assert_refused(self, cause: str) -> None:
         stream = Stream(self.service, OPEN)
-        self.assertEqual(([error.code.name for error in stream.ends], stream.sent), (["UNAVAILABLE"], []))
+        (status,) = stream.ends
+        self.assertEqual((status.code.name, stream.sent, self.service.transfers), ("FAILED_PRECONDITION", [], set()))
+        self.assertRegex(status.message, f"{cause}.*'vbcast backup --force'")
+
+    def test_node_without_a_quorum_or_behind_it_sends_nothing(self) -> None:
+        for has_quorum in (False, True):
+            self.driver.failure, self.driver.view.has_quorum = NoQuorum("no confirmation"), has_quorum
+            self.assert_refused("no quorum has confirmed")
+
+    def test_node_whose_store_is_in_doubt_sends_nothing(self) -> None:
+        self.service.node = attrs.evolve(self.service.node, doubt=lambda: "the data differs")
+        self.assert_refused("the data differs")
 
     def test_bug_in_the_encoder_fails_the_call(self) -> None:
         self.patch(snapshot, "encode", lambda contents: (1 / 0 for _ in range(1)))

@@ -20,11 +20,13 @@ from txvbcast.api.etcd.dbfile import buckets, writer
 from txvbcast.api.etcd.dbfile.accounts import role_records, user_records
 from txvbcast.api.etcd.dbfile.bolt_writer import Items
 from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
+from txvbcast.api.etcd.dbfile.withdrawn import Withdrawn
 from txvbcast.api.etcd.dbfile.writer import Contents, encode
 from txvbcast.api.etcd.proto import messages
 from txvbcast.cli.backups.backup_from_etcd import EtcdImport
 from txvbcast.errors import StoreError
 from txvbcast.security.users import Token, User
+from txvbcast.security.withdrawals import REMOVALS_MAX, REVOKED_MAX
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.users import Allowed, Permission
 
@@ -37,6 +39,25 @@ def load(contents: Mapping[bytes, Items]) -> Restored:
 
 def encoded(contents: Contents) -> bytes:
     return b"".join(chunk[0] for chunk in encode(contents) if chunk)
+
+
+class WithdrawnTests(SynchronousTestCase):
+    def test_full_tables_are_restored_and_larger_ones_are_rejected(self) -> None:
+        revoked = {number.to_bytes(8): "note" for number in range(REVOKED_MAX)}
+        removals = {f"user{number}": number for number in range(REMOVALS_MAX)}
+        found = restored(encoded(Contents(1, (), withdrawn=Withdrawn(revoked, removals)))).users.withdrawals
+        self.assertEqual((found.revoked, found.removals), (revoked, removals))
+        for excess in (Withdrawn(revoked | {b"one more": ""}), Withdrawn(removals=removals | {"one more": 1})):
+            error = self.assertRaises(StoreError, restored, encoded(Contents(1, (), withdrawn=excess)))
+            self.assertIn("too many", str(error))
+
+    def test_invalid_record_is_rejected(self) -> None:
+        error = self.assertRaises(StoreError, load, {buckets.WITHDRAWN: [(b"0", b"\xc1")]})
+        self.assertIn("invalid record of withdrawn credentials", str(error))
+
+    def test_restore_says_that_a_file_of_an_earlier_release_lacks_revocations(self) -> None:
+        self.assertIn("revocations", load({buckets.MEMBERS: ()}).report["lacks"])
+        self.assertNotIn("revocations", restored(encoded(Contents(1, ()))).report["lacks"])
 
 
 class RecordedFileTests(SynchronousTestCase):
