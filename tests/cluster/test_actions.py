@@ -6,6 +6,7 @@ import shutil
 
 from tests.actions.real_nodes import BLOCK, RealActionCase
 from tests.tiers import extended, thorough
+from txvbcast.config.file import load
 
 
 def applied(*names: str) -> list[str]:
@@ -24,6 +25,28 @@ class ActionTests(RealActionCase):
         answer = self.cluster[node_id].api.send("POST", "/v1/inactive", body=body, wait_s=10)
         self.assertTrue(answer.field("confirmed", bool))
         return answer.field("change_id", int)
+
+    def test_run_fails_on_a_host_whose_disk_is_rolled_back_until_it_is_retried(self) -> None:
+        self.run_cluster()
+        node, image = self.cluster[3], self.folder / "image"
+        data_dir = load(node.config).data_dir
+        self.assertEqual(self.deploy("kept").code, 0)
+        node.stop()
+        shutil.copytree(data_dir, image)
+        self.restart(3)
+        self.assertEqual(self.deploy("lost").code, 0)
+        self.wait_for_hosts("lost", "applied", "applied", "applied")
+        node.stop()
+        shutil.rmtree(data_dir)
+        image.rename(data_dir)
+        self.restart(3)
+        self.wait_for_hosts("lost", "applied", "applied", "failed")
+        self.wait_for_hosts("kept", "applied", "applied", "applied")
+        self.assertIn("disk was rolled back", self.vbcast("action", "show", "lost").out)
+        self.assertEqual(self.journal(3), applied("kept", "lost"))
+        self.assertEqual(self.vbcast("action", "retry", "lost").code, 0)
+        self.wait_for_hosts("lost", "applied", "applied", "applied")
+        self.assertEqual(self.journal(3), applied("kept", "lost", "lost"))
 
     def test_hosts_apply_the_same_runs_through_a_veto_pauses_and_a_crash_of_the_master(self) -> None:
         self.run_cluster()

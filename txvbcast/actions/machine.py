@@ -70,9 +70,7 @@ class LocalMachine:
 
     def save_loss(self, action: str, loss: ReportLoss) -> Deferred[None]:
         """Durably replace the lost results of an action. An error is only logged."""
-        text = (
-            "cannot record the loss of run {run}: {error}; it counts as applied if the node stops before reporting it"
-        )
+        text = "cannot record the loss of run {run}: {error}; it counts as applied if the node stops now"
         return self._save(action + _LOST, loss, text, loss.results[-1].run)
 
     def load(self) -> Mapping[str, HostReport]:

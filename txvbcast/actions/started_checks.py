@@ -5,6 +5,11 @@ disk, until ``apply`` has started or ``abort`` has ended.
 
 The record is ``DATA_DIR/actions/NAME.check``. An ``abort`` from the record submits no report, so it also works after
 the run has left the history.
+
+A host cannot tell such a run from a cancelled one. If it returns to a disk from between ``check`` and ``apply``, and
+the log has forgotten the run, it therefore runs ``abort``, even though the log once held the result of ``apply``. The
+same happens if the run is dropped or cancelled before that result is in the log. It is harmless if the effects of
+``apply`` were reverted with the disk.
 """
 
 from __future__ import annotations
