@@ -241,7 +241,7 @@ class CertDirectory:
     def _removed_us(self, name: str) -> int:
         path = self.path / f"{name}{_REMOVED_SUFFIX}"
         try:
-            return msgspec.json.decode(path.read_bytes(), type=UnixUs)  # type: ignore[no-any-return]
+            return msgspec.json.decode(path.read_bytes(), type=UnixUs)
         except FileNotFoundError:
             return 0
         except (OSError, msgspec.MsgspecError) as error:

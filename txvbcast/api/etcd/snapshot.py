@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
@@ -123,8 +124,8 @@ class Snapshot:
         accounts = user_records(users, has_passwords), roles
         # The file lacks the policy. A restore uses etcd's old addresses, which must keep the authentication they had.
         leases, had_auth = reader.lease_ttls(), offer.had_auth or offer.authentication
-        access = had_auth, offer.kept_access, has_auth
-        self._chunks = encode(Contents(reader.revision, rows, leases, *accounts, *access, self._withdrawn()))
+        contents = Contents(reader.revision, rows, leases, *accounts, had_auth, offer.kept_access, has_auth)
+        self._chunks = encode(attrs.evolve(contents, withdrawn=self._withdrawn()))
         self.ready()
 
     def _withdrawn(self) -> Withdrawn:
