@@ -280,6 +280,6 @@ class RecoveryTests(AccountsCase):
             self.refuse_and_empty(host)
         await self.start(self.one, self.two)
         await self.vbcast("init", new, "--join", self.one.config.listen.http, "--base-port", self.base_port)
-        self.three.file = new / "node3.yaml"
+        self.three.file = new / "node4.yaml"  # id 3 is reserved for the old address of node 3
         self.refuse_and_empty(self.three)
         await self.start(self.three)
