@@ -34,7 +34,9 @@ from txvbcast.cli.main import root
 from txvbcast.config import Address
 from txvbcast.config.file import parse
 from txvbcast.errors import ConfigError
+from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import CredentialFiles
+from txvbcast.security.expiry import now
 from txvbcast.security.identity import NodeIdentity, UserIdentity, uri_of
 from txvbcast.service import certificates
 
@@ -232,6 +234,24 @@ class ChangeTests(EtcdPortCase):
         admitted = await self.watch(self.ca.issue("other"))
         self.reload(client_ca=str(EtcdCa(self.folder / "new").path))
         await self.assert_ends(admitted)
+
+    async def test_removal_withdraws_the_certificate_from_an_earlier_clusters_ca_but_no_other_issuers(self) -> None:
+        earlier = CertDirectory(self.folder / "earlier")
+        earlier.path.mkdir()
+        earlier.create_ca("earlier", "earlier", now())
+        eve = attrs.evolve(earlier.add_user("eve", now()), ca=self.ca.path)
+        (self.folder / "both.pem").write_text(earlier.ca.read_text() + self.ca.path.read_text())
+        self.reload(client_ca="../both.pem")
+        other = self.ca.issue("eve")
+        await self.vbcast("user", "add", "eve", "--role", "write")
+        self.assertIn("header", await self.call(eve, *PUT))
+
+        await self.vbcast("user", "remove", "eve")
+        await self.vbcast("user", "add", "eve", "--role", "write")
+        self.assertIn("issued before user eve was removed", str(await self.call(eve, *PUT)))
+        self.assertIn("header", await self.call(other, *PUT))
+        earlier.renew("eve", now())
+        self.assertIn("header", await self.call(eve, *PUT))
 
     async def test_replaced_certificate_is_used_once_it_is_valid_and_its_expiry_is_reported(self) -> None:
         self.ca.issue("server", x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]))

@@ -12,6 +12,8 @@ from cryptography import x509
 from txvbcast.config import Address, EtcdConfig
 from txvbcast.security.access import WITHOUT_TLS, AuthContext, Credential, CredentialKind, Trust
 from txvbcast.security.etcd_credentials import EtcdCredentials, user_of
+from txvbcast.security.identity import UserIdentity, principal_of
+from txvbcast.security.issue_times import issued_us_of
 from txvbcast.security.signing_requests import key_digest
 
 _TRUST: Final = {"refused": Trust.UNSAFE, "log in": Trust.NONE, "admitted": Trust.ADMITTED}
@@ -31,7 +33,8 @@ class EtcdClients:
 
     def by_chain(self, chain: Sequence[x509.Certificate], tcp: Any) -> AuthContext:
         """Identify a client by its verified chain, which leads from its certificate to a trusted one."""
-        credential = Credential(CredentialKind.CERTIFICATE, key_digest(chain[0].public_key()))
+        key = key_digest(chain[0].public_key())
+        credential = Credential(CredentialKind.CERTIFICATE, key, issued_us=_issued_us(chain[0]))
         return self.track(tcp, partial(self._by_issuer, chain[-1], user_of(chain[0]), credential))
 
     def _by_issuer(self, issuer: x509.Certificate, user: str, credential: Credential) -> AuthContext:
@@ -67,3 +70,11 @@ class EtcdClients:
             if tcp.connected and (now, now.credential) != (auth, auth.credential):
                 del self._connections[tcp]
                 tcp.abortConnection()
+
+
+def _issued_us(certificate: x509.Certificate) -> int:
+    """Return when txvbcast issued a user's certificate, as for the cluster from which this one was restored, or 0."""
+    try:
+        return issued_us_of(certificate) if isinstance(principal_of(certificate), UserIdentity) else 0
+    except ValueError:
+        return 0
