@@ -116,6 +116,18 @@ class Rows:
         self.rows, self.dirty = rows, {}
 
 
+class HasFixedRow(Rows):
+    """A correct incremental manager, all of whose snapshots have the row ``version``."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows["version"] = self.dirty["version"] = (1,)
+
+    def restore_rows(self, rows: dict[str, tuple[int]], seq: int) -> None:
+        assert rows["version"] == (1,)
+        super().restore_rows(rows, seq)
+
+
 class ForgetsChangedRows(Rows):
     def changed_rows(self) -> dict[str, tuple[int]]:
         return {key: row for key, row in super().changed_rows().items() if key != "5"}

@@ -98,6 +98,15 @@ class MistakeTests(unittest.SynchronousTestCase):
         mistake = self.assert_mistake(narrow, "width", "64 bits, which they need after a recovery: a commit at seq 1")
         self.assertIsInstance(mistake.__cause__, struct.error)
 
+    def test_incremental_manager_is_blamed_for_a_large_seq_but_not_for_missing_rows(self) -> None:
+        def restore_rows(manager: Any, rows: Any, seq: int) -> None:
+            struct.pack("I", seq)
+            managers.Rows.restore_rows(manager, rows, seq)
+
+        narrow = type("Narrow", (managers.Rows,), {"restore_rows": restore_rows})
+        self.assert_mistake(narrow, "width", "a restore at seq 1", seeds=[0])
+        check_manager(managers.HasFixedRow, PAYLOADS, seeds=[0])
+
     @extended
     def test_stored_seq_that_is_silently_changed_is_a_mistake(self) -> None:
         for column in (

@@ -41,14 +41,19 @@ def commit_large_seqs(manager: Any, payloads: Sequence[bytes]) -> int:
     return LARGE_SEQ + len(payloads) - 1
 
 
-def restore_large_seq(source: Any, target: Any, seq: int) -> None:
+def restore_large_seq(source: Any, target: Any, small_seq: int, seq: int) -> None:
     """Restore one manager from the snapshot of another. An incremental manager gets no rows.
 
+    :param small_seq: the position of ``target``. One that rejects the lack of rows there is not checked.
     :raises Evidence: one of them has raised an exception.
     """
     with _blaming(f"a snapshot or a restore at seq {seq}"):
         if IIncrementalResourceManager.providedBy(source):
             source.changed_rows()
+            try:
+                target.restore_rows({}, small_seq)
+            except Exception:  # noqa: BLE001 - its own snapshots always have rows
+                return
             target.restore_rows({}, seq)
         else:
             restore_snapshot(target, take_snapshot(source), seq)
