@@ -339,7 +339,7 @@ class ClusterCase(unittest.TestCase):
 
     def _check_logs_equal(self, logs: dict[int, list[Entry]]) -> None:
         first, *others = sorted(logs)
-        self.assertEqual([entry.seq for entry in logs[first]], list(range(1, len(logs[first]) + 1)))
+        self.assertEqual([entry.first for entry in logs[first]], [1, *(entry.seq + 1 for entry in logs[first][:-1])])
         for other in others:
             differing = [
                 f"node {first} has {one}, node {other} has {two}"
