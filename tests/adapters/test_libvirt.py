@@ -697,10 +697,25 @@ class ConnectionTests(LibvirtCase):
         self.assertIn("nonsense:///x: ", problem)
 
     async def test_invalid_data_is_reported(self) -> None:
+        connections: set[Protocol] = set()
+
         class Garbage(Protocol):
+            def connectionMade(self) -> None:
+                connections.add(self)
+
+            def connectionLost(self, reason: object) -> None:
+                connections.remove(self)
+
             def dataReceived(self, data: bytes) -> None:
                 self.transport.write(b"HTTP/1.1 400 Bad Request\r\n\r\n" * 10)
 
+        async def disconnect() -> None:
+            while connections:
+                for connection in list(connections):
+                    connection.transport.abortConnection()
+                await deferLater(reactor, 0)
+
+        self.addCleanup(disconnect)  # runs last, when the adapter has stopped and the port is closed
         self.listen(self.serve(Garbage))
         problems = await self.problems(2)
         self.assertIn("packet", problems[0])

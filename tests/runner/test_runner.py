@@ -244,7 +244,7 @@ class RunnerTests(unittest.TestCase):
                     self.fail()
             """
         self.add_module("test_hang", source)
-        output = self.expect("0 passed, 2 failed", 1, "--ci")
+        output = self.expect("0 passed, 2 failed", 1, "--ci", "tests.test_hang")  # a slow check would hang too
         self.assertIn("in wait_for_a_lock", output)
         self.assertIn("\n  scripts/test tests.test_hang.T.test_hangs\n", output)
         until_s = time.monotonic() + WAIT_S / 2
