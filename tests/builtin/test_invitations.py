@@ -52,26 +52,24 @@ class InvitationTests(unittest.SynchronousTestCase):
     def digests(self) -> dict[int, int]:
         return {node_id: each.digest[0] for node_id, each in self.by_node.items()}
 
-    def test_claim_with_another_id_moves_or_exchanges_the_invitation(self) -> None:
+    def test_claim_with_another_id_moves_the_invitation(self) -> None:
         self.invite(1), self.invite(2)
-        self.apply(ClaimInvitationAs(digest(1), digest(7), 3, 0))
-        self.assertEqual((self.digests(), self.by_node[3].key), ({2: 2, 3: 1}, digest(7)))
-        self.apply(ClaimInvitationAs(digest(2), digest(8), 1, 0))
-        self.assertEqual(self.digests(), {1: 2, 3: 1})
+        self.apply(ClaimInvitationAs(digest(1), digest(7), 4))
+        self.assertEqual((self.digests(), self.by_node[4].key), ({3: 2, 4: 1}, digest(7)))
+        self.apply(ClaimInvitationAs(digest(2), digest(8), 3))
+        self.assertEqual((self.digests(), self.by_node[3].key), ({3: 2, 4: 1}, digest(8)))
         changed = {key: row for key, row in self.manager.changed_rows().items() if row is not None}
         self.assertEqual(changed, dict(self.manager.all_rows()))
 
-    def test_claimed_and_pinned_invitations_keep_their_ids_until_they_expire(self) -> None:
+    def test_claimed_and_pinned_invitations_keep_their_ids(self) -> None:
         self.invite(1), self.invite(2)
         self.apply(ClaimInvitation(digest(2), digest(7)))
         self.apply(AddPinnedInvitation(4, True, Role.MEMBER, digest(3), 0, 100))
         self.manager.restore_rows(dict(self.manager.all_rows()), 2)
         self.by_node = self.users.invitations.by_node
         for number, node_id in ((1, 3), (1, 4), (2, 9), (3, 9)):
-            self.apply(ClaimInvitationAs(digest(number), digest(8), node_id, 0))
+            self.apply(ClaimInvitationAs(digest(number), digest(8), node_id))
         self.assertEqual(self.digests(), {2: 1, 3: 2, 4: 3})
-        self.apply(ClaimInvitationAs(digest(1), digest(8), 4, 100))
-        self.assertEqual(self.digests(), {2: 3, 3: 2, 4: 1})
 
     def test_row_of_an_ordinary_invitation_is_that_of_earlier_versions(self) -> None:
         self.invite(1, is_exact=True)

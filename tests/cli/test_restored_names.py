@@ -58,14 +58,14 @@ class RestoredCase(JoinCase):
 
 
 class NameTests(RestoredCase):
-    async def test_hosts_get_their_names_and_ids_back_in_any_order_and_a_new_host_gets_others(self) -> None:
+    async def test_hosts_get_their_names_back_in_any_order_but_no_id_that_an_old_key_has(self) -> None:
         output = await self.restore("r3")
         self.assertIn("This host is node 3 (gamma) again.", output)
         self.assertIn(f"names back: 127.0.0.1:{self.port} (node1), 127.0.0.2:{self.port} (node2).", output)
         for name in ("r9", "r2", "r1"):
             await self.join(name, await self.invite())
         found = [self.identity(name) for name in ("r1", "r2", "r3", "r9")]
-        self.assertEqual(found, [(1, "node1"), (2, "node2"), (3, "gamma"), (4, "node4")])
+        self.assertEqual(found, [(6, "node1"), (5, "node2"), (3, "gamma"), (4, "node4")])
         self.assertEqual(await self.announceable(), [3])
 
 
@@ -80,7 +80,7 @@ class ReturnTests(RestoredCase):
         self.assertEqual((self.identity("r3"), await self.announceable()), ((9, "gamma"), [9]))
         await until(seen.exists)
 
-    async def test_concurrent_joins_exchange_the_ids_of_their_invitations(self) -> None:
+    async def test_concurrent_joins_get_different_ids_that_no_former_member_had(self) -> None:
         await self.restore("r8")
         requests = []
         for host in (2, 3):  # they are invited as 3 and 4, because no address has matched yet
@@ -90,26 +90,26 @@ class ReturnTests(RestoredCase):
             )
         joins = (self.post(self.anonymous(), "/v1/join", msgspec.json.encode(each)) for each in requests)
         responses = await gatherResults(map(Deferred.fromCoroutine, joins))
-        self.assertEqual([each.field("node_id", int) for each in responses], [2, 3])
+        self.assertEqual(sorted(each.field("node_id", int) for each in responses), [4, 5])
 
     async def test_restore_on_a_new_host_says_which_name_it_takes(self) -> None:
         self.assertIn(f"so this host is node1, which was the name of 127.0.0.1:{self.port}.", await self.restore("r8"))
         for name in ("r3", "r1"):
             await self.join(name, await self.invite())
         self.assertEqual(
-            [self.identity(name) for name in ("r8", "r3", "r1")], [(1, "node1"), (3, "gamma"), (4, "node4")]
+            [self.identity(name) for name in ("r8", "r3", "r1")], [(1, "node1"), (4, "gamma"), (5, "node5")]
         )
 
     async def test_join_that_fails_after_its_admission_can_be_repeated(self) -> None:
-        await self.restore("r1")
-        token, leftover = await self.invite(), self.folder / "r3/node3/leftover"
+        await self.restore("r8")  # the invitation has id 3, which the join changes
+        token, leftover = await self.invite(), self.folder / "r3/node4/leftover"
         leftover.parent.mkdir(parents=True)
         leftover.touch()
         result = await self.on("r3", "join", token, "--host", "127.0.0.3", code=ExitCode.REFUSED)
         self.assertIn("holds the data of an earlier node", str(result.exception))
         leftover.unlink()
         await self.join("r3", token)
-        self.assertEqual(self.identity("r3"), (3, "gamma"))
+        self.assertEqual(self.identity("r3"), (4, "gamma"))
 
     async def test_names_survive_a_snapshot_and_a_second_restore(self) -> None:
         await self.restore("r2", "snapshot_every: 1KiB\n")
@@ -121,7 +121,7 @@ class ReturnTests(RestoredCase):
         await self.join("r3", await self.invite("--id", 9))
         await self.restore("s3")
         await self.join("s2", await self.invite())
-        self.assertEqual([self.identity(name) for name in ("s2", "s3")], [(2, "node2"), (9, "gamma")])
+        self.assertEqual([self.identity(name) for name in ("s2", "s3")], [(10, "node2"), (9, "gamma")])
 
     async def test_generated_files_get_the_former_name(self) -> None:
         await self.restore("r1")

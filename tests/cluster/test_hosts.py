@@ -224,7 +224,7 @@ class HostTests(unittest.TestCase):
         self.follow_page()
         self.on(1, "vbcast kv put greeting overwritten")
         self.follow_page()
-        self.wait_for_voters({k: f"198.51.100.{k}" for k in (1, 2, 4)})
+        self.wait_for_voters({1: "198.51.100.1", 5: "198.51.100.2", 6: "198.51.100.4"})
         self.assertEqual(self.read_as_client("198.51.100.4"), "hello")
         self.assertEqual(self.on(1, f"find {PACKAGE_DATA}/node1 ! -user {PACKAGE_USER}"), "")
         self.assertEqual(list(self.steps), [])

@@ -32,8 +32,8 @@ def restored(node_id: int, name: str, peer: str, former: tuple[MemberLine, ...] 
     return added(with_members(initial([node_id]), 1, MembersEntry((), former=former)), node_id, name, peer)
 
 
-def joining(table: MembershipTable, peer: str, invited_id: int, *promised: int) -> tuple[int, str]:
-    node_id = id_for(table, peer, invited_id, promised, max((invited_id, *promised)))
+def joining(table: MembershipTable, peer: str, invited_id: int) -> tuple[int, str]:
+    node_id = id_for(table, peer, invited_id, invited_id)
     return node_id, name_for(table, peer, node_id)
 
 
@@ -43,10 +43,10 @@ class JoinTests(SynchronousTestCase):
 
     def test_host_and_port_select_the_former_member(self) -> None:
         found = [joining(self.table, peer, 7) for peer in ("a:1", "b:2", "b:3", "c:1")]
-        self.assertEqual(found, [(1, "node1"), (3, "gamma"), (7, "node7"), (7, "node7")])
+        self.assertEqual(found, [(7, "node1"), (7, "gamma"), (7, "node7"), (7, "node7")])
 
     def test_spelling_of_an_address_does_not_matter(self) -> None:
-        self.assertEqual(joining(self.table, "A:1", 7), (1, "node1"))
+        self.assertEqual(joining(self.table, "A:1", 7), (7, "node1"))
         self.assertTrue(FormerMember(1, "a", "[2001:db8::1]:1").is_at("[2001:DB8:0::01]:1"))
 
     def test_name_is_given_back_only_once(self) -> None:
@@ -66,8 +66,9 @@ class JoinTests(SynchronousTestCase):
         table = removed(added(self.table, 7, "mine", "b:2"), 7)
         self.assertEqual(joining(table, "b:2", 8), (8, "node8"))
 
-    def test_host_whose_id_is_promised_does_not_take_that_of_another_former_member(self) -> None:
-        self.assertEqual(joining(self.table, "a:1", 3, 1), (4, "node1"))
+    def test_returning_host_gets_no_id_that_an_old_certificate_names(self) -> None:
+        for table in self.table, restored(1, "node1", "x:1"):
+            self.assertEqual(joining(table, "b:2", 3), (4, "gamma"))
 
     def test_new_host_takes_no_former_id_or_name_once_an_address_has_matched(self) -> None:
         self.assertEqual(joining(self.table, "c:1", 3), (4, "node4"))
@@ -80,7 +81,7 @@ class JoinTests(SynchronousTestCase):
         self.assertEqual(joining(added(table, 3, "gamma", "b:2", NO_DISK), "y:1", 2), (4, "node4"))
 
     def test_invited_id_stays_if_no_higher_one_exists(self) -> None:
-        self.assertEqual(id_for(self.table, "c:1", 3, (), NODE_ID_MAX), 3)
+        self.assertEqual(id_for(self.table, "c:1", 3, NODE_ID_MAX), 3)
 
     def test_former_id_follows_the_name_unless_another_former_name_has_it(self) -> None:
         table = added(self.table, 7, "gamma", "b:2")

@@ -1,14 +1,13 @@
 """Choose the ID and the name of a host that joins a restored cluster.
 
-Watchers and leaders refer to a member by its name. Permissions, hooks, the results of actions and the names of files
-and units refer to its ID. A host at the address of a member of the backup therefore gets both back where it can. The ID
-is safe to use again, because the nodes of the old cluster have another cluster ID or generation.
+Watchers and leaders refer to a member by its name, so a host at the address of a member of the backup gets that name
+back. It does not get the ID, because the old member's certificate names that ID, and its key may be lost. Permissions
+and hooks refer to IDs, and follow the name through :func:`former_id`.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection
 
 from txvbcast.core.base.former_members import FormerMember
 from txvbcast.core.base.membership_table import MembershipTable
@@ -38,19 +37,16 @@ def name_for(table: MembershipTable, peer: str, node_id: int) -> str:
     return _default_name(node_id) if former is None else former.name
 
 
-def id_for(table: MembershipTable, peer: str, invited_id: int, promised: Collection[int], highest_invited: int) -> int:
+def id_for(table: MembershipTable, peer: str, invited_id: int, highest_invited: int) -> int:
     """Return the ID of a new member whose invitation leaves the ID open.
 
     :param invited_id: the ID that the invitation has for now.
-    :param promised: the IDs that other invitations must keep.
     :param highest_invited: the highest ID of any invitation.
     """
     if not table.former:
         return invited_id
     used = {*table.removed, *(member.node_id for member in table.members)}
     former = _awaited_at(table, peer)
-    if former is not None and former.node_id not in used and former.node_id not in promised:
-        return former.node_id
     others = reserved(table) if former is None else table.former
     ids = {each.node_id for each in others}
     names = {member.name for member in table.members} | {each.name for each in others}

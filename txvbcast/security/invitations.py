@@ -48,10 +48,6 @@ class Invitation(msgspec.Struct, frozen=True, array_like=True):
         """Return whether the invitation is neither revoked nor expired at the Unix time ``now_s``."""
         return not self.is_revoked and now_s < self.expires_s
 
-    def keeps_id(self, now_s: float) -> bool:
-        """Return whether the invitation's ID cannot go to another host at the Unix time ``now_s``."""
-        return self.is_live(now_s) and (self.is_pinned or bool(self.key))
-
     def stored(self) -> tuple[object, ...]:
         """Return the fields of the snapshot row. It equals that of earlier versions unless the ID is pinned."""
         return astuple(self) if self.is_pinned else astuple(self)[:-1]
@@ -105,10 +101,9 @@ class Invitations:
         return changes
 
     def _claimed_as(self, found: Invitation, command: ClaimInvitationAs) -> Changes:
-        other = self.by_node.get(command.node_id)
-        if found.key or found.is_pinned or (other is not None and other.keeps_id(command.now_s)):
+        if found.key or found.is_pinned or self.by_node.get(command.node_id, found) is not found:
             return {}
-        vacated: Changes = {found.node_id: None if other is None else replace(other, node_id=found.node_id)}
+        vacated: Changes = {found.node_id: None}
         return vacated | {command.node_id: replace(found, node_id=command.node_id, key=command.key)}
 
     def _store(self, changes: Changes) -> Changes:
