@@ -77,7 +77,7 @@ class PermitCase(unittest.TestCase):
         return services
 
 
-def hindrance(service: Service) -> str:
+def blocked_reason(service: Service) -> str:
     return service.status()["quorum"]["hindrance"]
 
 
@@ -105,7 +105,7 @@ class WaitingNodeTests(PermitCase):
         self.write(2)
         (node,) = await self.start(1)
         self.permit(1).touch()
-        await until(lambda: "node 2 is not connected yet" in hindrance(node))
+        await until(lambda: "node 2 is not connected yet" in blocked_reason(node))
         self.permit(1).unlink()
         await until(lambda: node.status()["awaited_permit"] == str(self.permit(1)))
 
@@ -128,7 +128,7 @@ class WaitingNodeTests(PermitCase):
     async def test_witness_refers_to_the_other_members(self) -> None:
         self.write(3, witness=True)
         (witness,) = await self.start(3)
-        self.assertIn("permit on one of them", hindrance(witness))
+        self.assertIn("permit on one of them", blocked_reason(witness))
         self.assertIsNone(witness.status()["awaited_permit"])
 
     async def test_repaired_node_ignores_a_permit_and_asks_for_none(self) -> None:
@@ -137,7 +137,7 @@ class WaitingNodeTests(PermitCase):
         self.permit(1).touch()
         (node,) = await self.start(1)
         await until(lambda: self.lines)
-        self.assertIn("after a repair", hindrance(node))
+        self.assertIn("after a repair", blocked_reason(node))
         self.assertNotIn("touch", self.lines[0])
         self.assertIsNone(node.status()["awaited_permit"])
 

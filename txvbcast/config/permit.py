@@ -14,7 +14,7 @@ NO_PERMIT: Final = "this node has no data and no permit to bootstrap a cluster, 
 
 
 def permit_command(path: Path) -> str:
-    """Return the shell command that creates a permit. The node can delete the file, whoever owns it."""
+    """Return the shell command that creates a permit. The node can delete the file, even if root owns it."""
     return f"touch {shlex.quote(str(path))}"
 
 
