@@ -162,9 +162,8 @@ def freeze_heap() -> None:
     """Exclude all existing objects from garbage collection, then enable the collector.
 
     A full collection visits every object. With the objects created at startup it takes about 50 ms, during which a
-    master commits nothing.
+    master commits nothing. Startup leaves too little garbage to be worth one.
     """
-    gc.collect()
     gc.freeze()
     gc.enable()
 
