@@ -212,6 +212,22 @@ class WritingTests(SynchronousTestCase):
             work.clear()
 
 
+class AmplificationTests(SynchronousTestCase):
+    def test_keys_in_scattered_pages_are_read_only_a_few_times(self) -> None:
+        class Counting(io.BytesIO):
+            count = 0
+
+            def readinto(self, buffer: Any) -> int:
+                self.count += (size := super().readinto(buffer))
+                return size
+
+        rows = [(f"key {n:04}", StoredValue(bytes(900), 1 + n * 397 % 1000)) for n in range(1000)]
+        raw = Counting(b"".join(chunk[0] for chunk in encode(Contents(1000, rows)) if chunk))
+        with open_snapshot(io.BufferedReader(raw, 128 << 10)) as snapshot:
+            self.assertEqual(len(list(snapshot.keys())), 1000)
+            self.assertLess(raw.count, 5 * len(raw.getvalue()))
+
+
 @extended
 class MemoryTests(SynchronousTestCase):
     def test_memory_does_not_grow_with_the_size_of_the_snapshot(self) -> None:

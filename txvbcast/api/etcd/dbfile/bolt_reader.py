@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from typing import IO, Final, NamedTuple
+from io import BufferedIOBase
+from typing import IO, Final, NamedTuple, cast
 
 from txvbcast.api.etcd.dbfile import bolt
 from txvbcast.errors import StoreError
@@ -39,7 +40,9 @@ def read_extent(file: IO[bytes], extent: Extent) -> bytes:
     if size > VALUE_BYTES_MAX:
         raise StoreError(f"the etcd snapshot has a record of {size} bytes at byte {offset}; the limit is 32MiB")
     file.seek(offset)
-    data = file.read(size)
+    # Pages are in no order, and read() would fill the file's whole buffer for each.
+    data = cast(BufferedIOBase, file).read1(size)
+    data += file.read(size - len(data))
     if len(data) < size:
         raise corrupt(offset + len(data), "the file is truncated")
     return data
