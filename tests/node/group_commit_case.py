@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredList
 from twisted.trial import unittest
 
 from tests.node.database import Database, Table
@@ -30,10 +30,25 @@ class KeyedTable(Table):
         self.txvbcast_groups, self.node_id = self if has_groups else None, node_id
         self.is_delegating = self.is_faulty = self.vetoes_late = False
         self.result = b"node %d" % node_id
+        self.replaced, self.flights = (), []
         self.following, self.offered, self.reserved, self.refusals, self.drops = (), {}, {}, 0, 0
 
     def keys_of(self, payload):
         return frozenset(payload.split(b" ")[0])
+
+    def stands_for(self, method):
+        return method.__name__ in self.replaced
+
+    def prepare_all(self, txs):
+        self.flights.append(len(txs))
+        votes = DeferredList([Deferred.fromCoroutine(self.prepare(tx)) for tx in txs], consumeErrors=True)
+        return votes.addCallback(lambda ended: [vote for _, vote in ended])
+
+    def take_committed(self, tx):
+        self.database.rows.append(tx.payload)
+        self.prepared.discard((tx.flight, tx.index))
+        self.reserved.pop((tx.flight, tx.index), None)
+        return b"early"
 
     def is_own_fault(self, flight, index):
         return self.is_faulty
@@ -44,6 +59,8 @@ class KeyedTable(Table):
     async def prepare(self, tx):
         if self.is_faulty and tx.flight.startswith(f"{self.node_id}."):
             return Refused("unknown column")
+        if tx.payload.startswith(b"?"):
+            raise KeyError("planted")
         if tx.payload.startswith(b"!"):
             return Refused("vetoed")
         if any(keys & self.keys_of(tx.payload) for keys in self.reserved.values()):

@@ -19,7 +19,7 @@ from tests.sql.servers import DIALECTS, Database, temporary_server
 from tests.tiers import extended
 from txvbcast.errors import StoreError
 from txvbcast.interfaces import IDatabaseContext, Refused, Tx, is_veto
-from txvbcast.sql import SqlManager, Veto, supervisor
+from txvbcast.sql import SqlManager, Veto, call_timer, supervisor
 from txvbcast.wire.levels import ROWID_LEVEL
 from txvbcast.wire.messages import Mode
 
@@ -120,6 +120,7 @@ class SqlCase:
         self.logged: list[str] = []
         for limit in ("SILENT_TICKS", "SEVER_TICKS", "SLOW_TICKS"):  # a busy machine must cause no outage
             self.patch(supervisor, limit, 10**6)
+        self.patch(call_timer, "BATCH_TICKS", 10**6)
 
         def observe(event: dict[str, Any]) -> None:
             if event.get("log_namespace") == "txvbcast.sql":

@@ -12,6 +12,9 @@ from txvbcast.sql.rehearsal import Rehearsal
 PROMPT_TICKS: Final = 6
 #: An optional vote is cancelled after this many ticks. With more, it would outlast short timeouts of clients.
 OPTIONAL_TICKS: Final = 2
+#: A batch is cancelled after this many ticks, because only single payloads show which one is slow. With fewer, a busy
+#: machine would cancel ordinary batches. With more, a slow payload would wait longer for its own run.
+BATCH_TICKS: Final = 4
 
 
 class CallTimer:
@@ -50,6 +53,11 @@ class CallTimer:
         self._delayed_ticks += 1
         if (vote := self.vote) and not vote.has_applied:
             self._apply_ticks = self.ticks
+
+    def cancel_slow_batch(self) -> None:
+        """Cancel the running call if it is a batch that takes too long."""
+        if (vote := self.vote) and vote.is_batch and self.ticks >= BATCH_TICKS:
+            vote.cancel()
 
     def cancel_slow_votes(self, limit_ticks: int) -> None:
         """Cancel the running vote if it is overdue, and all votes unless those that waited for one end promptly.

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
+from txvbcast.sql.batch import Batch
 from txvbcast.sql.screen import Screen
-from txvbcast.sql.session import Session
+from txvbcast.sql.session import NotBatchable, Session
 
 #: The start of a statement that cannot end the transaction, after any parentheses and plain comments.
 _ALLOWED: Final = re.compile(
@@ -24,16 +25,19 @@ class Cursor:
     Placeholders are ``%s``, and rows are tuples. The first error of a statement decides the transaction's outcome, even
     if ``apply`` catches it, because some databases cannot continue after an error.
 
-    :ivar rowcount: the number of rows that the last statement matched or returned.
     :ivar description: one sequence for each column of the last statement's rows, which begins with the column's name.
         It is None if the statement returns no rows.
     """
 
-    def __init__(self, session: Session, screen: Screen | None = None) -> None:
-        """:param screen: checks the statements of a vote."""
-        self.rowcount = -1
+    def __init__(self, session: Session, screen: Screen | None = None, batch: Batch | None = None) -> None:
+        """Create a cursor for one run of ``apply``.
+
+        :param screen: checks the statements of a vote.
+        :param batch: receives the statements in place of the session.
+        """
         self.description: Sequence[Sequence[Any]] | None = None
-        self._session, self._screen = session, screen
+        self._session, self._screen, self._batch = session, screen, batch
+        self._rowcount: int | Callable[[], int] = -1
         self._rows: Iterator[tuple[Any, ...]] = iter(())
         self._error: Exception | None = None
 
@@ -55,16 +59,34 @@ class Cursor:
                 raise TypeError(f"the parameters are a {type(parameters).__name__}; pass a tuple or a list")
             if self._screen is not None:
                 self._screen.check_text(self._session.dialect, sql, parameters)
-            reply = self._session.execute(sql, parameters)
+            reply = (self._batch or self._session).execute(sql, parameters)
         except Exception as error:
             self._error = error
             raise
-        self._rows, self.rowcount, self.description = iter(reply.rows), reply.rowcount, reply.description
+        if reply is not None:
+            self._rows, self._rowcount, self.description = iter(reply.rows), reply.rowcount, reply.description
+        elif self._batch is not None:
+            self._rows, self._rowcount, self.description = iter(()), self._batch.rowcount, None
         return self
+
+    @property
+    def rowcount(self) -> int:
+        """The number of rows that the last statement matched or returned."""
+        if not isinstance(self._rowcount, int):
+            if self._error is not None:
+                raise self._error
+            try:
+                self._rowcount = self._rowcount()
+            except Exception as error:
+                self._error = error
+                raise
+        return self._rowcount
 
     def executemany(self, sql: str, rows: Iterable[Sequence[object]]) -> Cursor:
         """Run a statement once for each sequence of parameters, and set ``rowcount`` to the total."""
-        self.rowcount = sum(self.execute(sql, parameters).rowcount for parameters in rows)
+        counts = [self.execute(sql, parameters)._rowcount for parameters in rows]
+        known = [each for each in counts if isinstance(each, int)]
+        self._rowcount = sum(known) if len(known) == len(counts) else _unknown_total
         self._rows, self.description = iter(()), None
         return self
 
@@ -82,6 +104,10 @@ class Cursor:
 
     def __iter__(self) -> Iterator[tuple[Any, ...]]:
         return self._rows
+
+
+def _unknown_total() -> int:
+    raise NotBatchable  # a batch reports only its last statement
 
 
 def invalidate(cursor: Cursor, reason: str = "the cursor was used after apply() had returned") -> Exception | None:

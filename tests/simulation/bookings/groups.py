@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import islice
 from random import Random
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from zope.interface import implementer
 
 from tests.simulation.bookings.checks import BookingCheck
@@ -57,6 +57,18 @@ class GroupedBookings(BookingManager):
     def keys_of(self, payload: bytes) -> frozenset[Hashable]:
         """Return the seat, or a payment's own key."""
         return frozenset([Booking.decode(payload).seat or payload])
+
+    def stands_for(self, method: object) -> bool:
+        """Return whether this copy acts like a manager without overrides, which those with an odd node ID do."""
+        return bool(self.node_id % 2)
+
+    def prepare_all(self, txs: Sequence[Tx]) -> Deferred[list[Any]]:
+        """Return all votes at once."""
+        return gatherResults([maybeDeferred(self.prepare, tx) for tx in txs])
+
+    def take_committed(self, tx: Tx) -> Any:
+        """Return the result of a transaction that was part of the previous group."""
+        return self.commit(tx) if self._early else None
 
     def is_own_fault(self, flight: str, index: int) -> bool:
         """Return whether a refusal was injected."""

@@ -76,6 +76,18 @@ class GroupedLedger(CopiedLedger):
         """Return a key that no other transaction has."""
         return frozenset([payload])
 
+    def stands_for(self, method: object) -> bool:
+        """Return whether the method is ``commit``. The votes are single calls."""
+        return method == self.commit
+
+    def take_committed(self, tx: Tx) -> bytes | None:
+        """Return the result of a transaction that was part of the previous group."""
+        if not self._early:
+            return None
+        if (expected := self._early.popleft()) != tx:
+            self._node.recorder.wrong(f"commit {tx}, although its group went on with {expected}")
+        return b""
+
     def is_own_fault(self, flight: str, index: int) -> bool:
         """Return False, because the ledger refuses nothing."""
         return False
@@ -85,10 +97,8 @@ class GroupedLedger(CopiedLedger):
 
     async def commit(self, tx: Tx) -> bytes:
         """Add the rows of a group at once, unless the transaction was part of the previous group."""
-        if self._early:
-            if (expected := self._early.popleft()) != tx:
-                self._node.recorder.wrong(f"commit {tx}, although its group went on with {expected}")
-            return b""
+        if (early := self.take_committed(tx)) is not None:
+            return early
         group = list(islice(self.following, self._random.choice([2, 100])))
         result = await super().commit(tx)
         for each in group:

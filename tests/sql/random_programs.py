@@ -1,0 +1,96 @@
+"""Random payloads that write, read, fail and veto. Their results contain everything that ``apply`` has seen."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+
+from txvbcast.sql import SqlManager, Veto
+
+TABLES = ("items", "parts", "changes")
+_TABLES = (
+    "CREATE TABLE items (area INT, id INT, amount INT NOT NULL CHECK (amount >= 0), note TEXT, PRIMARY KEY (area, id))",
+    "CREATE TABLE parts (area INT, item INT, FOREIGN KEY (area, item) REFERENCES items (area, id) ON DELETE CASCADE)",
+    "CREATE TABLE changes (area INT, amount INT)",
+    "INSERT INTO items VALUES " + ", ".join(f"({area}, {k}, 5, '')" for area in range(6) for k in range(3)),
+)
+_TRIGGER = "CREATE TRIGGER noting AFTER UPDATE ON items FOR EACH ROW"
+_NOTE = "INSERT INTO changes VALUES (NEW.area, NEW.amount)"
+SCHEMAS = {
+    "sqlite": (*_TABLES, f"{_TRIGGER} BEGIN {_NOTE}; END"),
+    "mariadb": (*_TABLES, f"{_TRIGGER} {_NOTE}"),
+    "postgresql": (
+        *_TABLES,
+        f"CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {_NOTE}; RETURN NULL; END $$",
+        f"{_TRIGGER} EXECUTE FUNCTION note()",
+    ),
+}
+_NOTES = (None, "", "a;b", "it's", '"', "\\", "\\'; END", "-- x", "/*", "%s", "é😀", "a\nb", "`", "RETURNING", "#")
+_UPSERT = "INSERT INTO items VALUES (%s, %s, 5, %s) ON "
+_UPSERTS = {
+    "sqlite": _UPSERT + "CONFLICT DO UPDATE SET amount = 5",
+    "postgresql": _UPSERT + "CONFLICT (area, id) DO UPDATE SET amount = 5",
+    "mariadb": _UPSERT + "DUPLICATE KEY UPDATE amount = 5",
+}
+
+
+def draw_program(random, dialect, area, error_share):
+    """Return a payload that uses only the rows of one area, which is its key."""
+    steps = []
+    for _ in range(random.randrange(1, 6)):
+        item, note = random.randrange(5), random.choice(_NOTES)
+        sound = [
+            (_UPSERTS[dialect], [area, item, note]),
+            (_UPSERTS[dialect], [area, item, note]),
+            ("UPDATE items SET amount = amount + %s WHERE area = %s AND id >= %s", [random.randrange(2), area, item]),
+            ("update items SET note = %s WHERE area = %s AND id = %s;", [note, area, item]),
+            ("UPDATE items SET note = %s WHERE area = %s -- a comment", [note, area]),
+            (f"UPDATE items SET amount = amount - -1 WHERE area = {area} AND id = {item}", None),
+            ("INSERT INTO parts SELECT area, id FROM items WHERE area = %s AND id <= %s", [area, item]),
+            ("DELETE FROM items WHERE area = %s AND id = %s", [area, item]),
+            ("DELETE FROM parts WHERE area = %s AND item = %s RETURNING item", [area, item]),
+            ("SELECT id, amount + 1, note FROM items WHERE area = %s ORDER BY id", [area]),
+            ("/* count */ SELECT COUNT(*) AS n FROM changes WHERE area = %s", [area]),
+        ]
+        doubtful = [
+            ("INSERT INTO items VALUES (%s, %s, 1, %s)", [area, item, note]),
+            ("INSERT INTO parts VALUES (%s, %s)", [area, item]),
+            ("UPDATE items SET amount = amount - 6 WHERE area = %s", [area]),
+            ("UPDATE items SET amount = %s WHERE area = %s", [None, area]),
+        ]
+        sql, parameters = random.choice(doubtful if random.random() < error_share else sound)
+        use = random.choice(["", "", "", "", "read", "read", "catch", "many", "count many" if error_share else ""])
+        steps.append((sql, parameters, use))
+    ending = "raise" if random.random() < error_share else random.choice(["", "", "", "", "", "", "veto"])
+    return json.dumps([area, steps, ending]).encode()
+
+
+class Programs(SqlManager):
+    """Runs the payloads of :func:`draw_program`."""
+
+    plugin = "programs"
+    tables = TABLES
+
+    def keys(self, payload):
+        return json.loads(payload)[:1]
+
+    def apply(self, cursor, payload):
+        _, steps, ending = json.loads(payload)
+        seen = []
+        for sql, parameters, use in steps:
+            try:
+                if use.endswith("many"):
+                    cursor.executemany(sql, [parameters] * 2)
+                else:
+                    cursor.execute(sql, parameters)
+            except Exception as error:
+                if use == "catch":
+                    raise Veto(f"{type(error).__name__} after {seen}") from error
+                raise
+            with suppress(AttributeError):
+                parameters.clear()  # an application may use its list again
+            if use in ("read", "count many"):
+                seen.append((cursor.rowcount, [each[0] for each in cursor.description or ()], cursor.fetchall()))
+        if ending:
+            raise Veto(f"no after {seen}") if ending == "veto" else ZeroDivisionError("planted")
+        return repr(seen).encode()
