@@ -156,7 +156,9 @@ class EntryPointTests(EmbeddedCase):
         await self.services[0].begin_change("snapshot", 600.0, holdable=False)
         view = self.services[1].driver.view
         await self.until(lambda: view.master not in (0, 1) and not why_not_ready(view))
-        self.assertEqual([await deferToThread(statuses, k) for k in (1, 2)], [[503, 503], [200, 200]])
+        while await deferToThread(statuses, 2) != [200, 200]:  # a handover between the other two may follow
+            await self.until(lambda: not why_not_ready(view))
+        self.assertEqual(await deferToThread(statuses, 1), [503, 503])
 
     async def test_block_extends_its_estimate(self) -> None:
         await self.start()

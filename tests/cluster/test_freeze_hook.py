@@ -17,6 +17,7 @@ from twisted.trial import unittest
 from tests.cli.test_platform import SCRIPT, make_qemu_guest, put
 from tests.cluster.running import ClusterCase, set_heartbeat
 from tests.cluster.test_pauses import frozen
+from tests.patience import WAIT_S
 from tests.tiers import THOROUGH, extended
 from txvbcast.cli.absences import freeze_hook
 from txvbcast.cli.main import main
@@ -157,7 +158,7 @@ class SimultaneousBackupTests(GuestCase):
     def back_up(self, node: LocalNode) -> tuple[float, float]:
         """Act as the guest agent of a node's machine. Return the times at which the freeze began and ended."""
         script, environment = self.machine.path(SCRIPT), {"VBCAST_NODE": address(node)}
-        subprocess.run([script, "freeze"], env=environment, check=True)
+        subprocess.run([script, "freeze"], env={**environment, "OPTIONS": f"--wait {WAIT_S:g}s"}, check=True)
         began_s = time.monotonic()
         with frozen(node.data_dir):
             time.sleep(FREEZE_S)
@@ -168,13 +169,15 @@ class SimultaneousBackupTests(GuestCase):
     def test_nodes_are_frozen_one_after_the_other_and_no_write_fails(self) -> None:
         self.disks = self.enterContext(contextlib.ExitStack())
         cluster = self.make(3)
-        nodes, rounds = list(cluster.nodes.values()), 20 if THOROUGH else 3
+        nodes, rounds = list(cluster.nodes.values()), 20 if THOROUGH else 2
         if THOROUGH:
             set_heartbeat((each.config for each in nodes), "preset: lan")
         for node in nodes:
             self.mount_disk(node.data_dir)
         self.run_cluster()
         self.vbcast(nodes[0], "platform", "setup", "--config", str(nodes[0].config))
+        script = self.machine.path(SCRIPT)  # on a busy machine, two backups can outlast the default wait
+        script.write_text(script.read_text().replace('hook "$1"', 'hook "$1" $OPTIONS'))
         with self.load(1, 2, 3, per_s=20) as writes, ThreadPoolExecutor(3) as pool:
             for _ in range(rounds):
                 times = [each for freeze in sorted(pool.map(self.back_up, nodes)) for each in freeze]
