@@ -29,21 +29,26 @@ from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
 from tests.sql import transfers
 from tests.sql.galera import temporary_galera
 from tests.sql.servers import Database, temporary_server
-from tests.sql.transfers import ACCOUNTS, SCHEMA, transfer
+from tests.sql.transfers import ACCOUNTS, BLIND, READING, SCHEMA, VETOING, transfer
 from tests.sql_seats.bench import print_headings, print_row
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench.absence import announce
 from txvbcast.client import blocking
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import LocalCluster
-from txvbcast.errors import SubmissionError
+from txvbcast.errors import FailedInCommit, SubmissionError, Vetoed
 from txvbcast.sql import Veto, read_result
 
-#: Commits a transfer, given its number and its two accounts, and returns whether that has succeeded.
-Submitter = Callable[[int, int, int], bool]
+#: Submits a transfer, given its variant, its number and its two accounts. Returns whether it was committed or vetoed.
+Submitter = Callable[[int, int, int, int], bool]
 
-#: The numbers of submitters and of accounts.
-LOADS = (1, ACCOUNTS), (16, ACCOUNTS), (64, ACCOUNTS), (16, 10), (64, 10)
+#: The numbers of submitters and of accounts, and the variant.
+LOADS = (
+    *((submitters, ACCOUNTS, BLIND) for submitters in (1, 16, 64)),
+    *((submitters, 10, BLIND) for submitters in (16, 64)),
+    *((64, ACCOUNTS, variant) for variant in (READING, VETOING)),
+)
+VARIANTS = {BLIND: "", READING: ", reading first", VETOING: ", reading first, 5 % vetoed"}
 #: The members, by index. The first is the one that is frozen.
 ALL = 0, 1, 2
 FREEZE_SUBMITTERS = 4
@@ -128,8 +133,10 @@ class Txvbcast(System):
 
         def submit(*arguments: int) -> bool:
             try:
-                read_result(client.submit("bank", b"%d %d %d" % arguments, "2pc").result)
-            except SubmissionError, Veto:
+                read_result(client.submit("bank", b"%d %d %d %d" % arguments, "2pc").result)
+            except Vetoed as veto:
+                return not isinstance(veto, FailedInCommit)
+            except SubmissionError:
                 return False
             return True
 
@@ -176,6 +183,9 @@ class Galera(System):
                 try:
                     transfer(connection.cursor(), *arguments)
                     connection.commit()
+                except Veto:
+                    connection.rollback()
+                    return True
                 except pymysql.MySQLError as error:
                     connection.rollback()
                     if error.args[0] != ER.LOCK_DEADLOCK:  # which is how Galera reports a conflict between members
@@ -223,14 +233,14 @@ def temporary_txvbcast(directory: Path) -> Iterator[Txvbcast]:
 
 
 @contextmanager
-def under_load(system: System, clients: Sequence[Submitter], accounts: int) -> Iterator[Run]:
+def under_load(system: System, clients: Sequence[Submitter], accounts: int, variant: int = BLIND) -> Iterator[Run]:
     """Let each client send one transfer after another. The block is the window of the measurement."""
     run, is_over = Run(), threading.Event()
 
     def work(submit: Submitter) -> int:
         failures = 0
         while not is_over.is_set():
-            if submit(next(_numbers), *random.sample(range(accounts), 2)):
+            if submit(variant, next(_numbers), *random.sample(range(accounts), 2)):
                 run.successes.append(time.monotonic())
             else:
                 failures += 1
@@ -254,8 +264,10 @@ def under_load(system: System, clients: Sequence[Submitter], accounts: int) -> I
     system.settle()  # so that no backlog takes CPU time from the next system
 
 
-def measure_rate(system: System, clients: Sequence[Submitter], accounts: int, seconds: float) -> Run:
-    with under_load(system, clients, accounts) as run:
+def measure_rate(
+    system: System, clients: Sequence[Submitter], accounts: int, seconds: float, variant: int = BLIND
+) -> Run:
+    with under_load(system, clients, accounts, variant) as run:
         time.sleep(seconds)
     return run
 
@@ -279,16 +291,17 @@ def failed(runs: Sequence[Run]) -> str:
 
 def compare_rates(ours: Txvbcast, galera: Galera, rounds: int, seconds: float) -> None:
     print_headings(("transfers per second", "txvbcast", "Galera, on one member", "Galera, on all", "ratio"))
-    for submitters, accounts in LOADS:
+    for submitters, accounts, variant in LOADS:
         with ExitStack() as stack:
             targets = (ours, ALL), (galera, ALL[:1]), (galera, ALL)
             turns = [(system, system.clients(stack, members, submitters)) for system, members in targets]
-            results = [[measure_rate(*turn, accounts, seconds) for turn in turns] for _ in range(rounds)]
+            results = [[measure_rate(*turn, accounts, seconds, variant) for turn in turns] for _ in range(rounds)]
         cells = [
             f"{statistics.median(run.rate for run in runs):,.0f}{failed(runs)}" for runs in zip(*results, strict=True)
         ]
         ratios = [own.rate / best if (best := max(one.rate, every.rate)) else math.inf for own, one, every in results]
-        print_row(f"{submitters} outstanding, {accounts:,} accounts", *cells, f"{statistics.median(ratios):.2f}")
+        name = f"{submitters} outstanding, {accounts:,} accounts{VARIANTS[variant]}"
+        print_row(name, *cells, f"{statistics.median(ratios):.2f}")
 
 
 def main() -> None:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from txvbcast.sql import Cursor, SqlManager
+from txvbcast.sql import Cursor, SqlManager, Veto
 
 ACCOUNTS = 10_000
 SCHEMA = (
@@ -10,10 +10,17 @@ SCHEMA = (
     "CREATE TABLE transfers (id BIGINT PRIMARY KEY, source INT NOT NULL, target INT NOT NULL)",
     "INSERT INTO accounts (id) VALUES " + ", ".join(f"({account})" for account in range(ACCOUNTS)),
 )
+#: A transfer writes at once, reads a balance first, or does that and is then vetoed in one of 20 cases.
+BLIND, READING, VETOING = range(3)
 
 
-def transfer(cursor: Any, number: int, source: int, target: int) -> None:
+def transfer(cursor: Any, variant: int, number: int, source: int, target: int) -> None:
     """Move one unit, and record that. The accounts are updated in the order of their IDs, which prevents deadlocks."""
+    if variant != BLIND:
+        cursor.execute("SELECT balance FROM accounts WHERE id = %s FOR UPDATE", (min(source, target),))
+        (balance,) = cursor.fetchone()
+        if variant == VETOING and number % 20 == 0:
+            raise Veto(f"the balance is {balance}")
     for account in sorted((source, target)):
         change = 1 if account == target else -1
         cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", (change, account))
@@ -21,14 +28,14 @@ def transfer(cursor: Any, number: int, source: int, target: int) -> None:
 
 
 class Transfers(SqlManager):
-    """A payload is ``NUMBER SOURCE TARGET``. Its accounts are its keys, as they would be if overdrafts were vetoed."""
+    """A payload is ``VARIANT NUMBER SOURCE TARGET``. Its accounts are its keys, as a check for overdrafts needs."""
 
     plugin = "transfers"
     tables = ("accounts", "transfers")
     group_commit = True
 
     def keys(self, payload: bytes) -> list[bytes]:
-        return payload.split()[1:]
+        return payload.split()[2:]
 
     def apply(self, cursor: Cursor, payload: bytes) -> None:
         transfer(cursor, *map(int, payload.split()))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -11,7 +12,7 @@ from examples.postgres_bank.sandbox.cluster import Node
 from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.sql.endless import running_endless
 from tests.torture.banks import OPENING_BALANCE
-from tests.torture.sql_bank import ENDLESS_VOTE, Variant
+from tests.torture.sql_bank import ENDLESS_VOTE, GROUP_COMMIT, Variant
 from tests.torture.target import BUSY_ACCOUNTS, Target
 from tests.torture.transfers import ABORTED, COMMITTED, CRASHED, FAILED, submit
 
@@ -41,12 +42,15 @@ def skew_writes(target: Target) -> None:
 
 
 def contend_for_hot_rows(target: Target) -> None:
-    """Send many transfers without keys between a few accounts at once. Only an overdraft may fail one."""
+    """Send many transfers between a few accounts at once. Only an overdraft may fail one.
+
+    They have keys only with group commit, because most would otherwise time out.
+    """
     nodes = target.cluster.nodes
     moves = [
         (nodes[k % len(nodes)], 1 + k % HOT_ACCOUNTS, 1 + (k + 3) % HOT_ACCOUNTS, 1) for k in range(HOT_SUBMITTERS)
     ]
-    transfers = target.load.race(moves, Variant.NO_KEYS, PATIENT_S)
+    transfers = target.load.race(moves, Variant.CORRECT if GROUP_COMMIT in os.environ else Variant.NO_KEYS, PATIENT_S)
     lost = [each for each in transfers if each.outcome != COMMITTED and b"have only" not in each.result]
     assert not lost, f"transfers failed without an overdraft: {lost[:5]}"
 
