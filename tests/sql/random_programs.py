@@ -32,6 +32,11 @@ _UPSERTS = {
     "postgresql": _UPSERT + "CONFLICT (area, id) DO UPDATE SET amount = 5",
     "mariadb": _UPSERT + "DUPLICATE KEY UPDATE amount = 5",
 }
+_OTHER_WRITES = {
+    "sqlite": "REPLACE INTO items VALUES (%s, %s, 2, %s)",
+    "postgresql": _UPSERT + "CONFLICT DO NOTHING",
+    "mariadb": "INSERT IGNORE INTO items VALUES (%s, %s, 2, %s)",
+}
 
 
 def draw_program(random, dialect, area, error_share):
@@ -47,6 +52,7 @@ def draw_program(random, dialect, area, error_share):
             ("UPDATE items SET note = %s WHERE area = %s -- a comment", [note, area]),
             (f"UPDATE items SET amount = amount - -1 WHERE area = {area} AND id = {item}", None),
             ("INSERT INTO parts SELECT area, id FROM items WHERE area = %s AND id <= %s", [area, item]),
+            (_OTHER_WRITES[dialect], [area, item, note]),
             ("DELETE FROM items WHERE area = %s AND id = %s", [area, item]),
             ("DELETE FROM parts WHERE area = %s AND item = %s RETURNING item", [area, item]),
             ("SELECT id, amount + 1, note FROM items WHERE area = %s ORDER BY id", [area]),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import threading
 from random import Random
 
 from twisted.internet import reactor
@@ -19,6 +18,8 @@ from tests.tiers import FIRST_SEED, THOROUGH
 from txvbcast.interfaces import Tx, is_veto
 from txvbcast.sql import Veto, batch, batch_attempts, call_timer, group_database, supervisor
 from txvbcast.sql.batch import Batch
+from txvbcast.sql.faults import Fault
+from txvbcast.sql.rehearsal import Rehearsal
 from txvbcast.wire.messages import Mode
 
 INSERT = "INSERT INTO seats VALUES (%s, %s)"
@@ -132,7 +133,8 @@ class Flights(BatchCase):
     async def test_flight_that_exceeds_its_time_continues_in_further_calls(self):
         self.patch(group_database, "GROUP_S", 0)
         manager = await self.start(self.seats(), Sales)
-        self.assertEqual(await self.submit_all(manager, *map(sale, range(4))), [b"ok:"] * 4)
+        self.assertEqual(await manager.txvbcast_groups.prepare_all(self.flight(*map(sale, range(4)))), [True] * 4)
+        self.assertEqual((self.trips, manager.runs), ([] if self.dialect == "sqlite" else [1, 1, 1], 4))
 
     async def test_value_that_the_driver_cannot_convert_fails_only_its_own_payload(self):
         manager = await self.start(self.seats(), Sales)
@@ -151,7 +153,7 @@ class Flights(BatchCase):
         for outcomes in ([], [], [], [], [], [], [b"ok:"], []):
             await batches.attempt(lambda rehearsal, outcomes=outcomes: outcomes)
             pauses_s.append(batches._paused_until_s - next(times_s) + 2)
-        self.assertEqual(pauses_s, [1, 3, 7, 15, 31, 31, 0, 1])
+        self.assertEqual(pauses_s, [2, 6, 14, 30, 62, 62, 0, 2])
         batches._clock, batches._paused_until_s, manager.runs = reactor, float("inf"), 0
         self.assertEqual((await self.submit_all(manager, sale("a"), sale("b")), self.trips), ([b"ok:"] * 2, []))
 
@@ -166,41 +168,67 @@ class Flights(BatchCase):
 
 @for_dialects(globals())
 class SlowPayloads(BatchCase):
-    async def test_slow_payload_is_cancelled_and_refused_by_itself(self):
+    """A limit is lowered only while an endless payload runs, so that a busy machine changes nothing."""
+
+    async def start_voter(self):
         self.patch(supervisor, "TICK_S", 0.05)
         for module in (call_timer, supervisor):
             self.patch(module, "PROMPT_TICKS", 10**6)
-        manager = await self.start(database := self.seats(), Sales)
+        self.database = self.seats()
+        manager = await self.start(self.database, Sales)
         manager.context.other_voters = lambda: {2, 3}
+        return manager
+
+    async def exceed_limit(self, manager, runs):
+        """Make a run of ``apply`` overdue, and no later one."""
+        await until(lambda: manager.runs == runs)
+        limit, cancel = self.patch(supervisor, "SLOW_TICKS", 3), Rehearsal.cancel
+        self.patch(Rehearsal, "cancel", lambda rehearsal: limit.restore() or cancel(rehearsal))
+
+    async def test_slow_payload_is_cancelled_and_refused_by_itself(self):
+        manager = await self.start_voter()
         submitting = Deferred.fromCoroutine(self.submit_all(manager, sale("a"), sale("b", ENDLESS), sale("c")))
         await until(lambda: manager.runs == 2)
         self.patch(call_timer, "BATCH_TICKS", 2)
-        await until(lambda: manager.runs == 4)
-        limit = self.patch(supervisor, "SLOW_TICKS", 3)
-        report = manager.txvbcast_groups._voter._judge_statement
-        manager.txvbcast_groups._voter._judge_statement = lambda *each: limit.restore() or report(*each)
+        await self.exceed_limit(manager, 4)
         first, slow, last = await submitting
         self.assert_refused(slow, "the vote was cancelled after 10 s", retry=False)
-        self.assertEqual((first, last, running_endless(database)), (b"ok:", b"ok:", 0))
-        self.assertEqual(([seat for seat, _ in rows_of(database)], manager.context.outages), (["a", "c"], []))
+        self.assertEqual((first, last, running_endless(self.database)), (b"ok:", b"ok:", 0))
+        self.assertEqual(([seat for seat, _ in rows_of(self.database)], manager.context.outages), (["a", "c"], []))
+
+    async def test_batch_that_has_waited_for_an_overdue_vote_is_not_repeated(self):
+        self.patch(call_timer, "BATCH_TICKS", 2)
+        manager = await self.start_voter()
+        slow = Deferred.fromCoroutine(manager.prepare(self.tx(sale("a", ENDLESS))))
+        queued = Deferred.fromCoroutine(self.submit_all(manager, sale("b", ENDLESS), sale("c")))
+        await self.exceed_limit(manager, 1)
+        self.assert_refused(await slow, "the vote was cancelled", retry=False)
+        for vote in await queued:
+            self.assert_refused(vote, "busy with slow votes", retry=True)
+        self.assertIs(await manager.prepare(self.tx(sale("c"))), True)
+
+
+@for_dialects(globals(), "postgresql", "mariadb")
+class Replays(BatchCase):
+    async def test_stop_during_a_batch_fails_its_commit(self):
+        manager = await self.start(self.seats(), Sales)
+        committing = Deferred.fromCoroutine(self.commit(manager, self.flight(sale("a"), sale("b"))))
+        await manager.stop()
+        await self.assert_fails(committing, "stopping", error=Fault)
 
     async def test_slow_batch_of_commits_is_repeated_without_an_outage(self):
-        self.patch(supervisor, "TICK_S", 0.05)
-        self.patch(call_timer, "BATCH_TICKS", 2)
-        cancelled = threading.Event()
-
-        class Waiting(Sales):
+        class SlowAtFirst(Sales):
             def apply(self, cursor, payload):
-                try:
-                    while cursor._batch is not None and not cancelled.wait(0.01):
-                        cursor.execute("SELECT 1")
-                finally:
-                    cancelled.set()
-                return super().apply(cursor, payload)
+                super().apply(cursor, payload)
+                if self.runs == 1:
+                    cursor.execute(ENDLESS)
 
-        manager = await self.start(database := self.seats(), Waiting)
-        self.assertEqual(await self.commit(manager, self.flight(sale("a"), sale("b"))), [b"ok:"] * 2)
-        self.assertEqual((len(rows_of(database)), manager.context.outages), (2, []))
+        manager = await self.start(database := self.seats(), SlowAtFirst)
+        committing = Deferred.fromCoroutine(self.commit(manager, self.flight(sale("a"), sale("b"))))
+        await until(lambda: manager.runs)
+        self.patch(call_timer, "BATCH_TICKS", 1)
+        self.assertEqual(await committing, [b"ok:"] * 2)
+        self.assertEqual((len(rows_of(database)), manager.context.outages, manager.runs), (2, [], 3))
 
 
 @for_dialects(globals(), "postgresql", "mariadb")
@@ -220,7 +248,7 @@ class RoundTrips(BatchCase):
         await self.submit_all(await self.start(self.seats(), Sales), *map(sale, range(10)))
         self.assertEqual(self.trips, [4, 4, 2])
 
-    async def test_error_is_not_logged_by_the_driver(self):
+    async def test_error_in_a_long_trip_refuses_only_its_payload_and_is_not_logged(self):
         manager = await self.start(self.seats(SOLD), Sales)
         records, logger = [], logging.getLogger("psycopg")
         logger.addFilter(collect := records.append)
@@ -260,6 +288,12 @@ class CompoundStatements(BatchCase):
         manager = await self.start(self.seats(), Sales)
         results = await self.submit_all(manager, sale("a"), sale("b"), sale("c", "SELECT ROW_COUNT() -- alone"))
         self.assertEqual(results[2], b"ok:[(1,)]")
+
+    async def test_statements_that_a_compound_statement_would_change_go_alone(self):
+        manager = await self.start(self.seats(), Sales)
+        limited = sale("x", "SELECT seat FROM seats LIMIT 1 ROWS EXAMINED 5")
+        results = await self.submit_all(manager, *map(sale, range(9)), limited, sale("y", "SELECT (SELECT 0x41) + 0"))
+        self.assertEqual(results[-2:], [b"ok:[('0',)]", b"ok:[(65,)]"])
 
 
 @for_dialects(globals(), "postgresql")
@@ -301,13 +335,13 @@ class RandomPrograms(BatchCase):
                 found = [*map(_comparable, await batched.txvbcast_groups.prepare_all(txs))]
                 self.assertEqual(repr(found).replace(databases[1].name, databases[0].name), repr(expected), txs)
                 txs = [tx for tx, vote in zip(txs, votes, strict=True) if vote is True]
-                seen.update(each is True or each[-1] is True or "error" for each in expected)
+                seen.update("yes" if each is True else "veto" if each[-1] is True else "error" for each in expected)
             results = [await single.commit(tx) for tx in txs]
             self.assertEqual(await self.commit(batched, txs), results, txs)
         for table in TABLES:
             first, second = (sorted(map(repr, each.query(f"SELECT * FROM {table}"))) for each in databases)
             self.assertEqual(second, first)
             self.assertTrue(first)
-        self.assertEqual(seen, {True, "error"})
+        self.assertEqual(seen, {"yes", "veto", "error"})
         self.assertEqual(max(self.trips, default=0) > 5, self.dialect != "sqlite")
         self.flushLoggedErrors(ZeroDivisionError)

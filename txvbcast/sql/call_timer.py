@@ -55,9 +55,11 @@ class CallTimer:
             self._apply_ticks = self.ticks
 
     def cancel_slow_batch(self) -> None:
-        """Cancel the running call if it is a batch that takes too long."""
+        """Cancel all batches if the running call is one that takes too long."""
         if (vote := self.vote) and vote.is_batch and self.ticks >= BATCH_TICKS:
-            vote.cancel()
+            for call in self._calls:
+                if isinstance(call, Rehearsal) and call.is_batch:
+                    call.cancel()
 
     def cancel_slow_votes(self, limit_ticks: int) -> None:
         """Cancel the running vote if it is overdue, and all votes unless those that waited for one end promptly.
