@@ -184,7 +184,8 @@ class Galera(System):
                     transfer(connection.cursor(), *arguments)
                     connection.commit()
                 except Veto:
-                    connection.rollback()
+                    with suppress(pymysql.OperationalError):  # a conflict has already rolled it back
+                        connection.rollback()
                     return True
                 except pymysql.MySQLError as error:
                     connection.rollback()
