@@ -8,6 +8,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+import psutil
+
 from tests.patience import cores, is_hung
 from tests.runner.durations import Times
 from tests.runner.plan import Priority
@@ -21,6 +23,11 @@ _CLEANUP_S: Final = 5.0
 #: The share of the cores that tasks of normal priority may ask for on average. They compute in bursts, so a share of 1
 #: would often leave a core idle. Much more would starve their nodes.
 _LOAD_MAX: Final = 1.1
+#: The recorded times understate the load on a slower machine, where each further task would prolong the others, and so
+#: the time for which their idle nodes compute. Beyond one task per core, one starts after each such interval in which
+#: processes of normal priority have used less than this share of the CPU time.
+_SPARE_INTERVAL_S: Final = 1.0
+_BUSY_SHARE: Final = 0.8
 #: The number of cores that a task is assumed to keep busy if it has no recorded times.
 _ASSUMED_CORES: Final = 0.5
 #: The assumed length of a task without recorded times. Most are short, but a new one may be long, and must not be last.
@@ -67,6 +74,8 @@ class Scheduler:
         self._printed_s = self._sampled_s = time.monotonic()
         self._lowest_niceness, self._is_alone = 19, False
         self._numbers = itertools.count()
+        self._has_spare_time, self._measured_s = False, time.monotonic()
+        psutil.cpu_times_percent()
 
     def run(self) -> None:
         """Run all tasks. If the run is interrupted, stop all processes."""
@@ -105,7 +114,13 @@ class Scheduler:
         self._is_alone = all(task.priority is Priority.CPU_BOUND for task in (*self._waiting, *self._running))
         return was_alone and min(waits_s, default=0.0) > _STARVED_SHARE * period_s
 
+    def _measure_load(self) -> None:
+        if time.monotonic() >= self._measured_s + _SPARE_INTERVAL_S:
+            self._measured_s, shares = time.monotonic(), psutil.cpu_times_percent()
+            self._has_spare_time = shares.user + shares.system < 100 * _BUSY_SHARE
+
     def _start_tasks(self) -> None:
+        self._measure_load()
         unfinished = {task.priority for task in (*self._waiting, *self._running)}
         if Priority.EXCLUSIVE in unfinished:
             allowed = {Priority.EXCLUSIVE}
@@ -116,6 +131,7 @@ class Scheduler:
                 allowed.remove(task.priority)  # no shorter task may overtake it
             if task.priority in allowed:
                 self._waiting.remove(task)
+                self._has_spare_time &= task.priority is not Priority.NORMAL
                 output = task.account.file(f"{next(self._numbers)}.log")
                 niceness = self._lowest_niceness if task.priority is Priority.CPU_BOUND else 0
                 self._running[task] = Process.start(task.account.server, task.command(), niceness, output)
@@ -126,6 +142,8 @@ class Scheduler:
             return False
         if task.priority is not Priority.NORMAL or len(tasks) == 1:
             return True
+        if len(tasks) > cores() and not self._has_spare_time:
+            return False
         return sum(map(self._cores_of, tasks)) <= _LOAD_MAX * cores()
 
     def _length_s(self, task: Task) -> float:
