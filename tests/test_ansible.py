@@ -153,7 +153,7 @@ class DebiansCheckModeTests(CheckModeCase):
         self.check_new_cluster()
 
 
-@extended
+@thorough
 class NewestCheckModeTests(CheckModeCase):
     is_newest = True
 

@@ -172,7 +172,7 @@ class OverdueTests(WatcherCase):
         self.wait_home()
 
 
-@extended
+@thorough
 class ReleasedNodeTests(WatcherCase):
     closed = False
 

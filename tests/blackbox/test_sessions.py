@@ -137,7 +137,7 @@ class RandomFaultTests(SessionCase):
         self.assertEqual(report["kinds"], {"Depose": 7, "CutMaster": 7})
 
 
-@extended
+@thorough
 @sensitive
 class WholeProductTests(SessionCase):
     def test_guarantees_hold_while_all_features_are_in_use(self) -> None:

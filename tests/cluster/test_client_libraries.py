@@ -21,7 +21,7 @@ from tests import ROOT
 from tests.cluster.client_programs import ClientProgram, haproxy
 from tests.cluster.test_stock_clients import StockClientCase
 from tests.net.samples import free_port
-from tests.tiers import exclusive, extended, thorough
+from tests.tiers import exclusive, thorough
 from tests.tools import tool
 from txvbcast.bench import baselines
 
@@ -120,7 +120,7 @@ class LibraryCase(StockClientCase):
             yield f"127.0.0.1:{port}", log.read_text
 
 
-@extended
+@thorough
 class FreezeTests(LibraryCase):
     """A node stays frozen until the clients have made progress, so no outcome depends on the machine's speed."""
 

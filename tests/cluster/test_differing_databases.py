@@ -14,7 +14,7 @@ from twisted.internet.threads import deferToThread
 from tests.cluster.account_hosts import SETTINGS, AccountHost, AccountsCase
 from tests.patience import WAIT_S
 from tests.sql.support import SEATS, Seats
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast import Service
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import Aborted
@@ -136,6 +136,7 @@ class RepairTests(AccountsCase):
         await self.add(self.two)
         await self.assert_repaired(self.one, self.two)
 
+    @thorough
     async def test_pair_with_a_witness_rebuilds_a_member(self) -> None:
         await self.add(self.three, "--witness")
         self.assertEqual(await self.damage(self.two), "undecided")
@@ -159,6 +160,7 @@ class RepairTests(AccountsCase):
         self.expected = [("a1", self.one.address)]
         await self.assert_repaired(self.one, self.two)
 
+    @thorough
     async def test_three_contents_replace_two_members(self) -> None:
         await self.add(self.three)
         self.assertEqual(await self.damage(self.two, self.three), "undecided")
@@ -169,6 +171,7 @@ class RepairTests(AccountsCase):
             await self.add(host)
         await self.assert_repaired(*self.hosts)
 
+    @thorough
     async def test_third_member_that_needs_a_snapshot_waits_and_is_replaced_first(self) -> None:
         await self.add(self.three)
         behind = self.three.service.driver.applied + 10

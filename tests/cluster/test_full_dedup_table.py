@@ -15,7 +15,7 @@ import attrs
 
 from tests.cluster.running import ROOT, ClusterCase, tolerate_stalls
 from tests.released.trees import LAST_RELEASE, run_vbcast, tree_of
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.client import blocking
 from txvbcast.config.file import load
@@ -64,7 +64,7 @@ class FullTableCase(ClusterCase):
         return self.cluster[node_id].api.get("/v1/status").to_json()["state_on_disk"]["seq"]
 
 
-@extended
+@thorough
 class UpgradeTests(FullTableCase):
     def test_nodes_are_equal_after_a_rolling_upgrade_under_conflicting_votes(self) -> None:
         self.start_with_snapshots(3, tree_of(LAST_RELEASE))
@@ -132,7 +132,7 @@ class UpgradeTests(FullTableCase):
         return "won" if decode_result(committed.result).ok else "lost"
 
 
-@extended
+@thorough
 class ForgottenSessionTests(FullTableCase):
     def assert_refused(self, node: LocalNode, since: int) -> None:
         attempts = [(each, None, "already-applied") for each in ("payment", "order#1")]

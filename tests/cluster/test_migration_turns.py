@@ -18,7 +18,7 @@ from tests.cluster.test_freeze_hook import LONG_ABSENCE, address
 from tests.cluster.test_jobs import MAIN
 from tests.patience import WAIT_S
 from tests.released.trees import LAST_RELEASE, tree_of
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.cli.absences.turn import SOURCE
 from txvbcast.watcher.sources import source_of
 
@@ -164,7 +164,7 @@ class NoTurnTests(TurnCase):
         self.assert_passes_at_once("quorum")
 
 
-@extended
+@thorough
 class ReleasedNodeTests(TurnCase):
     def test_nodes_of_the_last_release_give_the_hook_a_turn(self) -> None:
         self.make(3, program=tree_of(LAST_RELEASE))

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests import ROOT
 from tests.cluster.load import COMMITTED, Submission
 from tests.cluster.running import ClusterCase, set_heartbeat
-from tests.tiers import exclusive, extended, thorough
+from tests.tiers import exclusive, thorough
 from txvbcast.node.slowness import RECOVERY_S, REPORT_AFTER_S, STARVED_AFTER_S
 
 #: A resource manager that does the work of ``tests.gil`` that a payload names, on the node that has the option.
@@ -48,7 +48,7 @@ class Worker:
 """
 
 
-@extended
+@thorough
 @exclusive
 class OwnWorkTests(ClusterCase):
     def setUp(self):

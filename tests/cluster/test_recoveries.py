@@ -18,7 +18,7 @@ from tests.cluster.account_hosts import KINDS, MANAGERS, SETTINGS, AccountHost, 
 from tests.cluster.test_disks import overwrite
 from tests.docs.pages import DOCS
 from tests.patience import WAIT_S
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.errors import StoreError
 from txvbcast.kv.manager import KeyValueManager
 
@@ -107,6 +107,7 @@ class RecoveryTests(AccountsCase):
         await self.vbcast("backup", self.folder / "backup")
         return self.folder / "backup"
 
+    @thorough
     @procedure("A disk or VM was copied or rolled back.")
     async def test_new_disk(self) -> None:
         await self.copy(self.three)
@@ -116,6 +117,7 @@ class RecoveryTests(AccountsCase):
         await self.vbcast("new-disk", self.three.config.data_dir)
         await self.start(self.three)
 
+    @thorough
     @procedure("A disk or VM was copied or rolled back.")
     async def test_new_disk_on_all_hosts(self) -> None:
         hosts = self.running
@@ -138,6 +140,7 @@ class RecoveryTests(AccountsCase):
         await self.start(self.three)
         await self.refuse_instance_and_empty(self.three)
 
+    @thorough
     @procedure("A node reports that `the logs … have diverged`.")
     async def test_diverged_logs(self) -> None:
         await self.copy(*self.running)
@@ -152,6 +155,7 @@ class RecoveryTests(AccountsCase):
         self.three.start()
         await self.replace_quarantined(self.three)
 
+    @thorough
     @procedure("A node's checksum `differs from the majority's`.")
     async def test_diverged_data(self) -> None:
         await self.one.service.submit("kv", KeyValueManager.put_payload("key", b"value"))
@@ -160,6 +164,7 @@ class RecoveryTests(AccountsCase):
         self.assertEqual((await self.one.service.driver.check_corruption(self.timeout))["result"], "outvoted")
         await self.replace_quarantined(self.three)
 
+    @thorough
     @procedure("A node's files are corrupt.")
     async def test_repair(self) -> None:
         await self.three.stop()
@@ -167,6 +172,7 @@ class RecoveryTests(AccountsCase):
         await self.start(self.three)
         self.assertTrue((self.three.config.data_dir / "damaged").exists())
 
+    @thorough
     @procedure("Nodes are down, unreachable or saved, but their disks are intact.")
     async def test_restart(self) -> None:
         await self.three.stop()
@@ -174,6 +180,7 @@ class RecoveryTests(AccountsCase):
         await self.two.stop()
         await self.start(self.two, self.three)
 
+    @thorough
     @procedure("A data directory is lost, and the others have a quorum.")
     async def test_empty_data_directory(self) -> None:
         await self.three.stop()
@@ -181,6 +188,7 @@ class RecoveryTests(AccountsCase):
         self.refuse_and_empty(self.three)
         await self.start(self.three)
 
+    @thorough
     @procedure("A host is lost, and the others have a quorum.")
     async def test_new_host_with_a_copy_of_the_databases(self) -> None:
         await self.three.stop()
@@ -239,6 +247,7 @@ class RecoveryTests(AccountsCase):
         await self.start(self.one)
         await self.rejoin(self.two, self.three)
 
+    @thorough
     @procedure("All disks are lost, or you need earlier data.")
     async def test_restore_on_an_old_host(self) -> None:
         backup = await self.backup()
@@ -253,6 +262,7 @@ class RecoveryTests(AccountsCase):
         self.one.empty("external")
         await self.rejoin(self.two, self.three)
 
+    @thorough
     @procedure("All disks are lost, or you need earlier data.")
     async def test_restore_on_a_new_host_without_the_ca(self) -> None:
         protocol, backup = self.one.config.protocol, await self.backup()

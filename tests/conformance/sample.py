@@ -1,4 +1,4 @@
-"""The conformance cases that CI runs: a quick one of each section, which also applies to the last release."""
+"""The conformance cases that CI runs: a quick one of each section. Each also applies to the last release."""
 
 from __future__ import annotations
 

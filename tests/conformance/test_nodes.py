@@ -90,7 +90,7 @@ class SampleTests(NodeCase):
     def test_this_version_passes_the_sample(self) -> None:
         self.assert_all_pass(SAMPLE)
 
-    @extended
+    @thorough
     def test_last_release_passes_the_sample(self) -> None:
         run = run_last_release(SAMPLE, jobs=1)
         self.assertEqual((run.level, len(run.having(Outcome.PASSED))), (RELEASED_LEVEL, len(SAMPLE)), to_text(run))

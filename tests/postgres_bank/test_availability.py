@@ -51,6 +51,7 @@ class BankCase(unittest.SynchronousTestCase):
         wait_current(self.nodes)
 
 
+@thorough
 @sensitive
 class OutageTests(BankCase):
     def test_others_commit_within_2_s_while_the_masters_database_is_stopped(self) -> None:
@@ -109,6 +110,7 @@ class SnapshotTests(BankCase):
         self.assertEqual(audit(self.nodes, load.ended, 500_000), [])
 
 
+@thorough
 class MisbehaviourTests(BankCase):
     def setUp(self) -> None:
         super().setUp()

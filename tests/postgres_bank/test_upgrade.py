@@ -12,13 +12,13 @@ from examples.postgres_bank.sandbox.cluster import EXAMPLE, start_all, temporary
 from examples.postgres_bank.sandbox.waiting import TIMEOUT_S, wait_until
 from tests.postgres_bank.programs import postgres_programs
 from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, unpack_earlier
-from tests.tiers import extended
+from tests.tiers import thorough
 from tests.torture.audit import audit
 from tests.torture.transfers import Transfers
 from txvbcast.wire.messages import LEVEL
 
 
-@extended
+@thorough
 class RollingUpgradeTests(unittest.SynchronousTestCase):
     def setUp(self):
         directory = Path(self.mktemp()).absolute()

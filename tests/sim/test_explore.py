@@ -124,6 +124,7 @@ class FidelityTests(TestCase):
         self.assertEqual([(local.facts, local.durable) for local in drivers.locals()], expected)
         self.assertLessEqual(walked.in_progress(state), set(drivers.packets))
 
+    @thorough
     def test_search_is_identical_under_any_hash_seed(self) -> Deferred[None]:
         return self._compare_seeds()
 

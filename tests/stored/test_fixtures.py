@@ -12,7 +12,7 @@ from twisted.trial import unittest
 from tests.cli.invocation import vbcast
 from tests.stored.contents import NODES, STAGES, read_history
 from tests.stored.stored_case import FIXTURES, Fixture, StoredCase
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.node.formats.backup_format import BackupHeader, unpack
 from txvbcast.store import recovery_mark
 from txvbcast.store.sqlite import dump, inspect
@@ -161,12 +161,12 @@ class _BackupTests:
 
 
 def _case_of(fixture: Fixture) -> type:
-    """Return the tests of a fixture. Only the last release of each level is in the default tier."""
+    """Return the tests of a fixture. CI opens only the last release of each level."""
     name = f"Level{fixture.level}Version{fixture.version.replace('.', '_')}Tests"
     mixins = (_DirectoryTests, _BackupTests) if fixture.backup else (_DirectoryTests,)
     case = type(name, (*mixins, StoredCase), {"fixture": fixture, "__module__": __name__})
     is_last = not any(other.level == fixture.level and other.release > fixture.release for other in FIXTURES)
-    return case if is_last else extended(case)
+    return case if is_last else thorough(case)
 
 
 globals().update({case.__name__: case for case in map(_case_of, FIXTURES)})

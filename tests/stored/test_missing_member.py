@@ -10,7 +10,7 @@ from typing import Final
 from tests.cli.invocation import vbcast
 from tests.stored.contents import NODES
 from tests.stored.stored_case import StoredCase, fixture_of
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 
 PRESENT: Final = (1, 2)
@@ -119,7 +119,7 @@ class _RemovalTests:
         self.assertTrue(self.new_members_entries()[0].founding)
 
 
-@extended
+@thorough
 class Level1Tests(_WaitTests, MissingMemberCase):
     fixture = fixture_of(1)
 
@@ -135,7 +135,7 @@ class Level1Tests(_WaitTests, MissingMemberCase):
         self.assert_recovered((1,))
 
 
-@extended
+@thorough
 class Level7Tests(_WaitTests, _RemovalTests, MissingMemberCase):
     fixture = fixture_of(7)
 

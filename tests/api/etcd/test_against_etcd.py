@@ -101,6 +101,7 @@ class AgainstEtcdTests(unittest.SynchronousTestCase):
         self.etcd = undo.enter_context(etcd())
         self.ours = undo.enter_context(txvbcast(Path(self.mktemp()).absolute()))
 
+    @thorough
     def test_random_json_requests_get_the_same_responses(self) -> None:
         self.compare("json")
 
