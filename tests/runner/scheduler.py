@@ -24,10 +24,12 @@ _CLEANUP_S: Final = 5.0
 #: would often leave a core idle. Much more would starve their nodes.
 _LOAD_MAX: Final = 1.1
 #: The recorded times understate the load on a slower machine, where each further task would prolong the others, and so
-#: the time for which their idle nodes compute. Beyond one task per core, one starts after each such interval in which
-#: processes of normal priority have used less than this share of the CPU time.
-_SPARE_INTERVAL_S: Final = 1.0
-_BUSY_SHARE: Final = 0.8
+#: the time for which their idle nodes compute. Beyond one task per core, one starts only while processes of normal
+#: priority use less than this share of the CPU time, on average over about this long.
+_BUSY_SHARE: Final = 0.75
+_AVERAGE_S: Final = 8.0
+#: A task that has just started counts as this share, until the average shows it.
+_NEW_SHARE: Final = 0.15
 #: The number of cores that a task is assumed to keep busy if it has no recorded times.
 _ASSUMED_CORES: Final = 0.5
 #: The assumed length of a task without recorded times. Most are short, but a new one may be long, and must not be last.
@@ -74,8 +76,8 @@ class Scheduler:
         self._printed_s = self._sampled_s = time.monotonic()
         self._lowest_niceness, self._is_alone = 19, False
         self._numbers = itertools.count()
-        self._has_spare_time, self._measured_s = False, time.monotonic()
-        psutil.cpu_times_percent()
+        self._busy_share = 0.0
+        self._cpu_times = psutil.cpu_times()
 
     def run(self) -> None:
         """Run all tasks. If the run is interrupted, stop all processes."""
@@ -115,9 +117,10 @@ class Scheduler:
         return was_alone and min(waits_s, default=0.0) > _STARVED_SHARE * period_s
 
     def _measure_load(self) -> None:
-        if time.monotonic() >= self._measured_s + _SPARE_INTERVAL_S:
-            self._measured_s, shares = time.monotonic(), psutil.cpu_times_percent()
-            self._has_spare_time = shares.user + shares.system < 100 * _BUSY_SHARE
+        before, now = self._cpu_times, psutil.cpu_times()
+        busy_s = now.user + now.system - before.user - before.system
+        self._cpu_times, total_s = now, sum(now) - sum(before)
+        self._busy_share += (busy_s - total_s * self._busy_share) / (_AVERAGE_S * (psutil.cpu_count() or 1) + total_s)
 
     def _start_tasks(self) -> None:
         self._measure_load()
@@ -131,7 +134,7 @@ class Scheduler:
                 allowed.remove(task.priority)  # no shorter task may overtake it
             if task.priority in allowed:
                 self._waiting.remove(task)
-                self._has_spare_time &= task.priority is not Priority.NORMAL
+                self._busy_share += _NEW_SHARE * (task.priority is Priority.NORMAL)
                 output = task.account.file(f"{next(self._numbers)}.log")
                 niceness = self._lowest_niceness if task.priority is Priority.CPU_BOUND else 0
                 self._running[task] = Process.start(task.account.server, task.command(), niceness, output)
@@ -142,7 +145,7 @@ class Scheduler:
             return False
         if task.priority is not Priority.NORMAL or len(tasks) == 1:
             return True
-        if len(tasks) > cores() and not self._has_spare_time:
+        if len(tasks) > cores() and self._busy_share >= _BUSY_SHARE:
             return False
         return sum(map(self._cores_of, tasks)) <= _LOAD_MAX * cores()
 
