@@ -69,7 +69,7 @@ class SyntaxTests(AnsibleCase):
         self.assertEqual(collections, {"ansible.builtin"})
 
 
-@extended
+@thorough
 class GuardTests(AnsibleCase):
     """Runs the task files that protect a restart, with a script in place of ``vbcast``."""
 
@@ -147,7 +147,7 @@ class CheckModeCase(AnsibleCase):
         self.assertNotIn("WARNING", output)
 
 
-@extended
+@thorough
 class DebiansCheckModeTests(CheckModeCase):
     def test_new_cluster_passes(self) -> None:
         self.check_new_cluster()

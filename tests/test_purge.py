@@ -12,7 +12,7 @@ from twisted.trial import unittest
 from tests import ROOT, child_timeouts
 from tests.blackbox import machine
 from tests.patience import WAIT_S
-from tests.tiers import extended
+from tests.tiers import thorough
 
 #: ``node`` fills the package's directories. ``exposed`` lists the files that the service's user can read.
 PRELUDE: Final = f"""\
@@ -37,7 +37,7 @@ exposed() {{
 PURGE: Final = 'before=$(inodes); purge; [ "$(inodes)" = "$before" ]; [ -z "$(exposed)" ]\n'
 
 
-@extended
+@thorough
 class PurgeTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         if missing := "needs root" if os.geteuid() else machine.lack("namespaces"):

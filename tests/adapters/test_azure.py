@@ -13,7 +13,7 @@ from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import AzurePages, CloudCase, azure_event
 from tests.adapters.recording_sink import adapter_context, step_of
 from tests.adapters.test_sink import RecordingNode
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.adapters import BUILT_IN, azure, polling
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.config import CHANGE_KINDS
@@ -175,7 +175,7 @@ class EventsTests(AzureCase):
         self.assertEqual(self.begun(), [("freeze", "C7061BAC", False, {})])
         self.assertEqual(self.sink.of("begin")[0][1]["expected_s"], 60.0 + 600.0 + 9.0)
 
-    @extended
+    @thorough
     async def test_event_begins_at_lead_time_without_another_poll(self) -> None:
         await self.running(approve=False, lead="3596s")
         self.pages.publish(azure_event(in_s=3601))
@@ -241,7 +241,7 @@ class EventsTests(AzureCase):
         await self.polled()
         self.assertEqual(set(self.sink.names()), {"connected"})
 
-    @extended
+    @thorough
     async def test_removed_event_is_not_announced_at_its_lead_time(self) -> None:
         await self.running(approve=False, lead="3595s")
         # Times are rounded down to whole seconds: A is due in four to five seconds, and B a second later.
@@ -261,7 +261,7 @@ class EventsTests(AzureCase):
         await self.sink.until_called("begin", 2)
         self.assertIsNone(step_of(self.adapter, "C7061BAC"))
 
-    @extended
+    @thorough
     async def test_estimate_renewal_stops_when_event_is_due(self) -> None:
         """If Azure does not start the event at NotBefore, the absence times out."""
         self.pages.starts = False
@@ -318,7 +318,7 @@ class EventsTests(AzureCase):
         await self.polled()
         self.assertEqual(self.begun(), [])
 
-    @extended
+    @thorough
     async def test_rescheduled_event_is_announced_at_new_time(self) -> None:
         await self.running(approve=False, lead="3596s")
         self.pages.publish(azure_event(in_s=3601))

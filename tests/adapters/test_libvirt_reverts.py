@@ -6,7 +6,7 @@ from tests.adapters.libvirt_daemons import GUEST, guest_xml, libvirt
 from tests.adapters.test_libvirt import LIFECYCLE, UUID, AdapterCase
 from tests.adapters.watcher_case import WatcherCase
 from tests.released.trees import LAST_RELEASE, tree_of
-from tests.tiers import extended
+from tests.tiers import thorough
 
 if libvirt:
     from txvbcast.adapters.libvirt.settings import watcher_settings
@@ -53,7 +53,7 @@ class RevertEventTests(AdapterCase):
         self.assertEqual(self.begun((2, 2), RESUMED), [])
 
 
-@extended
+@thorough
 class RevertTests(WatcherCase):
     def revert(self):
         """Start a watcher and the guest of node 1, revert the guest, and return the watcher."""
@@ -87,7 +87,7 @@ class RevertTests(WatcherCase):
         self.assertEqual(watcher.log.count("the revert of"), 2, watcher.log)
 
 
-@extended
+@thorough
 class ReleasedNodeTests(RevertTests):
     """The watcher reports to nodes of the last release."""
 

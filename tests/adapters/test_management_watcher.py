@@ -19,13 +19,13 @@ from tests.cli.invocation import vbcast
 from tests.cluster.running import ClusterCase
 from tests.patience import WAIT_S
 from tests.security.certified import directory
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.wire.absence_sources import is_from
 
 VBCAST = Path(sys.executable).with_name("vbcast")
 
 
-@extended
+@thorough
 class ManagementWatcherTests(ClusterCase):
     has_other_clients = True
     timeout = 5 * WAIT_S

@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 
 from tests.adapters.qemu import Machine, QemuCase, reactor
 from tests.adapters.recording_sink import RecordingSink, adapter_context
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.adapters.qmp import adapter as qmp
 
 #: The event names to compare, each with the data field that distinguishes its events.
@@ -77,7 +77,7 @@ class WatchedQemuCase(QemuCase):
         return first, second, await self.watch(first.address), await self.watch(second.address)
 
 
-@extended
+@thorough
 class MigrationTests(WatchedQemuCase):
     """Live migrations over loopback."""
 
@@ -295,7 +295,7 @@ class MigrationTests(WatchedQemuCase):
             await deferLater(reactor, 0.005)
 
 
-@extended
+@thorough
 class PauseTests(WatchedQemuCase):
     """Pauses, suspends and VM snapshots."""
 
@@ -408,7 +408,7 @@ class PauseTests(WatchedQemuCase):
         self.assertEqual(reports(sink), ["connected", "begin freeze"])
 
 
-@extended
+@thorough
 class HotplugTests(WatchedQemuCase):
     """Hardware changes while the guest runs."""
 
@@ -478,7 +478,7 @@ class HotplugTests(WatchedQemuCase):
         self.assertEqual(reports(sink), ["connected", "begin freeze"])
 
 
-@extended
+@thorough
 class ReconnectTests(WatchedQemuCase):
     """QEMU processes that are replaced or hang."""
 

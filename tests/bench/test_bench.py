@@ -32,7 +32,7 @@ from tests.api.fake_node import FakeNode
 from tests.cli.cli_case import CliCase
 from tests.cluster.running import tolerate_stalls
 from tests.polling import until
-from tests.tiers import exclusive, extended, sensitive, thorough
+from tests.tiers import exclusive, sensitive, thorough
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http2.frames import frame
@@ -73,7 +73,7 @@ POINT = {field.name for kind in (Measurement, Point) for field in attrs.fields(k
 SVG = "{http://www.w3.org/2000/svg}"
 
 
-@extended
+@thorough
 class LoadCounterTests(unittest.TestCase):
     def setUp(self) -> None:
         self.counter = LoadCounter(MeasurementWindow(10.0, 20.0), is_traced=True)
@@ -152,7 +152,7 @@ class FedCase(unittest.TestCase):
         return asyncio.run(feeding())
 
 
-@extended
+@thorough
 class HttpTests(FedCase):
     """``PUT /v1/kv/KEY``."""
 
@@ -187,7 +187,7 @@ class HttpTests(FedCase):
             )
 
 
-@extended
+@thorough
 class NatsTests(FedCase):
     """The NATS load, with scripted server output."""
 
@@ -224,7 +224,7 @@ class NatsTests(FedCase):
         transport.abort.assert_called_once_with()
 
 
-@extended
+@thorough
 class EtcdTests(FedCase):
     """The etcd load, with scripted HTTP/2 frames."""
 
@@ -444,7 +444,7 @@ class LoadTests(CliCase):
             self.assertIn(f"load generator failed: {says}", error.message)
 
 
-@extended
+@thorough
 class HostInfoTests(unittest.TestCase):
     def test_description_is_complete_and_json_serializable(self) -> None:
         described = host_info.describe()
@@ -503,7 +503,7 @@ def measured(way: str = "client", rate: float = 1000.0, **changes: Any) -> Measu
     return attrs.evolve(made, **changes)
 
 
-@extended
+@thorough
 class ReportTests(unittest.TestCase):
     def test_variants_are_displayed_under_standard_names_but_keep_their_json_names(self) -> None:
         for system, title, released in (
@@ -549,7 +549,7 @@ class ReportTests(unittest.TestCase):
         self.assertIn("nothing was committed", texts)
 
 
-@extended
+@thorough
 class TargetTests(unittest.TestCase):
     def test_verdict_compares_the_value_with_its_minimum_or_maximum(self) -> None:
         for value, is_least, verdict in (
@@ -626,7 +626,7 @@ def cost(how: str = "announced", who: str = "master", syncs: Sequence[Sync] = ()
     return cost_of(plan, timeline, MeasurementWindow(7.0, 20.0), result, syncs)
 
 
-@extended
+@thorough
 class KillTests(unittest.TestCase):
     def test_first_commit_after_the_kill_is_ignored(self) -> None:
         """The killed master may have committed the transaction that was outstanding at the signal."""
@@ -647,7 +647,7 @@ class KillTests(unittest.TestCase):
         self.assertEqual(rows[1:], [["1", "20.2", "0"], ["2", "1234.5", "3"]])
 
 
-@extended
+@thorough
 class AbsenceCostTests(unittest.TestCase):
     def test_gaps_and_rates_are_computed_from_commit_times(self) -> None:
         found = cost()
@@ -685,7 +685,7 @@ class AbsenceCostTests(unittest.TestCase):
         self.assertEqual(lines[1][2], "gaps include any disk stalls, because disk statistics are unavailable")
 
 
-@extended
+@thorough
 class CopyTests(unittest.TestCase):
     def test_each_file_is_synced_as_requested_and_then_removed(self) -> None:
         folder = Path(self.mktemp())
@@ -706,7 +706,7 @@ class FormerNameTests(CliCase):
         await self.fails(2, "bench", "rate", "--peers", "none", says="No such option")
 
 
-@extended
+@thorough
 class CommandTests(CliCase):
     """``vbcast bench`` against an existing node, in this process."""
 
@@ -835,7 +835,7 @@ class CommandTests(CliCase):
         self.assertIn("127.0.0.1:1", err)
 
 
-@extended
+@thorough
 class LocalNodesTests(unittest.TestCase):
     """Local clusters that fail to start."""
 
@@ -927,7 +927,7 @@ class BaselineTests(unittest.TestCase):
 
 
 @sensitive
-@extended
+@thorough
 class OurNodesTests(unittest.TestCase):
     """Measurements of real txvbcast node processes."""
 

@@ -11,7 +11,7 @@ from unittest import mock
 
 from twisted.trial import unittest
 
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import absence, disk_stalls
 from txvbcast.bench.disk_stalls import STALL_FACTOR, STALL_RATE_FRACTION, DiskStallProbe, Sync, stopped_clock
@@ -22,7 +22,7 @@ MUCH_BYTES = 8 * 1024 * 1024
 
 
 @exclusive
-@extended
+@thorough
 class DiskStallProbeTests(unittest.TestCase):
     def run_probe(self, directory: Path, third: Callable[[], object]) -> tuple[list[float], Sequence[Sync]]:
         """Run a probe for six syncs, calling ``third`` during the third. Return their start times and the samples."""
@@ -76,7 +76,7 @@ class DiskStallProbeTests(unittest.TestCase):
             absence.probe_samples(probe)
 
 
-@extended
+@thorough
 class StallTests(unittest.TestCase):
     def test_only_slow_syncs_with_little_disk_activity_are_stalls(self) -> None:
         usual = [Sync(index / 100, 0.001, 1000) for index in range(1000)]  # 10^6 bytes per second

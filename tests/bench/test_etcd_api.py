@@ -16,7 +16,7 @@ from twisted.trial import unittest
 
 from tests.cli.cli_case import CliCase
 from tests.cluster.running import tolerate_stalls
-from tests.tiers import exclusive, extended, sensitive, thorough
+from tests.tiers import exclusive, sensitive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc.framing import with_prefix
@@ -37,7 +37,7 @@ OK = b"\0\x0bgrpc-status\x010"
 REFUSED = b"\0\x0bgrpc-status\x018\0\x0cgrpc-message\x08no space"
 
 
-@extended
+@thorough
 class ClientTests(unittest.TestCase):
     """Unary calls and streams, with scripted responses."""
 
@@ -88,7 +88,7 @@ class ClientTests(unittest.TestCase):
             self.feed(opening, frame(0, 0, 1, with_prefix(b"")))
 
 
-@extended
+@thorough
 class TargetTests(unittest.TestCase):
     def test_rates_and_watch_latency_are_compared_with_etcd(self) -> None:
         rates = {OURS: 600.0, ETCD: 1000.0}

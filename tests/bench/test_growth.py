@@ -6,7 +6,7 @@ import contextlib
 
 from twisted.trial import unittest
 
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import turnover
 from txvbcast.bench.clusters import local_nodes
@@ -21,7 +21,7 @@ def stage(disk: int, memory: int, start_s: float | None) -> GrowthStage:
     return GrowthStage(transactions=1, committed_per_s=1.0, p99_ms=1.0, longest_step_ms=1.0, **usage)
 
 
-@extended
+@thorough
 class GrownTests(unittest.SynchronousTestCase):
     def test_growth_compares_the_peak_with_the_first_settled_stage(self) -> None:
         """Startup times that only fluctuate do not count as growth."""
@@ -32,7 +32,7 @@ class GrownTests(unittest.SynchronousTestCase):
         self.assertEqual(grown_by([stage(1, 1, start_s) for start_s in (1.0, 1.0, 2.0)])["start_s"], 1.5)
 
 
-@extended
+@thorough
 class TurnoverTests(unittest.SynchronousTestCase):
     def test_every_figure_must_level_off_and_fall(self) -> None:
         full, small = Usage(10, 10, 10, 2.0), Usage(5, 5, 1, 1.0)

@@ -10,7 +10,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.blackbox import machine
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import slowdowns
 
@@ -66,7 +66,7 @@ class ThrottleTests(ServerCase):
             self.assertEqual(guest.stdout.readline(), b"charged\n")
 
 
-@extended
+@thorough
 class SlowDiskTests(ServerCase):
     def setUp(self) -> None:
         if why := machine.lack("tracing"):

@@ -98,6 +98,7 @@ class RunTests(unittest.TestCase):
         self.addCleanup(stop)
         return child
 
+    @thorough
     async def test_full_demo_passes_every_check(self) -> None:
         directory = Path(self.mktemp()) / "a cluster"
         child = self.start("--json", "--directory", str(directory))

@@ -22,7 +22,7 @@ from tests.cluster.test_etcd_access import Client, call
 from tests.config.test_file import LEAST
 from tests.net.samples import free_port
 from tests.patience import WAIT_S
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.admin_client import http_client
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd import rpcs
@@ -172,7 +172,7 @@ class PolicyCase(JoinCase):
         return witness
 
 
-@extended
+@thorough
 class RecordTests(PolicyCase):
     async def test_password_changed_on_the_etcd_port_works_only_there(self) -> None:
         self.assertEqual(await self.ports_accepting("h1"), ["etcd"])
@@ -222,7 +222,7 @@ class RecordTests(PolicyCase):
         self.assertEqual(await deferToThread(self.ports_accepting_token, "h2", token), [])
 
 
-@extended
+@thorough
 class LaterPolicyTests(PolicyCase):
     """The data came from an etcd without authentication, and only the configuration file has the policy."""
 

@@ -16,7 +16,7 @@ from tests.client.interruptions import Stop
 from tests.client.test_single_node import SingleNodeCase
 from tests.cluster.running import ClusterCase, environment_of_clients
 from tests.patience import WAIT_S
-from tests.tiers import THOROUGH, extended
+from tests.tiers import THOROUGH, extended, thorough
 from txvbcast.client import blocking
 from txvbcast.client.blocking_links import BlockingLinks
 from txvbcast.config.file import load
@@ -44,6 +44,7 @@ class SweepTests(ClusterCase):
     def test_next_blocking_call_works(self):
         self.sweep("blocking_sweeps", "get Alarm", "put Stop", "recovery Alarm", "close Stop")
 
+    @thorough
     def test_blocking_watch_and_events_miss_nothing(self):
         self.sweep("blocking_sweeps", "watch Stop", "events Alarm", "shared Stop")
 
@@ -53,6 +54,7 @@ class SweepTests(ClusterCase):
     def test_asyncio_client_stays_right(self):
         self.sweep("loop_sweeps", *(f"asyncio {name} Alarm" for name in ("get", "put", "watch", "lock")))
 
+    @thorough
     def test_twisted_client_stays_right(self):
         self.sweep("loop_sweeps", *(f"twisted {name} Alarm" for name in ("get", "put", "watch", "lock")))
 

@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from tests.cluster.running import LONG_TIMEOUT_S, ClusterCase
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.deploy.local_cluster import LocalNode
 from txvbcast.runtime.files import replace_file
 
@@ -42,7 +42,7 @@ class AdaptersCase(ClusterCase):
         return str(status["members"][of - 1]["standing"])
 
 
-@extended
+@thorough
 class CommandAdapterTests(AdaptersCase):
     def begin(self) -> None:
         """Start a cluster in which the command adapter of node 3 follows a file."""
@@ -86,7 +86,7 @@ class CommandAdapterTests(AdaptersCase):
         self.assertEqual(self.standing(3), "normal")
 
 
-@extended
+@thorough
 class ProxyAnnouncementTests(AdaptersCase):
     def test_frozen_member_does_not_fail_if_another_node_announces_for_it(self) -> None:
         self.start()
@@ -108,7 +108,7 @@ class ProxyAnnouncementTests(AdaptersCase):
         self.assertEqual((gone["node_id"], gone["source"]), (3, "node 2: operator"))
 
 
-@extended
+@thorough
 class QueuedAbsenceTests(AdaptersCase):
     def run_command(self, node_id: int, command: str) -> subprocess.Popen[bytes]:
         """Start ``vbcast inactive run`` on a node."""
@@ -128,7 +128,7 @@ class QueuedAbsenceTests(AdaptersCase):
         self.assertEqual(self.events(1, "node_failed"), [])
 
 
-@extended
+@thorough
 class GenerationTests(AdaptersCase):
     def test_all_nodes_continue_after_a_generation_change(self) -> None:
         """When a whole host is resumed from a saved image, only the writes of that moment have no known outcome."""

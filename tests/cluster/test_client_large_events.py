@@ -20,7 +20,7 @@ from tests.api.etcd.servers import etcd_address
 from tests.cluster.client_programs import ClientProgram
 from tests.cluster.running import ClusterCase
 from tests.patience import WAIT_S
-from tests.tiers import extended
+from tests.tiers import thorough
 from tests.tools import tool
 from txvbcast.bench import baselines
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
@@ -134,7 +134,7 @@ class LargeEventCase(ClusterCase):
         self.assertEqual(self.count_watch_streams(), len(clients))  # Go's client resumes a watch without reporting it
 
 
-@extended
+@thorough
 class LargeEventTests(LargeEventCase):
     def test_every_library_receives_a_large_value_and_a_large_delete_with_tls(self) -> None:
         self.check_large_events_arrive(TLS_KINDS)

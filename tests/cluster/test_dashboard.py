@@ -17,7 +17,7 @@ from tests.cluster import dashboard_screenshot
 from tests.cluster.browser import Page, chromium
 from tests.cluster.running import ClusterCase
 from tests.patience import WAIT_S
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.admin_client import http_client
 from txvbcast.deploy.init_files import CERTS
 
@@ -43,7 +43,7 @@ class DashboardCase(Page, ClusterCase):
         return [message for message in found if "net::ERR_" not in message]
 
 
-@extended
+@thorough
 class InsecureClusterTests(DashboardCase):
     """A cluster without TLS, in which one node's name would run a script if it were parsed as HTML."""
 
@@ -242,7 +242,7 @@ class InsecureClusterTests(DashboardCase):
         self.wait_home()
 
 
-@extended
+@thorough
 class TlsClusterTests(DashboardCase):
     """A cluster with TLS and users."""
 

@@ -236,7 +236,7 @@ class CopiedDiskTests(DisksCase):
             self.assert_all_committed(load)
 
 
-@extended
+@thorough
 class ReplacedMachineTests(DisksCase):
     def check_old_machine_waits(self, node_id: int) -> None:
         """Replace a member's machine, and start the old one while the new one is down in an announced absence."""

@@ -7,7 +7,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.access.cert import cert
 from txvbcast.deploy.local_cluster import LocalNode
@@ -68,7 +68,7 @@ class SecurityModeCase(ClusterCase):
         return document["security"]["mode"], document["security"]["plain_members"]
 
 
-@extended
+@thorough
 class EnableTlsTests(SecurityModeCase):
     def test_cluster_becomes_tls_only_under_load_and_absences_still_work(self) -> None:
         self.start()

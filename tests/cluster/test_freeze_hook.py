@@ -18,7 +18,7 @@ from tests.cli.test_platform import SCRIPT, make_qemu_guest, put
 from tests.cluster.running import ClusterCase, set_heartbeat
 from tests.cluster.test_pauses import frozen
 from tests.patience import WAIT_S
-from tests.tiers import THOROUGH, extended
+from tests.tiers import THOROUGH, extended, thorough
 from txvbcast.cli.absences import freeze_hook
 from txvbcast.cli.main import main
 from txvbcast.cli.platform.machine import ROOT_VARIABLE, Machine
@@ -138,7 +138,7 @@ class HookTests(GuestCase):
         self.assertEqual(adapters(), ["pause"])
 
 
-@extended
+@thorough
 class SimultaneousBackupTests(GuestCase):
     timeout = 900
 

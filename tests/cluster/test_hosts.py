@@ -21,7 +21,7 @@ from tests import ROOT, child_timeouts
 from tests.api.etcd.dbfile.samples import database, put, sealed
 from tests.blackbox import machine
 from tests.docs.pages import DOCS, blocks
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from tests.tools import tool
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.cli.hosts.host import PACKAGE_DATA, PACKAGE_HOME, PACKAGE_UNIT, PACKAGE_USER
@@ -188,6 +188,7 @@ class HostTests(unittest.TestCase):
             print(urllib.request.urlopen("https://{host}:8412/v1/kv/greeting", context=context).read().decode())"""
         return self.on(1, f"{sys.executable} -I -c '{request}'").strip()
 
+    @thorough
     def test_cluster_is_created_changed_moved_and_restored_without_copying_a_file(self) -> None:
         self.follow_page()
         self.assertEqual(self.follow_page().strip(), "hello")

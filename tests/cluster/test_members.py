@@ -196,7 +196,7 @@ class ShortMemberListTests(MembersCase):
         self.assertEqual(self.keys(cluster[1])["first"], "1")
 
 
-@extended
+@thorough
 class TlsOnlyJoinTests(MembersCase):
     def test_joining_node_gets_a_certificate_next_to_the_ca_or_is_given_one_later(self) -> None:
         cluster = self.start(1)
@@ -329,7 +329,7 @@ class ForceQuorumTests(MembersCase):
         self.assertIn("with node 2 alone", status["records"][0])
 
 
-@extended
+@thorough
 class EarlierMembersTests(MembersCase):
     """Nodes 1 to 3 have their disks from before a witness replaced node 3. The witness and node 3 are running."""
 

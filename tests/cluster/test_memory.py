@@ -6,7 +6,7 @@ import base64
 import os
 
 from tests.cluster.closed_loop import ClosedLoopCase
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.deploy.local_cluster import LocalNode
 
 #: Half of the missed data must exceed the fixed buffers of a catch-up. A slow disk fills the stream's window of 8 MiB,
@@ -22,7 +22,7 @@ def peak_bytes(node: LocalNode) -> int:
     return peak * 1024
 
 
-@extended
+@thorough
 class LongAbsenceTests(ClosedLoopCase):
     """Three nodes, one of which misses 128 MiB."""
 

@@ -18,7 +18,7 @@ from tests.api.etcd.dbfile.servers import LEASES, PASSWORD, TIMEOUT_S, Server, e
 from tests.api.etcd.servers import etcd_address
 from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.api.etcd.dbfile.accounts import role_records, user_records
 from txvbcast.api.etcd.dbfile.writer import Contents, encode
 from txvbcast.deploy.local_cluster import LocalCluster
@@ -75,7 +75,7 @@ class MigrationCase(SynchronousTestCase):
         return etcd(data_dir)
 
 
-@extended
+@thorough
 class MigrationTests(MigrationCase):
     def test_keys_leases_and_accounts_move_to_txvbcast_and_back(self) -> None:
         with etcd(self.folder / "etcd") as server:

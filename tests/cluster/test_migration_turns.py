@@ -18,7 +18,7 @@ from tests.cluster.test_freeze_hook import LONG_ABSENCE, address
 from tests.cluster.test_jobs import MAIN
 from tests.patience import WAIT_S
 from tests.released.trees import LAST_RELEASE, tree_of
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.cli.absences.turn import SOURCE
 from txvbcast.watcher.sources import source_of
 
@@ -78,7 +78,7 @@ class TurnCase(ClusterCase):
         return [each for found in lists for each in found if each["source"] == SOURCE]
 
 
-@extended
+@thorough
 class HookTests(TurnCase):
     def setUp(self) -> None:
         super().setUp()
@@ -146,7 +146,7 @@ class HookTests(TurnCase):
         self.assertEqual((code, "cannot be read" in errors), (0, True))
 
 
-@extended
+@thorough
 class NoTurnTests(TurnCase):
     closed = False
 

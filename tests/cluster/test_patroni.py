@@ -16,7 +16,7 @@ import psycopg
 
 from tests.cluster.databases import EXAMPLE, Database, switch_over
 from tests.cluster.running import ClusterCase
-from tests.tiers import THOROUGH, extended
+from tests.tiers import THOROUGH, thorough
 from txvbcast.security.cert_dir import CertDirectory
 
 #: Longer than the time after which Patroni gives up on a leader.
@@ -27,7 +27,7 @@ HEALTHY_STATES = {"leader": "running", "replica": "streaming"}
 EXPECTED = "60s"
 
 
-@extended
+@thorough
 class MachinesTests(ClusterCase):
     """PostgreSQL runs on machines 1 and 2, and a node runs on each of three machines."""
 

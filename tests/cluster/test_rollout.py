@@ -17,13 +17,13 @@ from tests import ROOT
 from tests.cluster.running import LONG_TIMEOUT_S
 from tests.docs.pages import EXAMPLES
 from tests.node.test_hooks import is_gone
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, claim_base_port
 
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
 
 
-@extended
+@thorough
 class RolloutTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         if not all(shutil.which(program, path=PATH) for program in ("nginx", "curl")):

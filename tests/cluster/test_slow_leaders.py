@@ -13,7 +13,7 @@ from tests.cluster.leader_gap import STANDBY
 from tests.cluster.running import ClusterCase, environment_of_clients
 from tests.docs.pages import DOCS, blocks
 from tests.patience import WAIT_S
-from tests.tiers import exclusive, extended, thorough
+from tests.tiers import exclusive, thorough
 from txvbcast.cli.main import root
 
 TTL_S = 6
@@ -106,7 +106,7 @@ class SlowLeaderCase(ClusterCase):
         return successor[0][0] - max(at_s for at_s, _, word in former if word == "works")
 
 
-@extended
+@thorough
 class HandoverTests(SlowLeaderCase):
     def test_successor_starts_after_the_leader_has_stopped(self):
         self.begin()
@@ -125,7 +125,7 @@ class HandoverTests(SlowLeaderCase):
                 self.assertLessEqual(announced_s, silent_s / 3, gaps)
 
 
-@extended
+@thorough
 class ErrorTests(SlowLeaderCase):
     def test_forced_quorum_ends_the_python_leader_and_the_command_takes_over(self):
         self.begin(nodes=1)

@@ -312,7 +312,7 @@ class KubernetesTests(StockClientCase):
             self.wait_for_more("objects are created after the return", created, 10)
 
 
-@extended
+@thorough
 class QuietWatchTests(ClusterCase):
     closed = False
     has_other_clients = True

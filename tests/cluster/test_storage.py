@@ -9,11 +9,11 @@ import shutil
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, set_heartbeat
 from tests.cluster.stalled_disk import stalled_disk
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 
-@extended
+@thorough
 class StorageTests(ClusterCase):
     def start_impatient(self, nodes: int) -> LocalCluster:
         """Start a cluster whose nodes announce a stalled disk after 3 s, which is three heartbeat timeouts."""

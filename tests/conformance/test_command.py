@@ -17,7 +17,7 @@ from twisted.trial import unittest
 
 from tests.conformance.wrong import WrongNode, wrong_nodes
 from tests.patience import WAIT_S
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.conformance.catalog import all_cases, select
 from txvbcast.conformance.requirements import load_requirements
 from txvbcast.conformance.target import DEFAULT_COMMAND, Target
@@ -79,7 +79,7 @@ class UsageTests(unittest.SynchronousTestCase):
         self.assertEqual(subprocess.run([sys.executable, "-c", code], timeout=WAIT_S).returncode, 0)
 
 
-@extended
+@thorough
 class StartupTests(unittest.SynchronousTestCase):
     def test_program_that_never_listens_gives_one_failure(self) -> None:
         done = vbcast("--command", shell("exec sleep 60"), "--start-timeout", "0.3")
@@ -118,7 +118,7 @@ class StartupTests(unittest.SynchronousTestCase):
         self.assertIn(f"FAILED (skips={len(all_cases()) - 1}, failures=1)", done.stdout)
 
 
-@extended
+@thorough
 class ReportTests(unittest.SynchronousTestCase):
     def test_failure_shows_the_requirement_and_the_exchange(self) -> None:
         junit = self.mktemp()

@@ -7,7 +7,7 @@ import sys
 from twisted.trial import unittest
 
 from tests.conformance.wrong import WrongNode
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.conformance.catalog import select
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.results import Outcome
@@ -26,7 +26,7 @@ os.execvp(sys.argv[2], sys.argv[2:])
 """
 
 
-@extended
+@thorough
 class RedialTests(unittest.SynchronousTestCase):
     def test_node_that_gives_up_its_first_connection_passes(self) -> None:
         command = (sys.executable, "-c", _GIVES_UP, PLACEHOLDER, *DEFAULT_COMMAND)
@@ -34,7 +34,7 @@ class RedialTests(unittest.SynchronousTestCase):
         self.assertEqual([result.outcome for result in run.results], [Outcome.PASSED], to_text(run))
 
 
-@extended
+@thorough
 class NonceTests(unittest.SynchronousTestCase):
     def test_node_that_reuses_the_nonce_of_an_answered_read_passes(self) -> None:
         node = WrongNode(

@@ -18,7 +18,7 @@ from tests.cluster.forked import ForkedCluster
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, EXAMPLES, blocks, embedding_examples, rows, with_more_asyncio_work
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.kv import WATCHES_MAX
@@ -56,7 +56,7 @@ class KeyValueTests(unittest.SynchronousTestCase):
         self.assertIn(f"`kv.history_bytes` (default {defaults.history_bytes >> 20} MiB)", text)
 
 
-@extended
+@thorough
 class OpeningExampleTests(unittest.TestCase):
     """The first examples of ``python-client.md`` and ``etcd-compatibility.md``."""
 
@@ -98,7 +98,7 @@ class OpeningExampleTests(unittest.TestCase):
         self.assertEqual({url.partition(":")[0] for member in members for url in member["peerURLs"]}, {"https"})
 
 
-@extended
+@thorough
 class WebNodeTests(ClusterCase):
     """``examples/web_node.tac``."""
 
@@ -125,7 +125,7 @@ class WebNodeTests(ClusterCase):
                 self.assertEqual(connection.getresponse().read(), expected)
 
 
-@extended
+@thorough
 class EmbeddingTests(ClusterCase):
     """The examples in ``docs/development/embedding.md``."""
 
@@ -170,7 +170,7 @@ class EmbeddingTests(ClusterCase):
         return str(self.submit(submission).facts.get("result"))
 
 
-@extended
+@thorough
 class EmbeddedAsyncioTests(ClusterCase):
     """The asyncio example in ``docs/reference/embedding.md``."""
 
@@ -194,7 +194,7 @@ class EmbeddedAsyncioTests(ClusterCase):
         self.assertRegex(output, r"\Acommitted as entry \d+\n\Z")
 
 
-@extended
+@thorough
 class EmbeddedFailureTests(unittest.SynchronousTestCase):
     def test_every_example_exits_with_1_if_its_port_is_in_use(self) -> None:
         cluster = ForkedCluster(Path(self.mktemp()).absolute(), 1)

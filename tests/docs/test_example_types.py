@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.docs.pages import EXAMPLES, PAGES, blocks
-from tests.tiers import cpu_bound, extended
+from tests.tiers import cpu_bound, thorough
 
 #: The names under which other examples import a page's first example.
 MODULES = {"embedding_1": "seats", "resource_managers_1": "accounts_plugin", "sql_1": "sql_seats"}
@@ -54,7 +54,7 @@ def examples() -> dict[str, str]:
 
 
 @cpu_bound
-@extended
+@thorough
 class TypeTests(unittest.TestCase):
     timeout = 600
 

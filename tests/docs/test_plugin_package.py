@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from tests import ROOT, child_timeouts
 from tests.cluster.running import ClusterCase
 from tests.docs.pages import EXAMPLES
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.deploy.local_cluster import LocalNode, claim_base_port
 
 PACKAGE = EXAMPLES / "plugin_package"
@@ -23,7 +23,7 @@ TWISTD = (
 )
 
 
-@extended
+@thorough
 class PluginPackageTests(ClusterCase):
     has_other_clients = True
 

@@ -23,7 +23,7 @@ from tests.cluster.load import Load
 from tests.guest.lab_case import TOLERANCE_S
 from tests.guest.small_guests import GUESTS, Pause, SmallGuests, overlaps
 from tests.patience import WAIT_S
-from tests.tiers import exclusive, extended, sensitive, thorough
+from tests.tiers import exclusive, sensitive, thorough
 
 log = Logger()
 
@@ -107,7 +107,7 @@ class MigrationCase(WatcherCase):
         return pauses, load
 
 
-@extended
+@thorough
 @sensitive
 class TurnTests(MigrationCase):
     def assert_migrations_take_turns(self, is_live: bool) -> None:

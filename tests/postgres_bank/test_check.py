@@ -12,14 +12,14 @@ from twisted.trial import unittest
 from examples.postgres_bank.bank.manager import Bank
 from examples.postgres_bank.sandbox.postgres import temporary_postgres
 from tests.postgres_bank.programs import postgres_programs
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.testing import check_manager
 
 TRANSFERS = (b"a 1 2 3", b"b 2 1 5", b"c 3 4 60", b"malformed")
 CONFLICTS = [(b"a 1 2 60", b"b 1 3 60"), (b"a 1 2 3", b"b 2 1 5")]
 
 
-@extended
+@thorough
 class CheckTests(unittest.TestCase):
     def test_bank_passes_and_leaves_nothing_prepared(self) -> None:
         server = self.enterContext(temporary_postgres(postgres_programs()))

@@ -17,7 +17,7 @@ from tests.patience import WAIT_S
 from tests.postgres_bank.dumps import load_dump, take_dump
 from tests.postgres_bank.programs import postgres_programs
 from tests.postgres_bank.statements import intercepted
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.interfaces import Refused, Tx
 from txvbcast.wire.messages import Mode
 
@@ -44,7 +44,7 @@ def is_interrupted(call: Callable[[], object], step: int) -> bool:
     return False
 
 
-@extended
+@thorough
 class LedgerCase(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.server = self.enterContext(temporary_postgres(postgres_programs()))

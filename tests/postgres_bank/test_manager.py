@@ -11,7 +11,7 @@ from examples.postgres_bank.bank.manager import Bank
 from examples.postgres_bank.sandbox.postgres import temporary_postgres
 from tests.polling import until
 from tests.postgres_bank.programs import postgres_programs
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.interfaces import Refused, Tx
 from txvbcast.wire.messages import Mode
 
@@ -36,7 +36,7 @@ class Context:
         self.reason = ""
 
 
-@extended
+@thorough
 class ManagerTests(unittest.TestCase):
     def setUp(self) -> None:
         self.server = self.enterContext(temporary_postgres(postgres_programs()))

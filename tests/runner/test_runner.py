@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.patience import WAIT_S, cores
 from tests.test_child_timeouts import busy
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 
 HEADER = """\
 import os, signal, time
@@ -41,10 +41,10 @@ RESTARTED = "restarting the cpu-bound jobs at normal priority"
 TIERS = """
 class Default(unittest.TestCase):
     def test_quick(self): pass
-    @extended
+    @thorough
     def test_slow(self): self.assertEqual(THOROUGH, os.environ["EXPECT_THOROUGH"] == "yes")
 
-@extended
+@thorough
 class Base(unittest.TestCase): pass
 
 class Inherited(Base):
@@ -66,7 +66,7 @@ class T(unittest.TestCase):
     def test_fails(self):
         Path("node.log").touch()
         self.fail("on purpose")
-    @extended
+    @thorough
     def test_extended(self): self.assertEqual(os.geteuid(), 0)
 """
 
@@ -104,7 +104,7 @@ class RunnerTests(unittest.TestCase):
         self.assertEqual((output.splitlines()[-1], runner.returncode), (last_line, status), output)
         return output
 
-    @extended
+    @thorough
     def test_options_select_the_tier(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.expect("1 passed, 0 failed", 0)
@@ -114,7 +114,7 @@ class RunnerTests(unittest.TestCase):
         self.expect("4 passed, 0 failed", 0, "--thorough")
         self.assertEqual(list(self.root.glob("_trial_temp*")), [])
 
-    @extended
+    @thorough
     def test_drop_root_runs_the_default_tier_as_a_user_even_if_only_root_can_reach_the_files(self) -> None:
         if os.geteuid():
             raise unittest.SkipTest("needs root")
@@ -182,7 +182,7 @@ class RunnerTests(unittest.TestCase):
         self.assertIn("skipped 2: no tape drive", self.expect("0 passed, 0 failed, 2 skipped", 0))
         self.assertIn("--no-skips forbids: no tape drive", self.expect("0 passed, 2 failed", 1, "--no-skips"))
 
-    @extended
+    @thorough
     def test_jobs_share_imports_but_no_reactor_and_fork_into_their_own_group(self) -> None:
         source = """
             import sys
@@ -210,7 +210,7 @@ class RunnerTests(unittest.TestCase):
         for command in ("ruff check .", "ruff format --check .", types, "lint-imports --no-logo"):
             self.assertIn(f"\n  .venv/bin/{command}\n", output)
 
-    @extended
+    @thorough
     def test_crashed_worker_is_a_failure_of_the_running_test(self) -> None:
         self.add_module(
             "test_crash",
@@ -225,7 +225,7 @@ class RunnerTests(unittest.TestCase):
         self.assertIn("2 tests did not finish", output)
         self.assertIn("\n  scripts/test tests.test_crash.T.test_b\n", output)
 
-    @extended
+    @thorough
     def test_job_that_blocks_its_reactor_fails_with_its_stack_and_leaves_no_process(self) -> None:
         with (self.root / "tests" / "patience.py").open("a") as patience:
             patience.write("def is_hung(stalled_s): return stalled_s > 0 and Path('blocks').exists()\n")
@@ -254,14 +254,14 @@ class RunnerTests(unittest.TestCase):
                 self.assertLess(time.monotonic(), until_s, "the child is still running")
                 time.sleep(0.02)
 
-    @extended
+    @thorough
     def test_module_that_cannot_be_imported_fails_in_both_tiers(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.add_module("test_broken", "import no_such_module")
         self.assertIn("No module named 'no_such_module'", self.expect("1 passed, 1 failed", 1))
         self.expect("2 passed, 1 failed", 1, "--extended")
 
-    @extended
+    @thorough
     def test_empty_selection_fails(self) -> None:
         self.expect("0 passed, 1 failed", 1)
 
@@ -293,7 +293,7 @@ class RunnerTests(unittest.TestCase):
         output = self.expect("1 passed, 0 failed", 0, "tests.sim")
         self.assertEqual(int((self.root / "niceness").read_text()), os.nice(0) if RESTARTED in output else 19)
 
-    @extended
+    @thorough
     def test_job_that_another_program_starves_is_restarted_at_normal_priority(self) -> None:
         if os.nice(0) > 10:
             raise unittest.SkipTest("the tests themselves have a low priority")

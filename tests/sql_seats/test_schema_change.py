@@ -36,6 +36,7 @@ def new_code() -> str:
 class SchemaChangeTests(SeatsCase):
     cluster: SeatsCluster
 
+    @thorough
     def test_postgresql(self) -> None:
         self.change_schema("postgresql")
 

@@ -12,7 +12,7 @@ from twisted.logger import capturedLogs
 from twisted.trial import unittest
 
 from tests.simulation.world import World
-from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended
+from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, thorough
 from tests.watcher.simulated_hosts import HttpNetwork, SimulatedHost
 
 OPERATIONS = ("suspend", "save", "snapshot", "migrate", "flicker", "shut_down")
@@ -170,7 +170,7 @@ class WatcherRun(unittest.SynchronousTestCase):
 
 
 @cpu_bound
-@extended
+@thorough
 class RandomRunTests(unittest.SynchronousTestCase):
     def run_seed(self, seed: int) -> None:
         """Perform each operation once. Consecutive seeds give each operation each fault."""
