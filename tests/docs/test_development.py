@@ -18,7 +18,7 @@ from tests.cluster.forked import ForkedCluster
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, EXAMPLES, blocks, embedding_examples, rows, with_more_asyncio_work
-from tests.tiers import thorough
+from tests.tiers import extended, thorough
 from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.kv import WATCHES_MAX
@@ -98,7 +98,7 @@ class OpeningExampleTests(unittest.TestCase):
         self.assertEqual({url.partition(":")[0] for member in members for url in member["peerURLs"]}, {"https"})
 
 
-@thorough
+@extended
 class WebNodeTests(ClusterCase):
     """``examples/web_node.tac``."""
 

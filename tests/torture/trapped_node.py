@@ -37,11 +37,11 @@ from txvbcast.sql.sqlite import SqliteSession
 _TRACED = {
     SqlBank: ("apply", "abort"),
     Database: ("rehearse", "commit", "store"),
-    GroupDatabase: ("rehearse_in_group", "commit_group"),
+    GroupDatabase: ("rehearse_in_group", "rehearse_flight", "commit_group"),
     Restore: ("load",),
 }
 #: A group has the same phases as a single transaction.
-_PHASES = {"rehearse_in_group": "rehearse", "commit_group": "commit"}
+_PHASES = {"rehearse_in_group": "rehearse", "rehearse_flight": "rehearse", "commit_group": "commit"}
 
 
 def _trace_calls(hook: Callable[[str], None]) -> None:
