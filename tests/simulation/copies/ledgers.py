@@ -85,7 +85,7 @@ class GroupedLedger(CopiedLedger):
         if not self._early:
             return None
         if (expected := self._early.popleft()) != tx:
-            self._node.recorder.wrong(f"commit {tx}, although its group went on with {expected}")
+            self._node.recorder.wrong(f"commit {tx}, although its group continued with {expected}")
         return b""
 
     def is_own_fault(self, flight: str, index: int) -> bool:
