@@ -3,8 +3,6 @@
 Usage: ``python debian/manpages.py FOLDER``
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

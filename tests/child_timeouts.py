@@ -3,8 +3,6 @@
 Next to busy nodes, such a child gets about 1% of a CPU, so the time that it spends waiting for a CPU does not count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A disposable copy of this machine that runs its own systemd, under ``systemd-nspawn``."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

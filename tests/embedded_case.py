@@ -1,7 +1,5 @@
 """Three embedded nodes in this process, with a simple resource manager and an observer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

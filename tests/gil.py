@@ -1,7 +1,5 @@
 """Kinds of work that keep the GIL from other threads for a given time."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable

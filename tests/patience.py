@@ -1,7 +1,5 @@
 """Time limits that only end tests which hang, however busy the machine is (docs/contributing/testing.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 Its arguments are a client certificate and the nodes' native addresses. Any failed request ends it with a traceback.
 """
 
-from __future__ import annotations
-
 import select
 import sys
 

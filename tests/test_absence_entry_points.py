@@ -1,7 +1,5 @@
 """Tests that every way to announce an absence brings its policy to the master, on three embedded nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Check ``examples/ansible/`` with Debian's and the newest Ansible, and run its role on three hosts with systemd."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The filters of the Ansible role, compared with the node's own reading of a configuration."""
 
-from __future__ import annotations
-
 import json
 import runpy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the bootstrap permit, on real nodes in this process."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Timeouts for child processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

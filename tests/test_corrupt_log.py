@@ -1,7 +1,5 @@
 """Running nodes that find a corrupt entry in their log: embedded nodes in this process, over real sockets."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Install, upgrade, remove and purge the Debian package from ``scripts/deb``, under systemd in a container."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Log calls supply every field that their format string names."""
 
-from __future__ import annotations
-
 import ast
 import re
 from string import Formatter

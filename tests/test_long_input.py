@@ -1,7 +1,5 @@
 """Long input costs linear time, and errors quote only a part of it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

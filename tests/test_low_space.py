@@ -1,7 +1,5 @@
 """Backups and snapshot rewrites on running nodes whose disk reports little free space."""
 
-from __future__ import annotations
-
 from twisted.internet import reactor
 
 from tests.test_repair import RepairCase

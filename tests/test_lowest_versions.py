@@ -1,7 +1,5 @@
 """A node works with the lowest dependency versions that pyproject.toml allows."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

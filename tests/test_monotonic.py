@@ -1,7 +1,5 @@
 """Tests of monotonic timers on a reactor whose clock is stepped."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Packaging: the Twisted plugin, the archives, pinned dependencies and the scripts."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that the public errors, results and credentials can be copied, and sent to another process."""
 
-from __future__ import annotations
-
 import copy
 import enum
 import inspect

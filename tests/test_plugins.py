@@ -1,7 +1,5 @@
 """Tests of what an embedding application and its plugins get from a node that is not started."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

@@ -1,7 +1,5 @@
 """The purge in ``debian/postrm``, in a mount namespace whose ``/etc`` and ``/var/lib`` are empty."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

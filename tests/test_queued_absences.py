@@ -1,7 +1,5 @@
 """Tests of refused and abandoned absences through the Python and HTTP APIs of three embedded nodes."""
 
-from __future__ import annotations
-
 import json
 from http.client import HTTPConnection
 from typing import Any

@@ -1,7 +1,5 @@
 """An application chooses its reactor after its imports, so no import from txvbcast may install one."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

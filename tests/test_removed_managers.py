@@ -1,7 +1,5 @@
 """A resource manager that is listed with ``plugin: removed``, in the service and in the commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

@@ -1,7 +1,5 @@
 """Automatic repair of embedded nodes: three of them in this process, over real sockets."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

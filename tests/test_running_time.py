@@ -1,7 +1,5 @@
 """Tests of the reactor proxy whose timers leave out the node's pauses."""
 
-from __future__ import annotations
-
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of embedded nodes: three of them in this process, over real sockets."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of starting and stopping an embedded node whose resource manager has a database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.internet.defer import gatherResults

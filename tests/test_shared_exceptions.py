@@ -1,7 +1,5 @@
 """No module keeps an exception instance, whose traceback would grow with each ``raise`` and keep its frames alive."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the ``twistd vbcast`` plugin: its options, its clock, and how it reports startup failures."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

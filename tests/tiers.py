@@ -1,7 +1,5 @@
 """Decorators that tell ``scripts/test`` when and how to run a test class or method (docs/contributing/testing.md)."""
 
-from __future__ import annotations
-
 import os
 import random
 from typing import Any, Final

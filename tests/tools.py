@@ -1,7 +1,5 @@
 """Give tests the programs that ``scripts/get-tools`` downloads."""
 
-from __future__ import annotations
-
 import os
 
 from twisted.trial import unittest

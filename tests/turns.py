@@ -1,7 +1,5 @@
 """Run a fake clock one reactor turn at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted.internet.task import Clock

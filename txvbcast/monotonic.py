@@ -1,7 +1,5 @@
 """Run a Twisted reactor, or only a node's own timers, on the monotonic clock or on the node's running time."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

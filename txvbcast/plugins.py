@@ -1,7 +1,5 @@
 """Look up the factories that a configuration names, first among the built-in ones and then among Twisted plugins."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Mapping
 from typing import Any

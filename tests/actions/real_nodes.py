@@ -1,7 +1,5 @@
 """Support for tests of actions on real node processes."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

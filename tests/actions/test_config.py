@@ -1,7 +1,5 @@
 """Tests of the configuration of actions, and of the validation of their arguments."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.trial import unittest

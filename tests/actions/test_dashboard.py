@@ -1,7 +1,5 @@
 """The dashboard shows the hosts that have failed to apply an action."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from selenium.webdriver.common.by import By

@@ -1,7 +1,5 @@
 """Tests of the command line and the HTTP API of actions, against one real node."""
 
-from __future__ import annotations
-
 import io
 import os
 import pty

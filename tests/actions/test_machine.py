@@ -1,7 +1,5 @@
 """Tests of the real processes and files behind the commands of actions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the runs that a restore or a forced quorum leaves unfinished, with an embedded node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

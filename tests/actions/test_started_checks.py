@@ -1,7 +1,5 @@
 """Tests of a started check after a recovery, a rollback or a downgrade. ``tests/sim/test_actions.py`` has crashes."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from txvbcast.actions.started_checks import abort_step, is_settled

@@ -1,7 +1,5 @@
 """Tests of the replicated state machine of actions, and of its snapshots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A mock of the Proxmox VE API, written from the source of qemu-server and pve-guest-common."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

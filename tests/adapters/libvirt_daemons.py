@@ -4,8 +4,6 @@ Each is an unprivileged session daemon with its own host UUID, and runs in its o
 ``/etc/libvirt`` for hooks, and makes all its guests exit with it.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shlex

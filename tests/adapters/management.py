@@ -1,7 +1,5 @@
 """An HTTPS server for mocks of management APIs, and a base class for testing the adapters that poll them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Run a fake Google Cloud metadata service as a process. It prints its URL, and serves values read from stdin."""
 
-from __future__ import annotations
-
 import os
 
 from twisted.internet import reactor

@@ -4,8 +4,6 @@ A :class:`MetadataServer` serves one cloud's API over real connections, or injec
 records every request, so that tests can wait for requests and inspect them.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -7,8 +7,6 @@ Commands on stdin are ``kernel TEXT`` (make the kernel send a uevent, with ``|``
 TEXT`` (send it from this process) and ``flood NUMBER TEXT`` (repeat ``kernel`` NUMBER times).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

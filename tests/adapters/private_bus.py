@@ -1,7 +1,5 @@
 """A private D-Bus message bus for tests, and fake services on it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -9,8 +9,6 @@ They use emulation (``-accel tcg``), so they work wherever QEMU is installed. In
 For a guest that migrates repeatedly and keeps one QMP address, use :class:`Wanderer`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import signal

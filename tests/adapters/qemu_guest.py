@@ -4,8 +4,6 @@ The packages (28 MB) are fetched once with ``apt-get download``, which installs 
 ``$XDG_CACHE_HOME/txvbcast-tests``.
 """
 
-from __future__ import annotations
-
 import functools
 import gzip
 import lzma

@@ -1,7 +1,5 @@
 """A sink that records an adapter's calls, for testing adapters without a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any

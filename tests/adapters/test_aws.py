@@ -1,7 +1,5 @@
 """Tests of the ``aws`` adapter against a fake IMDSv2 service on loopback."""
 
-from __future__ import annotations
-
 import time
 from email.utils import formatdate
 

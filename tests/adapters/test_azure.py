@@ -1,7 +1,5 @@
 """Tests of the ``azure`` adapter against a fake Scheduled Events service on loopback."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the ``cgroup`` adapter against the kernel's freezer."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Tests of the metadata service client over loopback, and of the other helpers of the cloud adapters."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

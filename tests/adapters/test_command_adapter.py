@@ -1,7 +1,5 @@
 """Tests of the ``command`` adapter with real child processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of the example adapter plugin, ``examples/adapter.py``."""
 
-from __future__ import annotations
-
 import runpy
 import shutil
 import subprocess

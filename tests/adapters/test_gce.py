@@ -1,7 +1,5 @@
 """Tests of the ``gce`` adapter against a fake long-polling metadata service on loopback."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The ``kubevirt`` adapter against a real kube-apiserver. The test takes the part of KubeVirt's controllers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the ``libvirt`` adapter that need no daemon: options, event handling, failures, libvirt's test driver."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the ``libvirt`` adapter and the hook against two real libvirt daemons with the QEMU driver."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

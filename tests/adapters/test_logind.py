@@ -1,7 +1,5 @@
 """Tests of the ``logind`` adapter on a private message bus, with both a fake logind and the real one."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

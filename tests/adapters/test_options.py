@@ -1,7 +1,5 @@
 """Tests of the adapter option parser."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """Tests of the ``pause`` adapter with fake vmclock pages, stopped processes and kernel uevents."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

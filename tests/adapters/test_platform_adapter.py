@@ -1,7 +1,5 @@
 """Tests of the extension of estimated absences, in a simulated cluster."""
 
-from __future__ import annotations
-
 from twisted.internet import reactor
 from twisted.internet.task import Clock
 

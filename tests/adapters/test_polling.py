@@ -1,7 +1,5 @@
 """Tests of the poller's interval, backoff and timeouts."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.trial import unittest

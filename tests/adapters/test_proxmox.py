@@ -1,7 +1,5 @@
 """The ``proxmox`` adapter against a mock, and the behaviour that it shares with the other management API adapters."""
 
-from __future__ import annotations
-
 import os
 
 from tests.adapters.fake_proxmox import TOKEN, FakeProxmox

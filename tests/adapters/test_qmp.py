@@ -1,7 +1,5 @@
 """Tests of the ``qmp`` adapter against a fake QMP server, both well-behaved and faulty."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

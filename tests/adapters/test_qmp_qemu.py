@@ -3,8 +3,6 @@
 The expected event orders are those of QEMU 7.2. They are asserted so that a change in a newer QEMU is noticed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

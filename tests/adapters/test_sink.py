@@ -1,7 +1,5 @@
 """Tests of ``ChangeSink`` with a node that records its calls."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of loading, starting and stopping a node's adapters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of opening the uevent socket."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

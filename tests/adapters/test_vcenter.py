@@ -1,7 +1,5 @@
 """The ``vcenter`` adapter, against a mock written from the vSphere API reference and against govmomi's simulator."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the ``vmware`` adapter against a fake ``vmtoolsd``."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of raising the open file limit and dividing it between the ports."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

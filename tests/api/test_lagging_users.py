@@ -1,7 +1,5 @@
 """A node whose users may be outdated sends callers to another node instead of denying them, on any port."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import msgspec

@@ -1,7 +1,5 @@
 """A caller who loses a permission while its request waits receives no data that the node has applied meanwhile."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import attrs

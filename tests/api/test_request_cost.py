@@ -1,7 +1,5 @@
 """A request to the etcd or HTTP port does not cost far more time or memory than its size suggests."""
 
-from __future__ import annotations
-
 import gc
 import json
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """On all ports, stalled watchers of a large revision share its bytes, and hold up nobody."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 

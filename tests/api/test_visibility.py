@@ -1,7 +1,5 @@
 """A user who is limited to a prefix learns neither other keys' names nor other users' results, on any port."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """On all ports, large watch responses take their memory from the node's budget."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

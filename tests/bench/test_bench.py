@@ -1,7 +1,5 @@
 """Tests of the counting, output and cleanup of ``vbcast bench``. They do not check performance."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

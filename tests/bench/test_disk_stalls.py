@@ -1,7 +1,5 @@
 """Tests that disk stalls are detected, and that delays caused by a busy disk are not mistaken for them."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests of ``vbcast bench distance``, ``--rtt`` and ``--sync``. They do not check performance."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of the requests, response handling and output of ``vbcast bench etcd-api``. They do not check performance."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

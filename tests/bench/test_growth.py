@@ -1,7 +1,5 @@
 """Tests of ``vbcast bench growth``: its factors, and its turnover of keys."""
 
-from __future__ import annotations
-
 import contextlib
 
 from twisted.trial import unittest

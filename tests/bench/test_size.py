@@ -1,7 +1,5 @@
 """Tests of ``vbcast bench size``. They do not check performance, or whether the cluster keeps its master."""
 
-from __future__ import annotations
-
 import json
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests of slowing the disk and the CPU of a running process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the comparison that ``vbcast bench snapshots`` makes. They do not check performance."""
 
-from __future__ import annotations
-
 import json
 
 from tests.cli.cli_case import CliCase

@@ -1,7 +1,5 @@
 """Tests of the output of ``vbcast bench freeze``, ``commands`` and ``kubernetes``. They do not check performance."""
 
-from __future__ import annotations
-
 import json
 
 from click import UsageError

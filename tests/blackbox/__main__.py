@@ -3,8 +3,6 @@
 The exit status is 0 if all checks pass, 1 if any fails, and 2 if this machine cannot run a session.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

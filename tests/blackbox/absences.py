@@ -1,7 +1,5 @@
 """Absences of all nodes, as when one backup schedule covers every host, or a host is evacuated."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import tempfile

@@ -3,8 +3,6 @@
 Every session does this with its own history.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Concurrent HTTP clients that read and write keys on all nodes and record an operation history."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

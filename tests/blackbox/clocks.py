@@ -1,7 +1,5 @@
 """Faults that step the wall clocks of running nodes."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Faults that corrupt, empty or replace a data directory. The node must return with a new disk ID and equal data."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Sequence

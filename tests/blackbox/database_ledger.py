@@ -1,7 +1,5 @@
 """The ledger behind the interface of a manager with a database."""
 
-from __future__ import annotations
-
 from io import BytesIO
 
 from twisted.internet.task import deferLater

@@ -1,7 +1,5 @@
 """A key-value store that records the transactions that a node applies, in one file per incarnation."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

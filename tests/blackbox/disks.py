@@ -4,8 +4,6 @@ A node whose disk fails must exit, log the reason in one line, and never report 
 disk is full must stop, and restart automatically once there is free space.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """The base class of all injected faults."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import ClassVar, Self

@@ -1,7 +1,5 @@
 """Unannounced freezes with a guaranteed result: the master is replaced in time, and a stale node grants no lock."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

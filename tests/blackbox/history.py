@@ -1,7 +1,5 @@
 """Consistency checks on a session's operation history, logs, applied transactions and final keys."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ Everything is created inside the session's namespaces (:func:`tests.blackbox.mac
 them however the session ends.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

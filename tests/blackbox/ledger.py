@@ -1,7 +1,5 @@
 """A resource manager whose state is the list of its transactions. It runs inside nodes and in clients."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Detect which kinds of fault injection this machine supports, with a small trial of each."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

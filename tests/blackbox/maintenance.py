@@ -1,7 +1,5 @@
 """Planned changes that need no downtime: joins, removals, upgrades and a new key-value store."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from functools import partial

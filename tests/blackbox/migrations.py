@@ -1,7 +1,5 @@
 """Faults that hypervisors and their networks cause on one node. The other nodes must commit while each persists."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Generate a random sequence of faults from a seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from typing import Final

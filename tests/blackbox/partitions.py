@@ -3,8 +3,6 @@
 Clients can reach every node throughout, so a partitioned node receives requests and must detect that it is cut off.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import time

@@ -1,7 +1,5 @@
 """Blocking TLS clients for the native, HTTP and etcd ports of a lab."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Process faults: kills, clean shutdowns, announced and unannounced freezes, and CPU starvation."""
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

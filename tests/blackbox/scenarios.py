@@ -1,7 +1,5 @@
 """Scripted scenarios that each test one property. The usual checks of a session follow them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final

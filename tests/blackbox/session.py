@@ -3,8 +3,6 @@
 The faults are either generated from a seed (``attack``) or scripted in :mod:`tests.blackbox.scenarios`.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import traceback

@@ -1,7 +1,5 @@
 """Slow machines, as when a backup loads the shared storage, or a live migration throttles the master."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The session checks, on small hand-written evidence."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

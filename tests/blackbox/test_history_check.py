@@ -1,7 +1,5 @@
 """The history checker, which compares clients' operations with their log positions."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """The linearizability search: hand-written histories, generated histories, and the number of steps."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The machine capabilities that tests of real clusters need."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """The generation of fault sequences. No cluster is started."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Full fault-injection sessions on real clusters. See ``docs/contributing/testing.md``."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

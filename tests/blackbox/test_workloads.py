@@ -1,7 +1,5 @@
 """The workloads' checks, on small examples. No cluster is started."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 from types import SimpleNamespace

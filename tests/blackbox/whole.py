@@ -24,8 +24,6 @@ These additional faults hit a healthy cluster:
 * A node that bootstraps a second cluster stops when it meets the first.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

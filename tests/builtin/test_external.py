@@ -1,7 +1,5 @@
 """Tests of external resource managers, with the real client and node sides over a lossy connection."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import count

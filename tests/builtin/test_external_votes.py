@@ -1,7 +1,5 @@
 """A node never votes yes on two transactions that exclude each other, whatever happens to its external instances."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

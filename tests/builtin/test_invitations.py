@@ -1,7 +1,5 @@
 """Tests of invitations as replicated state."""
 
-from __future__ import annotations
-
 import msgspec
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of resource managers that share a log entry with a key-value command that is applied in slices."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

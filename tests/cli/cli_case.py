@@ -1,7 +1,5 @@
 """Run ``vbcast`` against a fake node behind a real HTTP server."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

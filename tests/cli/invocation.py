@@ -1,7 +1,5 @@
 """Run ``vbcast`` in the test's process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from click.testing import CliRunner, Result

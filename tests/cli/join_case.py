@@ -1,7 +1,5 @@
 """One real node that invites hosts and signs their certificates."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Cases that :mod:`tests.cli.test_local_node` runs as root in its own network namespace, which has 192.0.2.2."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

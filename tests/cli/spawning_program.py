@@ -5,8 +5,6 @@ SIGTERM, and "WAY terminated" if it gets one. With the argument ``stubborn``, no
 program and its first daemon keep starting children from then on. Everything ends by itself after LIFE_S.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

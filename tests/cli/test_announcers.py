@@ -1,7 +1,5 @@
 """Tests of the permission to announce absences, against one real node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

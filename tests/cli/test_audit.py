@@ -1,7 +1,5 @@
 """Tests of the audit trail, against one real node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

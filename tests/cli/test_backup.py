@@ -1,7 +1,5 @@
 """Tests of ``vbcast backup``, ``restore`` and ``verify``: their output, and the files left after a failure."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

@@ -1,7 +1,5 @@
 """``vbcast backup`` prefers a node that is up to date, and takes a stale or incomplete backup only if forced."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of ``vbcast cert``."""
 
-from __future__ import annotations
-
 import datetime
 import json
 from pathlib import Path

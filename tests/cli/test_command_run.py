@@ -1,7 +1,5 @@
 """Tests of the signals and job control for a child command, with real processes and pseudo-terminals."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -1,7 +1,5 @@
 """Tests of the mode of a configuration file that a command replaces."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

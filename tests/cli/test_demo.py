@@ -1,7 +1,5 @@
 """Tests of ``vbcast demo``: real runs, and the reports of failed checks, which a real run does not produce."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests of how a command under a lock is ended with all its descendants, with real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Tests of ``vbcast doctor`` and ``vbcast inactive history``."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Each lasting condition that ``vbcast doctor`` warns of has a metric, or a stated reason why it has none."""
 
-from __future__ import annotations
-
 import ast
 from collections import Counter
 

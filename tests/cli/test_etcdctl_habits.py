@@ -1,7 +1,5 @@
 """Tests of the commands and options that ``vbcast`` has in common with etcdctl."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

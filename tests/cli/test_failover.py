@@ -1,7 +1,5 @@
 """Tests of commands that are given several nodes, the first of which has no quorum."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

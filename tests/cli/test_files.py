@@ -1,7 +1,5 @@
 """Tests of unusable input files, and of the mode of output files."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import stat

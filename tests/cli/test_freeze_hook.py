@@ -1,7 +1,5 @@
 """Tests of how ``vbcast hook freeze`` waits for the node's disk, and how ``thaw`` ends the absence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.cli.cli_case import CliCase

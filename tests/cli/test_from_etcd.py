@@ -1,7 +1,5 @@
 """Tests of ``vbcast restore``, ``verify`` and ``kv import`` with the files of etcd and Consul."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests of ``vbcast hook libvirt``: its announcements, its state files and its time limit."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The hooks of libvirt and the guest agents must exit even if syslog has stalled."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of a node whose client-facing ports have a host name with several addresses."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Ordinary commands import only what they need, because imports take most of their time."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of ``vbcast init``."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the etcd port that a joining host gets."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Tests of ``vbcast kv watch``, ``txn``, ``lease`` and ``lock``."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

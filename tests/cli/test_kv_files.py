@@ -1,7 +1,5 @@
 """Tests of ``vbcast kv export`` and ``vbcast kv import``, including the state left after a failure."""
 
-from __future__ import annotations
-
 import codecs
 import concurrent.futures.thread
 import json

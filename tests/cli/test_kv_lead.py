@@ -1,7 +1,5 @@
 """Tests of ``vbcast kv lead`` as a process, with a fake node. ``tests.cluster.test_slow_leaders`` has real ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

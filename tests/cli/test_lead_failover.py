@@ -1,7 +1,5 @@
 """Tests of how ``vbcast kv lead`` moves between nodes, with stubs in place of their HTTP clients."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Tests of root's commands in the directories of another user, who has put links there."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Long listings have the columns of short ones, and are as safe for a terminal."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of how ``vbcast`` finds a local node, and of which local users it trusts."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

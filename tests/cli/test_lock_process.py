@@ -1,7 +1,5 @@
 """Tests of how ``vbcast kv lock`` decides, after its command, whether it had kept the lock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

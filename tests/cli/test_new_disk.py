@@ -1,7 +1,5 @@
 """Tests of ``vbcast new-disk`` on real data directories."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

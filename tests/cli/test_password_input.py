@@ -1,7 +1,5 @@
 """Tests of reading passwords from stdin."""
 
-from __future__ import annotations
-
 import io
 import sys
 from codecs import BOM_UTF8

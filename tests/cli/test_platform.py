@@ -1,7 +1,5 @@
 """Tests of ``vbcast platform`` and its set-up, on a fake ``/sys`` and ``/etc``. No node runs."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

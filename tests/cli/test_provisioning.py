@@ -1,7 +1,5 @@
 """Tests of ``vbcast create`` and ``vbcast join`` as provisioning tools run them, with real nodes."""
 
-from __future__ import annotations
-
 import json
 import socket
 

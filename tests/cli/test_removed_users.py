@@ -1,7 +1,5 @@
 """The certificates of removed users, with an embedded node."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of replaced files, automatic renewal and CA rotation, on running nodes from ``create`` and ``join``."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

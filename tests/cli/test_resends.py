@@ -1,7 +1,5 @@
 """A command's write is not applied twice when it fails over."""
 
-from __future__ import annotations
-
 import os
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests of the etcd port that ``vbcast restore`` derives from a backup's header."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the names, IDs and settings with which real hosts return after a restore."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of the cluster-wide settings in a backup's header, and of what ``vbcast restore`` does with them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

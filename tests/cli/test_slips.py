@@ -1,7 +1,5 @@
 """An empty ``--node``, and credentials as editors and templates save them."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the live view of ``vbcast status --watch``, and of how it restores the terminal."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

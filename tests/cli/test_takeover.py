@@ -1,7 +1,5 @@
 """Tests of ``--from-etcd`` and ``vbcast cert import-etcd`` that need no running node."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

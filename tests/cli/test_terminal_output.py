@@ -1,7 +1,5 @@
 """Tests that other users' data stays text on a terminal, and raw in a pipe."""
 
-from __future__ import annotations
-
 import json
 
 from tests.cli.cli_case import CliCase

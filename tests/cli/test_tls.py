@@ -1,7 +1,5 @@
 """Tests of ``vbcast`` with a TLS-only node."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of waiting for a migration's turn and of holding it, on three embedded nodes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of common mistakes with ``vbcast``, such as the wrong port or payload, and of its timeouts."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """``vbcast platform`` reports whether the VM generation is visible, and its set-up makes it so, in a fake root."""
 
-from __future__ import annotations
-
 import json
 
 from tests.cli.test_platform import PlatformCase, install_logind, make_qemu_guest

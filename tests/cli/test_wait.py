@@ -1,7 +1,5 @@
 """Tests of ``vbcast wait``."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What ``vbcast status`` and ``vbcast doctor`` say about a node that waits for its database at startup."""
 
-from __future__ import annotations
-
 import fcntl
 from pathlib import Path
 from typing import Any

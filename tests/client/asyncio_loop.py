@@ -1,7 +1,5 @@
 """An asyncio event loop that runs in its own thread, alongside Twisted's reactor."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

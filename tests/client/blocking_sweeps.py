@@ -4,8 +4,6 @@ The node and the credentials come from the environment. The program prints the n
 traceback that names the point if the client was damaged.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import sys

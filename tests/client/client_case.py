@@ -1,7 +1,5 @@
 """Base classes for tests of the Python clients, against embedded nodes or fake ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each process prints one line: its name, its session, the node in use and the number of successful puts.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

@@ -3,8 +3,6 @@
 With ``libc`` it forks as uWSGI does, without Python's handlers. It fails if the parent or the child sees a fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import inspect

@@ -3,8 +3,6 @@
 Those points are the start or resumption of a function, the return from a C call, and a backward jump.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import Counter

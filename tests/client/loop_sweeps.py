@@ -4,8 +4,6 @@ This is the counterpart of ``blocking_sweeps.py``. It spares the event loop's ow
 exceptions. An exception that arrives in a callback goes to the loop's log, and the call must then still end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import logging

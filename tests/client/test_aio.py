@@ -1,7 +1,5 @@
 """Tests of the behaviour that is specific to the asyncio client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

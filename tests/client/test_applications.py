@@ -1,7 +1,5 @@
 """Tests of how applications use and misuse clients: invalid arguments, threads, forks, signals and deadlines."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

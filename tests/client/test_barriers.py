@@ -1,7 +1,5 @@
 """Tests of the clients' ``read_barrier``: the session alone, on an in-memory cluster, and with embedded nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

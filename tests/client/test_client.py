@@ -1,7 +1,5 @@
 """Tests of the clients against in-process nodes, over real sockets."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The position of an event subscriber when it moves to another node."""
 
-from __future__ import annotations
-
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.client.effects import Event

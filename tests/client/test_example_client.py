@@ -1,7 +1,5 @@
 """Run the example clients as processes against a cluster of processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the client session under overload: queue limits, and the reporting of rejected transactions."""
 
-from __future__ import annotations
-
 from tests.client.test_session import SessionCase
 from txvbcast.client.effects import DeliverFailed
 from txvbcast.client.results import Outcomes

@@ -1,7 +1,5 @@
 """A client whose session or results the cluster no longer remembers."""
 
-from __future__ import annotations
-
 from tests.client.test_session import SessionCase
 from txvbcast.client.effects import DeliverFailed, Effect
 from txvbcast.wire.client_messages import Committed, Failed, FailureKind, Pong, Submit

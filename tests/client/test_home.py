@@ -1,7 +1,5 @@
 """A session that serves an external resource manager prefers its home node, and is a guest at any other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.client.test_session import NODES, SessionCase

@@ -1,7 +1,5 @@
 """Only the Twisted client loads Twisted, and the package's names are there although it imports them late."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """An exception from outside, such as Ctrl-C, a green timeout or a cancellation, damages no client."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests of the renewal schedule and of the recipes that renew a lease and acquire a lock, in simulated time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """Tests of watches, multi-key transactions, leases and locks with every client, against in-process nodes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

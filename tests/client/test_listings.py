@@ -1,7 +1,5 @@
 """Tests of the states and the versions that the clients' listings and writes report while others write."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """What a client concludes from ``Refused``, which it does by the code alone."""
 
-from __future__ import annotations
-
 from tests.client.test_session import NODES, SessionCase
 from txvbcast.client.effects import AllRefused, Close, DeliverQueryFailed
 from txvbcast.client.results import barrier

@@ -1,7 +1,5 @@
 """Tests of the sans-I/O client session. The tests simulate the nodes and the clock."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The Twisted, asyncio and blocking clients have the same API, although each spells it out separately."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Container
 

@@ -1,7 +1,5 @@
 """Tests of all clients over TLS, and of their error messages when TLS or authentication fails."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import pickle

@@ -1,7 +1,5 @@
 """Tests of each client's snapshot uploads, against in-process nodes that obstruct them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

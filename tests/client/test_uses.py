@@ -1,7 +1,5 @@
 """A lease or a lock belongs to one block in one process."""
 
-from __future__ import annotations
-
 import os
 import sys
 

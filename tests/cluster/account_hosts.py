@@ -3,8 +3,6 @@
 The nodes run inside the test's process, with real stores and sockets, and the real commands set them up.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Headless Chromium for the dashboard tests."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

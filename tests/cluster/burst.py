@@ -1,7 +1,5 @@
 """A burst of TLS clients that connect at the same moment and send one request each."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import ssl

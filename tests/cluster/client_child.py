@@ -6,8 +6,6 @@ The outcome of each transaction is printed as one JSON line. After a line on std
 outstanding transactions and exits.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -1,7 +1,5 @@
 """Run the programs in ``tests/cluster/clients``, and HAProxy as ``examples/haproxy`` configures it."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

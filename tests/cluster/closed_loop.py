@@ -1,7 +1,5 @@
 """Support for tests that measure a cluster under the load of one closed-loop client."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -6,8 +6,6 @@ Each line on stdin is a command: ``count N`` submits N transactions, and ``secon
 command, the process prints the numbers of committed and failed transactions.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

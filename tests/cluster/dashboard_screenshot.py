@@ -3,8 +3,6 @@
 A local cluster runs under load for two minutes, while its nodes are paused as a hypervisor would pause them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """PostgreSQL servers under Patroni, one per cluster node, configured as in ``examples/patroni``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

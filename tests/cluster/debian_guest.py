@@ -4,8 +4,6 @@ The base system has this machine's release, so that a package from ``scripts/deb
 mmdebstrap, and cached in ``$XDG_CACHE_HOME/txvbcast-tests``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """A cluster whose nodes run inside the test's process, with real stores and sockets."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

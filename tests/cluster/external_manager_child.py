@@ -6,8 +6,6 @@ FILE is the SQLite database. The manager votes against payloads that start with 
 "alone" while it has another transaction prepared. The process exits when stdin is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ It supports ``enable --now``, ``disable --now`` and ``restart``. A node's output
 has exited, its exit status is in ``/run/NAME.status``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

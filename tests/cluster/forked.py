@@ -4,8 +4,6 @@ They are real processes that run the same command as a :class:`LocalNode`. Under
 gets a new interpreter.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import signal

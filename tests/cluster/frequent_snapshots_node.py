@@ -5,8 +5,6 @@ Usage: ``frequent_snapshots_node.py NODE.yaml STATE_BYTES [KEY]``
 With KEY, the node simulates a bug: it stores a wrong value for that key.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ The file's content makes a dump ``fail``, ``hang``, or ``crawl`` by one byte at 
 the node also has a manager without streams.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Usage: servers-python -m tests.cluster.green_child {gevent,eventlet} {before,aft
 The second argument says whether the standard library is patched before or after the client connects.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 

@@ -1,7 +1,5 @@
 """Form a cluster with a QEMU guest, and back the guest up while it is master under load."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

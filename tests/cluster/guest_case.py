@@ -1,7 +1,5 @@
 """The base of the tests that run the Debian package in a real QEMU guest."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 Usage, in new namespaces: ``python -m tests.cluster.guest_rollback FOLDER``, where ``FOLDER`` has the guest's image.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

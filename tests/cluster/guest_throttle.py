@@ -1,7 +1,5 @@
 """Migrate a QEMU guest that is master under load, without an announcement, until auto-converge throttles it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A control-plane host on a loopback address, with the certificates and static pod manifests that kubeadm writes."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Resource managers that record their calls, and helpers that build flights for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An HTTP load generator that submits transactions at a fixed rate and records their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import gc

@@ -7,8 +7,6 @@ A payload is a JSON object in which ``refuse`` and ``hold`` list node IDs. A nod
 survives restarts, and each incarnation begins with the call ``start``.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

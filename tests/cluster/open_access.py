@@ -1,7 +1,5 @@
 """Clients that keep a connection and a stream open on one port, to show when a credential's access ends."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

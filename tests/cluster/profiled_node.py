@@ -4,8 +4,6 @@ Python function calls on the reactor thread are counted between the signals `BEG
 written to FILE as a JSON object, without timings.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A real Prometheus that scrapes a cluster of real processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Support for tests that run real node processes: starting a cluster, and the checks that follow every test."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

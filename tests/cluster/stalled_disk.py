@@ -1,7 +1,5 @@
 """Stall the disk of a running node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A cluster under load while its master is absent, with and without an announcement."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

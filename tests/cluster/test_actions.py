@@ -1,7 +1,5 @@
 """Actions on three real nodes, under absences, crashes, restarts and misbehaving commands."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.actions.real_nodes import BLOCK, RealActionCase

@@ -1,7 +1,5 @@
 """VM changes that adapters, operators and other members report to real nodes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

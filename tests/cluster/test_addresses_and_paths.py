@@ -1,7 +1,5 @@
 """Clusters with IPv6 addresses, host names, paths with spaces, and automatically chosen ports."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

@@ -1,7 +1,5 @@
 """The command of the last release backs up a cluster of this version."""
 
-from __future__ import annotations
-
 from twisted.internet.threads import deferToThread
 
 from tests.cluster.embedded import stop

@@ -1,7 +1,5 @@
 """Backups of running nodes, restores, and corruption, with real processes and disks."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A thousand TLS clients connect to the master at once."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real nodes under load reinstate the master that an operator has chosen."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from urllib.request import urlopen
 

@@ -3,8 +3,6 @@
 In every case, each transaction must take effect exactly once, and every response must be correct.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 A library may depend on how a response is framed. For example, etcd3gw parses each HTTP chunk as one JSON message.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

@@ -3,8 +3,6 @@
 The timed tests print the figures behind the table in ``docs/development/etcd-compatibility.md``.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """A cluster with a cloud adapter, whose metadata service is a fake that the test starts."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Corruption checks with real processes. No snapshot is taken, so only the check can find the difference."""
 
-from __future__ import annotations
-
 import json
 
 from click.testing import CliRunner, Result

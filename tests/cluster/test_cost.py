@@ -4,8 +4,6 @@ Calls are counted instead of timed, so the result hardly depends on the machine 
 was done once per batch is done once per transaction.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real nodes that crash in the middle of a commit, and clusters in which all nodes stop."""
 
-from __future__ import annotations
-
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests of the dashboard in a browser, served by a cluster of real processes."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The manual's repair of differing SQLite databases, with the real commands, stores and sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real clusters whose disks are wiped, rolled back, copied and moved."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

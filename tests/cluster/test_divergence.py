@@ -1,7 +1,5 @@
 """Diverged logs in real clusters: rolled-back disks, a disk that was given up, and a wiped bootstrap member."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Enabling TLS on a running cluster, one node at a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """Take over a real etcd in each security mode, join a host, lose and restore both, and compare their clients."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

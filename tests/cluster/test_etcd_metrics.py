@@ -1,7 +1,5 @@
 """Tests of the metrics that real nodes serve under etcd's names, on the etcd port and on ``listen.etcd_metrics``."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """External resource managers apply every transaction exactly once, despite crashes and long disconnections."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import subprocess

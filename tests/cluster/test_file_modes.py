@@ -1,7 +1,5 @@
 """Every file that holds values is private, whatever the umask, and belongs to the node's user."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests that reach a new node before its cluster has been bootstrapped."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Non-members that connect to the peer port, and duplicate processes of a node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

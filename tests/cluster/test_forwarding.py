@@ -1,7 +1,5 @@
 """A node that has announced a long absence, but is still running, forwards its clients' requests."""
 
-from __future__ import annotations
-
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended, thorough

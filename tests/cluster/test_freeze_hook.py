@@ -1,7 +1,5 @@
 """``vbcast hook freeze`` and ``vbcast platform setup`` with real nodes, on a fake ``/sys`` and ``/etc``."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

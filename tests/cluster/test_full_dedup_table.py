@@ -1,7 +1,5 @@
 """Real clusters whose deduplication table is full: a rolling upgrade, resends, and a backup by the last release."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

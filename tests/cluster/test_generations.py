@@ -1,7 +1,5 @@
 """Restores that keep the cluster ID, with real nodes."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, stop

@@ -1,7 +1,5 @@
 """Back up and roll back a real QEMU guest that runs the Debian package and the real guest agent."""
 
-from __future__ import annotations
-
 from tests.cluster import debian_guest
 from tests.cluster.guest_case import GuestCase
 from tests.cluster.guest_rollback import WRITES

@@ -1,7 +1,5 @@
 """A node in a real QEMU guest hands over when an unannounced migration throttles it."""
 
-from __future__ import annotations
-
 from tests.cluster.guest_case import GuestCase
 from tests.cluster.guest_throttle import THROTTLE_PERCENT
 from tests.cluster.throttle import STARVED

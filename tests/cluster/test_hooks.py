@@ -1,7 +1,5 @@
 """Hooks on one real node react to the absence of another node."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each host has its own network, mount and PID namespaces, and the Debian package's directories, user and unit.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """``vbcast inactive run`` with real nodes that restart or are paused during the job."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

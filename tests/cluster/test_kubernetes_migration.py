@@ -1,7 +1,5 @@
 """Run the commands of ``docs/operations/migrating-from-etcd.md`` on three etcd members and a kube-apiserver."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

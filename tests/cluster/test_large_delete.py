@@ -1,7 +1,5 @@
 """Deleting very many keys in one transaction causes no election, with the default heartbeat timeout."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.cluster.running import ClusterCase

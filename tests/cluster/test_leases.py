@@ -1,7 +1,5 @@
 """Lease deadlines across changes of master, on a cluster of real processes."""
 
-from __future__ import annotations
-
 from tests.cluster.running import ClusterCase, common_master
 from tests.tiers import extended, thorough
 

@@ -1,7 +1,5 @@
 """Correlating the JSON logs of all nodes by absence ID and epoch."""
 
-from __future__ import annotations
-
 import json
 import signal
 from typing import Any

@@ -1,7 +1,5 @@
 """A cluster with an adapter for a management API, which is a mock that the test starts."""
 
-from __future__ import annotations
-
 import json
 
 from tests.adapters.fake_proxmox import TOKEN, FakeProxmox

@@ -1,7 +1,5 @@
 """Membership changes, witnesses and ``force-quorum``, with real processes and disks."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

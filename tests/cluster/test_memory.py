@@ -1,7 +1,5 @@
 """A node's memory use while it catches up does not grow with the amount of data that it missed."""
 
-from __future__ import annotations
-
 import base64
 import os
 

@@ -1,7 +1,5 @@
 """A real Prometheus scrapes a TLS-only cluster, with the Grafana dashboard and alerts of ``examples/prometheus/``."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

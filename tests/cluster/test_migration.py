@@ -1,7 +1,5 @@
 """Move data between a real etcd and a real node, in both directions."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -3,8 +3,6 @@
 The tests run the installed script as libvirt does, and send the watchers' announcements themselves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Hosts that start over with ``reset``, ``create`` and ``join`` refuse the databases of their earlier cluster."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.cluster.account_hosts import SETTINGS, AccountHost, AccountsCase

@@ -1,7 +1,5 @@
 """A master on a healthy machine stays and reports no lack of CPU, however much its own work delays its timers."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

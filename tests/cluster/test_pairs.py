@@ -1,7 +1,5 @@
 """The manual's procedures on two real nodes without a witness."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

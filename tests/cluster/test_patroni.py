@@ -3,8 +3,6 @@
 A machine consists of a node, a Patroni process and a PostgreSQL server, which are stopped together.
 """
 
-from __future__ import annotations
-
 import datetime
 import shutil
 import subprocess

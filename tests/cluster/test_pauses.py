@@ -1,7 +1,5 @@
 """Nodes whose process is paused, or whose file system is frozen."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

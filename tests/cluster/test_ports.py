@@ -1,7 +1,5 @@
 """The client-facing ports of real nodes: connection limits, announced absences and clock skew."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

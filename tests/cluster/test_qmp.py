@@ -1,7 +1,5 @@
 """A real cluster in which one node watches a QEMU guest that migrates repeatedly."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import yaml

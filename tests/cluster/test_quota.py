@@ -1,7 +1,5 @@
 """The key-value store's quota on a cluster of real processes."""
 
-from __future__ import annotations
-
 from tests.cluster.running import ClusterCase, endpoint
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError

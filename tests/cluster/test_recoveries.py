@@ -4,8 +4,6 @@ After each procedure, all nine managers have exactly the credits that it keeps. 
 discarded credits, however far the log has grown.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable

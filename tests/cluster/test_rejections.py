@@ -1,7 +1,5 @@
 """A TLS-only cluster rejects invalid nodes, datagrams and clients, and both sides report the reason."""
 
-from __future__ import annotations
-
 import datetime
 import http.client
 import socket

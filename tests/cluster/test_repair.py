@@ -1,7 +1,5 @@
 """Corrupt files on one node of a cluster of real processes, with TLS."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Backups and new members wait for a new dump, with real processes."""
 
-from __future__ import annotations
-
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An announced absence during which the node's process exits is recorded in its absence history."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rule for the revision jump follows the data's feature level, unless the operator chooses one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """The commands of ``examples/rollout/README.md``, with three real nginx servers."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """After random operations of every kind, ``restore`` and ``force-quorum`` reproduce the complete state."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """A member that is slow, but not slow enough to fail, does not slow down broadcast transactions."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from selectors import EVENT_READ, DefaultSelector

@@ -1,7 +1,5 @@
 """Snapshots and log compaction in real clusters whose nodes are killed repeatedly."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from random import Random

@@ -1,7 +1,5 @@
 """A master whose process is throttled hands over, and a throttled member does not become the master."""
 
-from __future__ import annotations
-
 from tests.cluster.running import ClusterCase, tolerate_stalls
 from tests.cluster.throttle import STARVED, throttled
 from tests.tiers import extended, sensitive, thorough

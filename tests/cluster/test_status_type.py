@@ -1,7 +1,5 @@
 """Tests of a running node's status against its declared type."""
 
-from __future__ import annotations
-
 import msgspec
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, until

@@ -4,8 +4,6 @@ A node stays frozen until the clients have made enough progress, so a call that 
 the machine is.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import http.client

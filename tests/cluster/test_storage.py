@@ -1,7 +1,5 @@
 """Real clusters whose disks stall or fill up, or whose data directories disappear."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import shutil

@@ -1,7 +1,5 @@
 """Real nodes stream more than a window of entries, or of a snapshot, to a node that has missed them."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.cluster.test_snapshots import SnapshotCase

@@ -1,7 +1,5 @@
 """``vbcast support`` on a TLS-only cluster that holds many kinds of secrets."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

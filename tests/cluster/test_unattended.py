@@ -1,7 +1,5 @@
 """A cluster from ``vbcast create`` and ``vbcast join`` outlives several certificates without an operator."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

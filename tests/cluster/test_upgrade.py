@@ -1,7 +1,5 @@
 """A rolling upgrade of a real cluster from the last release, with rollbacks."""
 
-from __future__ import annotations
-
 import json
 from urllib.request import urlopen
 

@@ -1,7 +1,5 @@
 """The ``vbcast user`` and ``vbcast role`` commands on a real cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

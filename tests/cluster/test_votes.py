@@ -1,7 +1,5 @@
 """2PC and 3PC transactions in real clusters."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor

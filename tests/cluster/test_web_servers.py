@@ -1,7 +1,5 @@
 """The blocking client under real pre-forking web servers, and in the green threads of gevent and eventlet."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import signal

@@ -1,7 +1,5 @@
 """The withdrawal of credentials, and the life of sessions, on a real cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

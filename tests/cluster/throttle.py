@@ -1,7 +1,5 @@
 """Throttle a node's process, as a hypervisor does during a live migration."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

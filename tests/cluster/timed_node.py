@@ -3,8 +3,6 @@
 At each SIGUSR2, the CPU time of every turn since the previous signal is written to FILE, as a JSON array of seconds.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -3,8 +3,6 @@
 ``$NODE_ENDPOINT`` is the node. ``$GATE`` is a directory, with which the test stops each worker in one request.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of what follows from the declarations of settings."""
 
-from __future__ import annotations
-
 import re
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests of the configuration file: which files are accepted, and the errors for the others."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from pathlib import Path

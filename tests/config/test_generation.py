@@ -1,7 +1,5 @@
 """Choosing a cluster generation, and writing it into a configuration file."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

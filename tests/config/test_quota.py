@@ -1,7 +1,5 @@
 """The comparison of a quota with a node's memory."""
 
-from __future__ import annotations
-
 import re
 
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """Tests of which settings a reload applies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

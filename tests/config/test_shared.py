@@ -1,7 +1,5 @@
 """Tests of the settings that a joining node takes over."""
 
-from __future__ import annotations
-
 import yaml
 from twisted.trial import unittest
 

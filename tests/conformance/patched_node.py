@@ -1,7 +1,5 @@
 """Run ``twistd`` with one module's source patched on import: ``patched_node.py MODULE OLD NEW TWISTD_ARGUMENT...``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader

@@ -1,7 +1,5 @@
 """The conformance cases that CI runs: a quick one of each section. Each also applies to the last release."""
 
-from __future__ import annotations
-
 from txvbcast.conformance.catalog import select
 
 SAMPLE = select(

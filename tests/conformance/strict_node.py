@@ -4,8 +4,6 @@ The exit fails the conformance case that is running. The traceback is also appen
 notice an exit after its last wait.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

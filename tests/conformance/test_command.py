@@ -1,7 +1,5 @@
 """``vbcast conformance`` and ``trial txvbcast.conformance``, run as a user runs them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

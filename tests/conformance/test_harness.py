@@ -1,7 +1,5 @@
 """The parts of the harness on which many cases rely, against the real node."""
 
-from __future__ import annotations
-
 from unittest import SkipTest
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests of ``examples/minimal_follower.py``, which runs as the third member beside two real nodes."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import json

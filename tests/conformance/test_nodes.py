@@ -1,7 +1,5 @@
 """This version of the node, and the last release, pass the conformance suite."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The parser of the specification, and the coverage of its requirements by cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.python.reflect import namedAny

@@ -1,7 +1,5 @@
 """The conformance suite passes a node that uses a freedom which the specification leaves it."""
 
-from __future__ import annotations
-
 import sys
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """The conformance suite can fail: every deliberately wrong node fails the case that is meant to detect it."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests of absence counters and estimate accuracy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

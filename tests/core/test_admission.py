@@ -1,7 +1,5 @@
 """Tests of a coordinator's admission control under overload."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.core.samples import context, effects, journal

@@ -1,7 +1,5 @@
 """Tests of snapshot checksums: a node whose checksum differs from the majority's stops."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

@@ -1,7 +1,5 @@
 """Tests of the extra time that a claim gets after failed claims and on a slow disk."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.core.samples import context

@@ -1,7 +1,5 @@
 """Tests of how a coordinator matches applied log entries to its own flights, and ends them after a rollback."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of the limits on the work that waits for a slow or hung disk."""
 
-from __future__ import annotations
-
 import msgspec
 
 from tests.core.samples import context, effects, entry, flight, journal, only, stored

@@ -1,7 +1,5 @@
 """A node never continues, or links with, a log that contradicts what it has committed."""
 
-from __future__ import annotations
-
 import msgspec
 from twisted.trial import unittest
 

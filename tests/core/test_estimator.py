@@ -1,7 +1,5 @@
 """Tests of VM change estimates from the platform, formulas, earlier changes and fixed times."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the effects of each input to a flight's coordinator and participant state machines."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

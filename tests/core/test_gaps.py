@@ -1,7 +1,5 @@
 """The gap that a recovery leaves: its size, the journal's arithmetic, and which bootstraps make one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

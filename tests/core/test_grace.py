@@ -1,7 +1,5 @@
 """Tests of the time that a member gets to return after another node has ended its absence."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.core.samples import context

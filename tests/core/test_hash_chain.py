@@ -1,7 +1,5 @@
 """The hash chain of a log."""
 
-from __future__ import annotations
-
 import msgspec
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of the in-memory log: appending, adoption, durability and applying."""
 
-from __future__ import annotations
-
 import attrs
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test

@@ -1,7 +1,5 @@
 """A rival queue finds the same transactions as a search of the whole queue, with a limited amount of work."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Request IDs count towards the size of the log, equally on every node."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, context, entry, flight, journal

@@ -1,7 +1,5 @@
 """Tests of peer silence timers and the detection of a node's own pauses."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from twisted.trial import unittest
 

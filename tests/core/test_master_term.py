@@ -1,7 +1,5 @@
 """Tests of a master's term: ordering entries and counting acknowledgements."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of the membership table, quorum arithmetic, and the removal of votes for an absence."""
 
-from __future__ import annotations
-
 import attrs
 from hypothesis import strategies as st
 from twisted.trial import unittest

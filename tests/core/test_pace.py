@@ -1,7 +1,5 @@
 """Tests of when a returning member has caught up with a log that keeps growing."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of when a node asks its resource managers for postponed votes, and when it releases a withdrawn flight."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.core.samples import config, flight, only, stored

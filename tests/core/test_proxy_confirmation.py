@@ -1,7 +1,5 @@
 """Tests of when a follower confirms an absence that it has announced for another member."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of when the master serves a linearizable read, and of which response a node accepts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

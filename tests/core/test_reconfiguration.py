@@ -1,7 +1,5 @@
 """Tests of membership changes, in the membership table and in simulated clusters."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of a whole replica in a single-node cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from twisted.trial import unittest

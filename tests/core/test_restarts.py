@@ -1,7 +1,5 @@
 """Tests of completing the records of absences during which the process exited."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.store.samples import absence

@@ -1,7 +1,5 @@
 """A node turns to another member when a snapshot is corrupt or its request is rejected."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, context, flight, journal, only, stored

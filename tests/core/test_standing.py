@@ -1,7 +1,5 @@
 """Tests of the state machines for a member's standing and for a node's own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

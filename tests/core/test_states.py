@@ -1,7 +1,5 @@
 """The states of the core's machines have types that the type checker enforces."""
 
-from __future__ import annotations
-
 import inspect
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of tracking the VM changes that make up a node's absence."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A witness copies the snapshots of other members."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, entry, only, stored

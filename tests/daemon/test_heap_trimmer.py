@@ -1,7 +1,5 @@
 """The daemon returns the memory of deleted data to the system."""
 
-from __future__ import annotations
-
 from functools import partial
 from operator import lt
 

@@ -1,7 +1,5 @@
 """Test a node's log against a real systemd-journald, which runs in its own namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

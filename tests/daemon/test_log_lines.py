@@ -1,7 +1,5 @@
 """Tests of the text and JSON log formats, including the escaping of user-supplied text."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the queue through which a running node writes its log."""
 
-from __future__ import annotations
-
 import io
 import threading
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of the level filter, and of the log file under external renaming, truncation and removal."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

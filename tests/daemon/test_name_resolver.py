@@ -1,7 +1,5 @@
 """The daemon's name resolver."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

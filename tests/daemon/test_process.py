@@ -1,7 +1,5 @@
 """Tests of a node's process as operators and supervisors see it: signals, exit status, logging and systemd."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import json

@@ -1,7 +1,5 @@
 """Tests of the in-memory copy of recent log lines."""
 
-from __future__ import annotations
-
 import time
 
 from twisted.logger import Logger, LogPublisher

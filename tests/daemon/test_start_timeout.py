@@ -1,7 +1,5 @@
 """Tests of the extension of systemd's start timeout while a node restores its database."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Helpers that read the Markdown pages of the manual."""
 
-from __future__ import annotations
-
 import re
 
 from tests import ROOT

@@ -1,7 +1,5 @@
 """The public modules that the manual lists, and the classes that they export and return."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import typing

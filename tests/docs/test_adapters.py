@@ -1,7 +1,5 @@
 """Check that the adapters' documentation agrees with the code."""
 
-from __future__ import annotations
-
 import re
 
 from twisted.internet.testing import MemoryReactorClock

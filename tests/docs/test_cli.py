@@ -1,7 +1,5 @@
 """The command reference is current, and commands quoted in the manual exist."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

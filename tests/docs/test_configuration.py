@@ -1,7 +1,5 @@
 """The table of keys in the configuration reference is generated from the declarations, and agrees with the loader."""
 
-from __future__ import annotations
-
 import os
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """Check that the contributor guide agrees with the project."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """The core's subpackages, their docstrings and the guide's map agree with the contract that ``lint-imports`` checks."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Tests that the design pages agree with the code."""
 
-from __future__ import annotations
-
 import re
 
 from twisted.trial import unittest

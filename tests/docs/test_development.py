@@ -1,7 +1,5 @@
 """The pages for application developers agree with the code, and their examples run."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The manual's resource manager and asyncio examples run unmodified."""
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """The Python examples pass ``mypy --strict``."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The HTTP API reference agrees with a real cluster."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """Paths and links in the manual exist."""
 
-from __future__ import annotations
-
 import re
 
 from twisted.trial import unittest

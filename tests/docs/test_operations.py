@@ -1,7 +1,5 @@
 """The operations guide matches the code."""
 
-from __future__ import annotations
-
 import re
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """The example plugin package is installed with pip outside the checkout, and runs on real nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

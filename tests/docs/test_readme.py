@@ -1,7 +1,5 @@
 """The README stays short, quotes current figures, and runs as written."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The manual names the current version, lists each change once, and keeps feature levels on a few pages."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """The SQL page's test runs, and the embedding recipes work beside an SQL manager."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The managers of the examples and the manual give equal bytes for equal states, which corruption checks compare."""
 
-from __future__ import annotations
-
 import ast
 import re
 import runpy

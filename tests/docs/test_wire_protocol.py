@@ -1,7 +1,5 @@
 """The protocol specification gives the constants and encodings that another implementation of a node needs."""
 
-from __future__ import annotations
-
 import re
 
 from twisted.trial import unittest

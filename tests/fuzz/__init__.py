@@ -19,8 +19,6 @@ No target may raise an undeclared exception, leave timers behind or log unescape
 * ``config``: a file survives a round trip, or the error names an existing line.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Hashable
 from pathlib import Path

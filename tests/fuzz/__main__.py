@@ -1,7 +1,5 @@
 """``python -m tests.fuzz``: run the fuzzer, replay a failing input, or update the corpus."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from pathlib import Path

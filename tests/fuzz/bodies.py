@@ -1,7 +1,5 @@
 """Mutate MessagePack bodies, either byte by byte or value by value."""
 
-from __future__ import annotations
-
 import enum
 import math
 import re

@@ -3,8 +3,6 @@
 The arguments are the target, the name of a mutant (or an empty string), and libFuzzer's options.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Hashable
 

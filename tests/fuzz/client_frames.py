@@ -4,8 +4,6 @@ The decoder has the same properties as in :mod:`tests.fuzz.frames`. The connecti
 every request has been answered once its bytes have been read.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from typing import Any, Final

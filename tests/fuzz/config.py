@@ -1,7 +1,5 @@
 """Fuzz target for the configuration loader. An input is the content of a node's configuration file."""
 
-from __future__ import annotations
-
 import io
 import math
 import os

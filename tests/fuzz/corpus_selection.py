@@ -1,7 +1,5 @@
 """Select the fuzzer's inputs that are worth committing: those that cover a line transition that no other covers."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable, Iterable

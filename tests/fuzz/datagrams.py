@@ -3,8 +3,6 @@
 An input is the datagram's wire format. Its hash determines which variations of it are also tried.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from random import Random

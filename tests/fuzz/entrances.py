@@ -3,8 +3,6 @@
 Each input is split arbitrarily, and sent to all three ports by an unauthenticated client.
 """
 
-from __future__ import annotations
-
 import zlib
 from random import Random
 from typing import Any, Final

@@ -3,8 +3,6 @@
 An input is a file without its SHA-256. Most bytes of a database are zeros, so runs of them are abbreviated.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from random import Random

@@ -3,8 +3,6 @@
 An input is the bytes after the connection preface. The port's fake services respond immediately.
 """
 
-from __future__ import annotations
-
 import zlib
 from contextlib import suppress
 from random import Random

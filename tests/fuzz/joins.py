@@ -3,8 +3,6 @@
 The signer has one invitation, whose secret is in some samples, so that the fuzzer also reaches the signing request.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

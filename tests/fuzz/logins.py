@@ -4,8 +4,6 @@ An input is the plaintext inside the TLS connection. No input has a valid token 
 reaches a route must be anonymous.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import zlib

@@ -1,7 +1,5 @@
 """Mutants of the input parsers, which the fuzzer must detect. Only tests install them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 from unittest import mock

@@ -1,7 +1,5 @@
 """Run the fuzzer in a child process with time and memory limits, and report the outcome."""
 
-from __future__ import annotations
-
 import platform
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Only the inputs that the fuzzer has found are stored, in ``corpus/``.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import re

@@ -3,8 +3,6 @@
 An input is a plaintext frame followed by the start of a TLS handshake. The same bytes are also tried as a datagram.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from pathlib import Path

@@ -3,8 +3,6 @@
 See ``docs/contributing/testing.md``. Each fuzzer run uses a separate process, because the fuzzer exits it.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 This needs root. Everything runs in new namespaces, and the guest's CPU is emulated.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """The Debian guest as a libvirt domain, and the operations that pause it or roll it back."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 Its arguments are the lease's ID and a key, which it writes after each renewal. It needs only the standard library.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 import sys

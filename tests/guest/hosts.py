@@ -4,8 +4,6 @@ The session daemons of ``tests/adapters/libvirt_daemons.py`` have no read-only s
 bridge. Nothing here stops a daemon or a guest: they end with the caller's PID namespace.
 """
 
-from __future__ import annotations
-
 import subprocess
 import uuid
 from collections.abc import Iterator

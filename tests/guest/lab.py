@@ -3,8 +3,6 @@
 Its arguments are the image, a directory, and a ``MODE:OPERATION`` for each trial.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Support for tests that run trials with the real guest."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

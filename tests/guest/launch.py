@@ -1,7 +1,5 @@
 """Build the guest's image, and run the lab in its own namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

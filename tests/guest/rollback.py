@@ -4,8 +4,6 @@ Nodes 1 and 2 acknowledge the writes while node 3 is down. Node 2 then crashes, 
 writes. Nodes 1 and 3 are a majority, and node 3 has no evidence against node 1.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The guests have no operating system. **Each member is a stand-in**: a plain proc
 libvirt reports its guest as paused. Unlike a node in a guest, its clock and its kernel's TCP stack keep running.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -5,8 +5,6 @@ program prints a line once it is ready, and then ``GUEST BEGAN ENDED`` for each 
 separate process because libvirt allows only one event loop in each.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

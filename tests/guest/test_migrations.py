@@ -5,8 +5,6 @@ CI starts all three migrations at once through the hook, and no write may fail. 
 control without the hook, and a bystander whose failover and freeze hook must be within 2 s of silence.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

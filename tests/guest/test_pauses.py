@@ -1,7 +1,5 @@
 """With a watcher on each host, a master in a real guest gets through every planned pause, and a fault is no worse."""
 
-from __future__ import annotations
-
 from tests.guest.domain import OPERATIONS, PAUSE_S
 from tests.guest.lab import SILENT, WATCHED
 from tests.guest.lab_case import TOLERANCE_S, LabCase

@@ -1,7 +1,5 @@
 """Each sign of a rollback, on its own, keeps a real guest from outvoting acknowledged writes (``rollback.py``)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.guest.lab import SILENT, WATCHED

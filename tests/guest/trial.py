@@ -1,7 +1,5 @@
 """Measure what one pause of the guest does to the cluster's clients, to the guest's member and to its lease."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

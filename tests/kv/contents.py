@@ -1,7 +1,5 @@
 """Inspect the contents of a key-value manager."""
 
-from __future__ import annotations
-
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.runtime.steps import finish
 from txvbcast.wire.kv_operations import CommandResult, TxnCommand

@@ -1,7 +1,5 @@
 """Transfer the state of one key-value store to another, as a snapshot does."""
 
-from __future__ import annotations
-
 import msgspec
 
 from txvbcast.kv.manager import KeyValueManager

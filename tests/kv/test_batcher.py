@@ -1,7 +1,5 @@
 """Tests of batching the commands of one reactor turn."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import CancelledError
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Tests of the size of the batches that a watch's cursor reads."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """Tests that a snapshot gets every changed key of a key-value store, as of the moment it is taken."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from sys import getrefcount

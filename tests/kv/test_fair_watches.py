@@ -1,7 +1,5 @@
 """Costly watches delay no others, and writers pay for their delivery in bounded steps."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 

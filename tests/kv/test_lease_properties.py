@@ -1,7 +1,5 @@
 """Seeded random histories in which no lease may expire early, or much later than its TTL plus ``hold_max``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

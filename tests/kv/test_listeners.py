@@ -1,7 +1,5 @@
 """Subscribers of the key-value store."""
 
-from __future__ import annotations
-
 from tests.kv.snapshots import install_snapshot
 from tests.kv.test_store import StoreCase
 from txvbcast.kv.manager import KeyValueManager

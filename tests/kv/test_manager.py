@@ -1,7 +1,5 @@
 """Tests of the key-value resource manager: applying, voting, malformed payloads and plugin loading."""
 
-from __future__ import annotations
-
 from string import ascii_lowercase
 
 import attrs

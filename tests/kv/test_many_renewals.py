@@ -1,7 +1,5 @@
 """Many renewals cost a limited amount of work per reactor turn, and protect their leases while they wait."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import CancelledError
 from twisted.trial.unittest import SynchronousTestCase
 

@@ -1,7 +1,5 @@
 """Many watches cost a limited amount of work per reactor turn, and lose nothing while they wait for theirs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted.internet.defer import succeed

@@ -11,8 +11,6 @@ The model does not check reads, renewals, expiry times or rejection reasons. The
 default seeds must reach gaps, back-pressure, split responses and resumption.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """Ranges, counts and resumed watches, compared with a plain model, and the cache of earlier revisions."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence

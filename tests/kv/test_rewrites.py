@@ -1,7 +1,5 @@
 """The table of the keys that a dropped revision has changed several times, and watches during its update."""
 
-from __future__ import annotations
-
 from random import Random
 
 from twisted.internet.defer import succeed

@@ -1,7 +1,5 @@
 """The description of the key-value rows that nodes of different versions compare."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from txvbcast.kv.manager import KeyValueManager

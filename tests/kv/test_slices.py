@@ -1,7 +1,5 @@
 """Tests of key-value commands that are applied in slices."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of key ordering: its results, and the work that it does per step."""
 
-from __future__ import annotations
-
 import random
 import weakref
 from collections.abc import Iterator

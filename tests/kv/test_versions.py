@@ -1,7 +1,5 @@
 """Tests of the versions that puts return when one log entry writes a key more than once."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

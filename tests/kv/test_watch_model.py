@@ -3,8 +3,6 @@
 One store applies log entries in slices, while clients create watches, stop reading and ask for progress.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The watch engine: many waiting events, large revisions, fairness, and reads that are held back."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """TCP and UDP in memory. Nothing arrives until the test delivers it, so the test chooses the order of all events."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from operator import attrgetter

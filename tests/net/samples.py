@@ -1,7 +1,5 @@
 """Shared fixtures for the network tests: configurations, a recording receiver and a scripted peer."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from collections.abc import Callable, Iterator

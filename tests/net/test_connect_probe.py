@@ -1,7 +1,5 @@
 """The connect probe, which checks whether a lost peer's address refuses connections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.internet.defer import succeed

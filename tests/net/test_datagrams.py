@@ -1,7 +1,5 @@
 """Datagrams over loopback sockets, name resolution, and binding the peer address."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import Any

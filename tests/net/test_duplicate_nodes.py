@@ -1,7 +1,5 @@
 """Two processes with one node id."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

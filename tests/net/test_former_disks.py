@@ -1,7 +1,5 @@
 """Links to a machine that was replaced, and the evidence that a connection comes from another address."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from twisted.internet.address import IPv4Address
 

@@ -1,7 +1,5 @@
 """A Hello is compared with the disks' reports from before its connection was opened."""
 
-from __future__ import annotations
-
 from tests.net.samples import PAIR, MemoryCase, NetCase, config, hello, members, reactor
 from txvbcast.wire.codec import encode_frame
 

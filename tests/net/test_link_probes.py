@@ -1,7 +1,5 @@
 """Tests of the probes and counters by which a node monitors its links."""
 
-from __future__ import annotations
-
 from twisted.internet.protocol import Factory
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial import unittest

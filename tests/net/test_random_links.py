@@ -3,8 +3,6 @@
 The checks use only what the receivers and the transports see. ``TXVBCAST_SEED`` sets the first seed.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import random

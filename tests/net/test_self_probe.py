@@ -1,7 +1,5 @@
 """The self-probe, which detects a duplicate process at this node's own peer address."""
 
-from __future__ import annotations
-
 import attrs
 
 from tests.net.samples import LOOPBACK, Listed, NetCase, RecordingReceiver, config, free_port, hello, members

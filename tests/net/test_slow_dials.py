@@ -1,7 +1,5 @@
 """Tests that a link is opened although DNS hangs or fails, or the network is slow."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError

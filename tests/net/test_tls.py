@@ -1,7 +1,5 @@
 """TLS links and sealed datagrams over loopback sockets, and links between nodes in different TLS modes."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 from unittest import mock

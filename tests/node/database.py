@@ -1,7 +1,5 @@
 """A fake database, and a resource manager that checks the order of its calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from zlib import crc32

@@ -1,7 +1,5 @@
 """Simulated clusters for the tests of requested dumps."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from twisted.logger import formatEvent, globalLogPublisher

@@ -1,7 +1,5 @@
 """A simulated cluster of three nodes whose manager has keys, a database and group commit."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from twisted.internet.defer import Deferred, DeferredList

@@ -1,7 +1,5 @@
 """Fields, not the text of a source, decide who owns an absence and how it is counted."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

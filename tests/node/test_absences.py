@@ -1,7 +1,5 @@
 """Tests of absence slots, deadlines and proxy announcements, in a simulated cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.internet.defer import Deferred

@@ -1,7 +1,5 @@
 """Tests that every node reports the same end of an absence, and can end it without knowing its source."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import msgspec

@@ -1,7 +1,5 @@
 """A node refuses the positions that stem from another history, and no others."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

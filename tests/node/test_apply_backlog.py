@@ -1,7 +1,5 @@
 """Tests of applying log entries in slices, in simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import attrs

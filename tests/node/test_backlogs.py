@@ -1,7 +1,5 @@
 """With group commit, a backlog on one key delays only its rivals."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests that backups round-trip, and that corruption is always detected."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Watches that a node cannot serve in time slow down only its own writers of their keys, in simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The databases are compared before a backup or a new member gets a dump, in simulated clusters."""
 
-from __future__ import annotations
-
 import attrs
 
 from tests.node.test_differing_databases import UNDECIDED, DifferingCase

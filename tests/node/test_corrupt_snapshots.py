@@ -1,7 +1,5 @@
 """A snapshot is verified whenever a running node reads it, and replaced from memory if it is corrupt."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the order in which a node calls a manager with a database, and of stopping it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.internet.defer import Deferred

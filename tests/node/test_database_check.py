@@ -1,7 +1,5 @@
 """Simulated nodes refuse a manager's database that is ahead of their cluster, and no other."""
 
-from __future__ import annotations
-
 import contextlib
 from itertools import product
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of managers with a database, beside a key-value store, in simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import count

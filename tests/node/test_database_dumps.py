@@ -1,7 +1,5 @@
 """Tests of the dumps of a node that has several databases."""
 
-from __future__ import annotations
-
 from itertools import product
 from types import SimpleNamespace
 

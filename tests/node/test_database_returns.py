@@ -1,7 +1,5 @@
 """Tests that a returning member becomes normal only when its database has applied what it missed."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.internet.task import deferLater
 

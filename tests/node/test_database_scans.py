@@ -1,7 +1,5 @@
 """Tests of comparing databases in periodic corruption checks, in simulated clusters."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import attrs

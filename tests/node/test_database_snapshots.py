@@ -1,7 +1,5 @@
 """Tests of dumping databases, of their initial rows, and of comparing them, in simulated clusters."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import attrs

@@ -1,7 +1,5 @@
 """Compare the deduplication table with a simple model."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Deduplication in a simulated cluster whose tables are small."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

@@ -1,7 +1,5 @@
 """A request ID without a number is recognized long after its session was forgotten."""
 
-from __future__ import annotations
-
 import sys
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A full deduplication table lets groups span entries, and never finds a duplicate that the forecast has excluded."""
 
-from __future__ import annotations
-
 from random import Random
 
 from msgspec import UNSET

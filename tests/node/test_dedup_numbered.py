@@ -1,7 +1,5 @@
 """A numbered request ID that its caller has chosen has a fingerprint, and a generated one has none."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from twisted.trial import unittest

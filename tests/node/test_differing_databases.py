@@ -1,7 +1,5 @@
 """Tests of the stop, the refusal and the repair of databases that differ, in simulated clusters."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.logger import capturedLogs, formatEvent
 

@@ -1,7 +1,5 @@
 """Every peer message has a handler: in the link, in the driver or in the replica."""
 
-from __future__ import annotations
-
 from tests.net.samples import MemoryCase
 from tests.simulation.world import World
 from tests.wire.samples import TYPICAL

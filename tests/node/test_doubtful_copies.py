@@ -1,7 +1,5 @@
 """No backup and no member gets a doubtful snapshot, in simulated clusters."""
 
-from __future__ import annotations
-
 import attrs
 
 from tests.node.database import Database, Table

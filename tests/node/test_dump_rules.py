@@ -1,7 +1,5 @@
 """Tests of the dumps for backups and new members, and of reloads at a start, in simulated clusters."""
 
-from __future__ import annotations
-
 from tests.node.database import Database, Table
 from tests.node.dump_cases import RulesCase, TwoManagersCase
 from tests.node.test_snapshotter import Sum

@@ -1,7 +1,5 @@
 """Tests of the wording and the level of the log lines for events."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of numbering, retaining and delivering a node's events."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Every member knows which fault has caused an absence, and for how long it has lasted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.node.test_database_cluster import COMPACTING, DatabaseCase

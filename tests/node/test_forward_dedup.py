@@ -1,7 +1,5 @@
 """The log applies a transaction of a forward session at most once."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.node.test_added_managers import Node

@@ -1,7 +1,5 @@
 """Tests of how a late node handles the heartbeats that have piled up."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests of hooks with real processes: their input, their order and their termination."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Backups and new members get the initial state of a manager without a database, in simulated clusters."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import Deferred
 from twisted.logger import LogLevel
 

@@ -1,7 +1,5 @@
 """Tests of the lifetime and the key of a job's absence, in a simulated cluster."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import attrs

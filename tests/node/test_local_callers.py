@@ -1,7 +1,5 @@
 """Tests that invalid arguments from an embedding application fail the call without stopping the node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a merge of deltas does not block the reactor."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred

@@ -1,7 +1,5 @@
 """Tests of the counters of failovers and of the traffic with peers."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of when a node considers its own data usable, in simulated clusters."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.node.test_apply_backlog import Stalls

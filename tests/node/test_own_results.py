@@ -1,7 +1,5 @@
 """A normal node answers the transactions that it has passed to the master's rival queue from its own log."""
 
-from __future__ import annotations
-
 from tests.node.group_commit_case import POLICY, ClusterCase
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.base.coverage import CoverageProbe

@@ -1,7 +1,5 @@
 """Tests that a node's own row in its status shows what the node knows, and not what its outdated log says."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.machines.impairments import Machines

@@ -1,7 +1,5 @@
 """Tests that no VM change waits for a turn in a simulated cluster that can never spare its member."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from tests.node.test_absences import AbsencesCase

@@ -1,7 +1,5 @@
 """Tests of the record of unannounced pauses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.logger import capturedLogs

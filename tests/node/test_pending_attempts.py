@@ -1,7 +1,5 @@
 """With group commit, a transaction is a pending attempt wherever it waits, and ends only with its own outcome."""
 
-from __future__ import annotations
-
 from tests.node.group_commit_case import ClusterCase
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.errors import Committed, OutcomeUnknown

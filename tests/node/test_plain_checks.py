@@ -1,7 +1,5 @@
 """Corruption checks of resource managers that provide only ``snapshot()``, in simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

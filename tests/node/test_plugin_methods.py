@@ -1,7 +1,5 @@
 """A plugin's resource manager needs only the methods that a node calls."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from twisted.trial import unittest

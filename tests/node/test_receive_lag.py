@@ -1,7 +1,5 @@
 """Tests of the time for which a node has lacked a committed entry, in a simulated cluster."""
 
-from __future__ import annotations
-
 from collections import deque
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of a node's resource managers: voting, applying and deduplication."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the same transactions take effect in a restored log, whatever the new cluster's members are."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of the IDs and names that hosts get in a restored cluster."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import UNSET
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """Checksums of rows: they cover everything, as of one entry, and depend on nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any

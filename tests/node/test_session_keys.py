@@ -1,7 +1,5 @@
 """The publication of a node's session key."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred

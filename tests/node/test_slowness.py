@@ -1,7 +1,5 @@
 """Tests of detecting a slow disk, late timers and slow links, on a simulated clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 from types import SimpleNamespace

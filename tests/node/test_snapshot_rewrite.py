@@ -1,7 +1,5 @@
 """Rewriting a snapshot removes the replaced rows from its files."""
 
-from __future__ import annotations
-
 import random
 
 from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix

@@ -1,7 +1,5 @@
 """Snapshots follow the size of the live data, and merges wait for disk space."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests of the snapshots that a node skips when they fall due."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.internet.defer import Deferred
 

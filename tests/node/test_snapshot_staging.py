@@ -1,7 +1,5 @@
 """Tests of building a received key-value store in steps, and of freeing the old one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.core.samples import E2_2

@@ -1,7 +1,5 @@
 """Tests of the warning that a cluster is down to one voter."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.logger import LogLevel, capturedLogs
 

@@ -1,7 +1,5 @@
 """Only the application's own final refusal is ``Vetoed``, on every route that a transaction can take."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Dump and restore a database with PostgreSQL's own programs, as an operator would."""
 
-from __future__ import annotations
-
 import subprocess
 
 from examples.postgres_bank.sandbox.postgres import Postgres

@@ -1,7 +1,5 @@
 """Find PostgreSQL for a test."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Intercept SQL statements, so that tests inject faults between them without hooks in the manager."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any

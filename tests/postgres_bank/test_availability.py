@@ -1,7 +1,5 @@
 """The cluster keeps working while the bank's databases are stopped, frozen or busy with a snapshot."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """``check_manager`` with the bank and a real PostgreSQL server."""
 
-from __future__ import annotations
-
 import functools
 import uuid
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The bank's SQL against one PostgreSQL server, with a crash before and after each statement."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The bank's calls and reports while its database is down or in use, without a node."""
 
-from __future__ import annotations
-
 from psycopg import OperationalError
 from psycopg.conninfo import make_conninfo
 from twisted.internet.defer import CancelledError, ensureDeferred

@@ -1,7 +1,5 @@
 """The bank ends its own node's former sessions, and no others."""
 
-from __future__ import annotations
-
 import psycopg
 
 from examples.postgres_bank.bank.ledger import OK, Ledger

@@ -1,7 +1,5 @@
 """The bank is upgraded from the last release node by node, under load and with outages of its databases."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hosts on which an operator installs one version after another: each has an installation, and programs that use it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """The client library and the ``vbcast`` command of the last release work with today's nodes, and the reverse."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

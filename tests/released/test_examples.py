@@ -1,7 +1,5 @@
 """The examples of the last release pass the tests of today's examples, on today's library."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """A cluster of the last release whose level a missing member holds back keeps taking writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

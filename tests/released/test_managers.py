@@ -1,7 +1,5 @@
 """A cluster of the last release with an SQL, a plain and external managers upgrades node by node under load."""
 
-from __future__ import annotations
-
 from tests import ROOT
 from tests.patience import WAIT_S
 from tests.released.trees import RELEASED_LEVEL

@@ -4,8 +4,6 @@ The three hosts of :class:`.UpgradeCase` also run ``kv lead`` and a freeze hook.
 libvirt guest without an operating system that stands for the first host.
 """
 
-from __future__ import annotations
-
 import itertools
 import signal
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The source tree of the last release, taken from the Git history."""
 
-from __future__ import annotations
-
 import compileall
 import fcntl
 import functools

@@ -4,8 +4,6 @@ Three hosts each run a node with an SQL manager and one that provides only ``sna
 managers. The last release writes all files, with TLS, and the commands on the hosts have no credentials.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The recorded durations of slow jobs. They decide the order in which jobs start, and how many run at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ Imports take most of the CPU time of a short job. The arguments are a socket's d
 reads one JSON request per line from the socket, writes one JSON response per line, and exits when the socket closes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -1,7 +1,5 @@
 """The client of the fork server, which starts Python processes without repeating their imports."""
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

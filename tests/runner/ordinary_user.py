@@ -7,8 +7,6 @@ Nothing outside the namespace changes.
 ``python -m tests.runner.ordinary_user DIRECTORY UID COMMAND...`` sets up the namespace, and runs the command in it.
 """
 
-from __future__ import annotations
-
 import grp
 import itertools
 import os

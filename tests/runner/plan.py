@@ -1,7 +1,5 @@
 """Find the tests of a tier and group them into jobs."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path

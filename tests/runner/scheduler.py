@@ -1,7 +1,5 @@
 """Run tasks in parallel and print the progress."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import time

@@ -1,7 +1,5 @@
 """The child processes of a test run, and their results."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

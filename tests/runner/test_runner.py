@@ -1,7 +1,5 @@
 """The test runner, run on a small project of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ TESTS is a JSON file with the job's tests. One JSON line per test is written to 
 temporary directory.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import json

@@ -1,7 +1,5 @@
 """Make the system call behind a file test fail, also for root."""
 
-from __future__ import annotations
-
 import os
 from contextlib import AbstractContextManager
 from pathlib import Path

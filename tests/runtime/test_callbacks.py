@@ -1,7 +1,5 @@
 """Tests that a failing or synchronous callback does not disable a shared queue or timer."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

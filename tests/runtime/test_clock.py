@@ -1,7 +1,5 @@
 """Tests of the end-of-turn callback queue, and of the clock for periodic timers."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from twisted.internet.task import Clock

@@ -1,7 +1,5 @@
 """Tests of the calls that wait for a disk outside the reactor thread."""
 
-from __future__ import annotations
-
 import threading
 
 from twisted.internet import reactor

@@ -1,7 +1,5 @@
 """Tests of choosing the memory that is moved to huge pages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of reading and comparing machine identifiers."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests of finding the memory that the process may use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """The pacer spreads jobs over reactor turns."""
 
-from __future__ import annotations
-
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 

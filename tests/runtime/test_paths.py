@@ -1,7 +1,5 @@
 """File tests that report errors."""
 
-from __future__ import annotations
-
 import ast
 import errno
 from pathlib import Path

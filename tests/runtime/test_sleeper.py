@@ -1,7 +1,5 @@
 """Tests of the thread that tells a stop of the machine from a wait for the GIL."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import statistics

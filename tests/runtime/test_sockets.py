@@ -1,7 +1,5 @@
 """Tests of writing to a socket without waiting for the reactor."""
 
-from __future__ import annotations
-
 import socket
 
 from twisted.internet import tcp

@@ -1,7 +1,5 @@
 """Tests of telling a wait for a CPU from a pause."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

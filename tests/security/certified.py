@@ -1,7 +1,5 @@
 """Currently valid node and user certificates in files, laid out as ``vbcast init`` writes them."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

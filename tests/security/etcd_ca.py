@@ -1,7 +1,5 @@
 """A CA like kubeadm's for etcd, whose certificates have a common name and no txvbcast URI."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Sample CAs, keys and certificates for tests."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tests of the audit trail's allowances."""
 
-from __future__ import annotations
-
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """Tests of a cluster's CA and the certificates that it issues."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from collections.abc import Sequence

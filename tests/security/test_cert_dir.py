@@ -1,7 +1,5 @@
 """Tests of the directory that holds a cluster's certificates and keys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the TLS contexts over real connections."""
 
-from __future__ import annotations
-
 import datetime
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests of loading credential files and checking them for consistency."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the client certificates that etcd accepts and OpenSSL does not, with real handshakes in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

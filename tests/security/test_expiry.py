@@ -1,7 +1,5 @@
 """Tests of monitoring certificate expiry on a running node."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 from unittest import mock

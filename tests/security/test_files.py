@@ -1,7 +1,5 @@
 """Tests of reading and writing PEM files."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the identity URIs in certificates."""
 
-from __future__ import annotations
-
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from hypothesis import strategies as st

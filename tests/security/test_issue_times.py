@@ -1,7 +1,5 @@
 """Tests of the time of issue in users' certificates."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

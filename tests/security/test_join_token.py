@@ -1,7 +1,5 @@
 """Tests of join tokens and signing requests."""
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of log message rate limiting."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from txvbcast.security.log_once import KEYS_MAX, RESET_INTERVAL_S, LogOnce

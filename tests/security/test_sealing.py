@@ -1,7 +1,5 @@
 """Tests of sealed datagrams."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

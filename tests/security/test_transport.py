@@ -1,7 +1,5 @@
 """Tests of starting TLS on a connection that began in plaintext."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

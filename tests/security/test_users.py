@@ -1,7 +1,5 @@
 """Tests of key range sets, roles, tokens, passwords and login sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 from typing import Any

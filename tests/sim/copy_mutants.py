@@ -1,7 +1,5 @@
 """Mutants that copy runs must detect: faults that released versions had in their copies of databases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import attrs

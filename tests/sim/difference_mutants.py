@@ -1,7 +1,5 @@
 """Mutants that copy runs must detect: a database that is known to differ keeps answering."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import attrs

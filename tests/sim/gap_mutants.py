@@ -1,7 +1,5 @@
 """The mutants of the gap that a recovery leaves. Importing this module registers them with those of ``mutants.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import attrs

@@ -1,7 +1,5 @@
 """Base classes for simulations of the members' health and the choice of the master."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.machines.impairments import Machines

@@ -3,8 +3,6 @@
 ``test_instance_votes`` has those of the rules that only prevent delays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.sim.mutants import bookings, mutant, replaced

@@ -4,8 +4,6 @@ A change to the core gives every seed another trace. This command keeps the seed
 searches only for the others. It saves its progress, so it can be repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ A change to the core gives every seed another trace. This command keeps the runs
 only for the missing probes. It saves its progress, so it can be repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

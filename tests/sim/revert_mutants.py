@@ -1,7 +1,5 @@
 """The mutants of the signs of a revert. Importing this module registers them with those of ``mutants.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import attrs

@@ -1,7 +1,5 @@
 """The check of invariant 11 counts only the announcements that a node must honour."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

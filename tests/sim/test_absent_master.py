@@ -1,7 +1,5 @@
 """Tests that an absent node does not become or stay master, and that absences which meet do not stop writes."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

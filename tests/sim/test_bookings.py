@@ -1,7 +1,5 @@
 """The checks of booking runs, on scripted histories, and the runs themselves."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

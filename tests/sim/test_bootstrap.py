@@ -1,7 +1,5 @@
 """Bootstraps of nodes whose disks were saved before members joined or left."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from twisted.trial import unittest

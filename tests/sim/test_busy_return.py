@@ -1,7 +1,5 @@
 """A member returns from a pause while the cluster keeps writing. All times are virtual."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from twisted.trial import unittest

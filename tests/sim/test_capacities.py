@@ -1,7 +1,5 @@
 """Random runs shrink the capacities of ``core/``, ``node/`` and ``kv/``, and no new capacity is forgotten."""
 
-from __future__ import annotations
-
 import ast
 from collections import Counter
 from functools import cache

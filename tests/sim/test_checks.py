@@ -1,7 +1,5 @@
 """Unit tests of the simulator's invariant checks. ``test_mutants`` shows that they also detect protocol bugs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from twisted.trial import unittest

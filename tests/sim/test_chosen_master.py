@@ -1,7 +1,5 @@
 """Tests of the reinstatement of a master that an operator has chosen."""
 
-from __future__ import annotations
-
 import msgspec
 
 from tests.sim.health_cases import SLOW_DISK, STARVED, HealthCase

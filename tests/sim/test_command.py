@@ -1,7 +1,5 @@
 """Tests of ``python -m tests.simulation``: single runs, campaigns and failure reports."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import pty

@@ -1,7 +1,5 @@
 """Simulated clients compact and defragment under faults."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

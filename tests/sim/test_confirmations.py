@@ -1,7 +1,5 @@
 """Tests that an absence is confirmed only while a quorum of the remaining voters has its entry."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.node.test_database_cluster import DatabaseCase

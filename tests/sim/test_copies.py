@@ -1,7 +1,5 @@
 """Copy runs: their checks find wrong copies, each limit excuses only its own case, and random seeds pass."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import attrs

@@ -1,7 +1,5 @@
 """Simulation tests of nodes whose disk no longer returns some log entries."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

@@ -3,8 +3,6 @@
 ``TXVBCAST_REWRITE_DOCS=1`` regenerates the manual's table.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """Tests of coverage probes: their placement, their counting, and that they do not affect behaviour."""
 
-from __future__ import annotations
-
 import ast
 from collections import Counter
 from collections.abc import Iterator

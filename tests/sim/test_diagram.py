@@ -1,7 +1,5 @@
 """Tests of traces, message formatting and space-time diagrams."""
 
-from __future__ import annotations
-
 import math
 import xml.etree.ElementTree as ET
 from collections import Counter

@@ -1,7 +1,5 @@
 """The ways in which two histories arise, each in the smallest simulated cluster that shows it."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """The checks at the end of a random run object to each kind of leftover, and to state that a restart changes."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from random import Random

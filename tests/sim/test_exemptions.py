@@ -1,7 +1,5 @@
 """An exemption follows from the injected faults, covers only their consequence, and is counted."""
 
-from __future__ import annotations
-
 from random import Random
 
 import attrs

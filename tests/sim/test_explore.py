@@ -1,7 +1,5 @@
 """Tests of the model checker: it finds mutants, its counterexamples replay, and the real protocol passes."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

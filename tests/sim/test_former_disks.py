@@ -3,8 +3,6 @@
 The simulated network accepts every such link, so these tests also show what a node does about one that is already up.
 """
 
-from __future__ import annotations
-
 import attrs
 from msgspec.structs import replace
 from twisted.trial import unittest

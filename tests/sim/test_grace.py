@@ -1,7 +1,5 @@
 """Tests of whole clusters in which another node ends an absence before the member has resumed."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests of the backoff after failed handbacks and repeated pauses, each of which briefly blocks the cluster."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from twisted.trial import unittest

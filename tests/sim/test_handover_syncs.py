@@ -1,7 +1,5 @@
 """Count the consecutive syncs of a handover, on disks whose syncs all take the same time."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

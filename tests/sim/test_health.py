@@ -1,7 +1,5 @@
 """Tests of the judgement of the members' health, and of the reasons why mastership stays where it is."""
 
-from __future__ import annotations
-
 import attrs
 import msgspec
 

@@ -1,7 +1,5 @@
 """Tests that the key-value clients and the aimed faults of random runs find bugs, and pass without them."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Simulation tests that all nodes use the key-value limits of the master."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

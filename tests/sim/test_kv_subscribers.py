@@ -1,7 +1,5 @@
 """The check of invariant 42 lets a watch in a trimmed revision neither miss a write nor end without cause."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.checks.kv_store import KvCheck

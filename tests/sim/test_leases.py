@@ -1,7 +1,5 @@
 """Simulation tests that no lease expires early or during its holder's announced absence."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

@@ -1,7 +1,5 @@
 """Simulation tests that failure detection raises no false alarms and works without datagrams."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

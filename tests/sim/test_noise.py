@@ -1,7 +1,5 @@
 """Simulation tests that scheduling noise does not make a starved node look dead."""
 
-from __future__ import annotations
-
 from random import Random
 
 from click.testing import CliRunner

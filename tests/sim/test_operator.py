@@ -1,7 +1,5 @@
 """The simulated operator follows the manual's steps for lost disks, and no fault destroys an entry's last copy."""
 
-from __future__ import annotations
-
 from random import Random
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """A pause may be a revert to a VM snapshot, so a transaction that a node has held across one never fails definitely."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS

@@ -1,7 +1,5 @@
 """Tests of the absences that platforms announce: their votes, leases and turns."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 
 import attrs

@@ -1,7 +1,5 @@
 """Rules whose absence harms a client only in a rare situation. Each test also shows that harm, with a mutant."""
 
-from __future__ import annotations
-
 from tests.sim.mutants import MUTANTS
 from tests.sim.test_bootstrap import BootstrapCase
 from tests.simulation.machines.allowances import log_bytes

@@ -1,7 +1,5 @@
 """The record of the runs that reach the coverage probes."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Clusters that recover with a gap in their log."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

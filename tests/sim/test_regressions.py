@@ -1,7 +1,5 @@
 """Regression tests for bugs that random runs found, each reduced to a minimal cluster."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import attrs

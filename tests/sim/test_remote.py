@@ -1,7 +1,5 @@
 """Tests that real client sessions fail over between simulated nodes, and that each request takes effect once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

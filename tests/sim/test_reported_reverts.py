@@ -1,7 +1,5 @@
 """A hypervisor reports a revert to the members, in time, late, repeatedly or falsely."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from tests.sim.test_reverts import RevertCase

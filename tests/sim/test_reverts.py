@@ -1,7 +1,5 @@
 """Machines that are reverted to a VM snapshot, with or without their memory and a new VM generation."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """Simulated CPU quotas and inbound bandwidths."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.machines.scarcity import Resources, Scarcity

@@ -3,8 +3,6 @@
 ``TXVBCAST_REWRITE_SCENARIOS=1`` replaces the expected output with the actual output.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a node outlasts a hung disk within its limits, and that catch-up ends although all disks are slow."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

@@ -1,7 +1,5 @@
 """Simulation tests of a master that stops while it sends a snapshot to a voter that the next master needs."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

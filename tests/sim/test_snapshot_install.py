@@ -1,7 +1,5 @@
 """Simulation tests of a member that needs several heartbeat timeouts to build the key-value store of a snapshot."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.logger import capturedLogs, formatEvent

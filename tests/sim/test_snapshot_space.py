@@ -1,7 +1,5 @@
 """Simulation tests of snapshots that shrink with the data."""
 
-from __future__ import annotations
-
 from tests.sim.test_snapshot_install import Stores
 from tests.sim.test_snapshots import SnapshotCase, small
 from tests.simulation.world import World

@@ -1,7 +1,5 @@
 """A snapshot transfer keeps its source through interruptions, and changes it if the snapshot is unusable."""
 
-from __future__ import annotations
-
 from tests.sim.test_snapshots import SnapshotCase, small
 from tests.simulation.world import World
 from txvbcast.config import QueueConfig

@@ -1,7 +1,5 @@
 """Simulation tests of log compaction and snapshot transfer."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """A simulated node receives no datagram until it has started, because a real one binds its peer port only then."""
 
-from __future__ import annotations
-
 from random import Random
 
 from twisted.trial import unittest

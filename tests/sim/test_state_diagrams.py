@@ -4,8 +4,6 @@
 each file records a digest of its source, and the tests compare that.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 ``TXVBCAST_REWRITE_DOCS=1`` regenerates the page.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

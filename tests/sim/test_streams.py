@@ -1,7 +1,5 @@
 """Simulation tests of streamed catch-up on distant and on slow links. All times are virtual."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from twisted.trial import unittest

@@ -4,8 +4,6 @@ The extended tier repeats the runs in ``reaching.txt``, which must hit every cov
 runs many more seeds, and regenerates that file.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import sys

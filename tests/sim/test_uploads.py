@@ -1,7 +1,5 @@
 """Snapshot uploads of an external resource manager on an overloaded node, in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The verdict rejects bad service. Faults that it is not told of stand for bugs of the product."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.trial import unittest
 

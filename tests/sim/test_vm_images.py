@@ -1,7 +1,5 @@
 """Nodes that start from a disk whose log ends within their absence for a VM snapshot."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests of whole clusters in which a vote returns while its member is still absent."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.simulation.world import World

@@ -1,7 +1,5 @@
 """``python -m tests.simulation``: run randomized simulations, scheduling-noise tests and message counts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from enum import Enum

@@ -3,8 +3,6 @@
 A worker receives one seed at a time, so the parent can report the seed if the worker dies or hangs.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ Each run uses only a subset of the fault kinds, commit modes and network conditi
 tend to reach the same states. This is swarm testing (Groce et al., 2012).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 

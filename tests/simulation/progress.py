@@ -1,7 +1,5 @@
 """Show the progress of a multi-seed simulation: a bar on a terminal, otherwise periodic lines."""
 
-from __future__ import annotations
-
 import time
 from types import TracebackType
 

@@ -1,7 +1,5 @@
 """Random runs: a workload under faults drawn from a seed, followed by a fault-free phase that checks liveness."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import permutations
 from random import Random

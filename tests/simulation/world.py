@@ -1,7 +1,5 @@
 """A simulated cluster with all invariant checks enabled, for tests and random runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from tests.simulation.checks import all_checks

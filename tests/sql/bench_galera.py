@@ -1,7 +1,5 @@
 """Compare txvbcast.sql on MariaDB with MariaDB Galera: transfers per second, and the gap while a member is frozen."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

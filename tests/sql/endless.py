@@ -1,7 +1,5 @@
 """A query that does not end on any kind of database."""
 
-from __future__ import annotations
-
 from typing import Any
 
 #: It joins a short recursion with itself, because MariaDB limits a long one, and PostgreSQL would fill its disk.

@@ -1,7 +1,5 @@
 """A private MariaDB Galera cluster, whose members replicate over loopback."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence

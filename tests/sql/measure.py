@@ -3,8 +3,6 @@
 Each database is measured in a process of its own, so that the peak memory is that of its manager.
 """
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

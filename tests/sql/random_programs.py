@@ -1,7 +1,5 @@
 """Random payloads that write, read, fail and veto. Their results contain everything that ``apply`` has seen."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A relay between a manager and its server's Unix socket, which loses connections at chosen moments."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -4,8 +4,6 @@
 database with its ``url``. One server can hold the databases of several nodes, but its faults then hit them all.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """A sample manager, and a base class that drives managers as a node would, on each kind of database."""
 
-from __future__ import annotations
-
 import atexit
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Batches of statements save round trips, and change no vote, result or row."""
 
-from __future__ import annotations
-
 import json
 import logging
 from random import Random

@@ -1,7 +1,5 @@
 """The comparison with Galera prints the tables of the performance page, whose figures the README quotes."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests import ROOT

@@ -1,7 +1,5 @@
 """``check_manager`` finds an exception in a commit, although an SQL manager turns that into a result."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

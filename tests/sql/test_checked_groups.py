@@ -1,7 +1,5 @@
 """``check_manager`` finds an ``apply`` whose outcome depends on the other transactions in its group."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

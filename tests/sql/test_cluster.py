@@ -1,7 +1,5 @@
 """Three embedded nodes, of which one has a faulty database or all have a faulty payload."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

@@ -1,7 +1,5 @@
 """Dumps, restores and checksums."""
 
-from __future__ import annotations
-
 import json
 
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed

@@ -1,7 +1,5 @@
 """MariaDB's invalid ENUM value, which INSERT IGNORE stores even in strict mode."""
 
-from __future__ import annotations
-
 from tests.sql.support import SqlCase, checksum, for_dialects, replicating, statements
 
 TABLE = replicating("t")

@@ -1,7 +1,5 @@
 """An SQL transaction that fails in its commit is a failure through every interface, and an SQL manager always votes."""
 
-from __future__ import annotations
-
 import json
 
 import treq

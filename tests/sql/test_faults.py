@@ -1,7 +1,5 @@
 """Which errors of a database count as an outage."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred, fail

@@ -1,7 +1,5 @@
 """A trigger that fills a missing value passes a vote exactly if it is certain to leave the given value alone."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """InnoDB updates a FULLTEXT index only at COMMIT, so payloads must not share a transaction if a table has one."""
 
-from __future__ import annotations
-
 from twisted.internet.threads import deferToThread
 
 from tests.polling import until

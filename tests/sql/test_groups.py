@@ -1,7 +1,5 @@
 """Votes and commits that share a database transaction have the outcomes of single ones."""
 
-from __future__ import annotations
-
 import json
 import threading
 from random import Random

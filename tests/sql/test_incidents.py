@@ -1,7 +1,5 @@
 """Tests of counting failed commits, from the manager to the doctor."""
 
-from __future__ import annotations
-
 from tests.sql.support import SOLD, Seats, SqlCase, for_dialects
 from txvbcast.cli.diagnostics.data_checks import of_incidents
 from txvbcast.node.databases.database_calls import DatabaseCalls

@@ -1,7 +1,5 @@
 """Dumps of text that a server accepts, although it is not valid Unicode."""
 
-from __future__ import annotations
-
 from tests.sql.servers import Database
 from tests.sql.support import SqlCase, checksum, for_dialects, replicating, statements
 

@@ -1,7 +1,5 @@
 """The class's declarations, options and results, which need no database."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

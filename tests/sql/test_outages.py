@@ -1,7 +1,5 @@
 """Faults of one node's database, which must change no result and skip no transaction."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from contextlib import ExitStack

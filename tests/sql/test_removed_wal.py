@@ -1,7 +1,5 @@
 """A second SQLite library in the node's process removes the write-ahead log when it closes the file."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

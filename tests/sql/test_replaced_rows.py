@@ -1,7 +1,5 @@
 """A restore saves the rows that it deletes, unless the dump has them."""
 
-from __future__ import annotations
-
 import stat
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Dumps keep SQLite's undeclared ``rowid``, once every member can load them."""
 
-from __future__ import annotations
-
 from tests.sql.support import SOLD, Context, SqlCase, checksum, for_dialects, replicating
 from txvbcast.wire.levels import ROWID_LEVEL
 

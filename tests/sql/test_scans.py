@@ -1,7 +1,5 @@
 """Tests of the scans of corruption checks, on each kind of database."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from twisted.internet.defer import Deferred

@@ -1,7 +1,5 @@
 """Restores of a dump that has a column or a table which the database lacks, or a column of another type."""
 
-from __future__ import annotations
-
 from tests.sql.support import SOLD, SqlCase, for_dialects, replicating, rows_of, statements
 
 OLD, NEW, ROW = "CREATE TABLE a (n INT)", "CREATE TABLE b (n INT)", "INSERT INTO a VALUES (1)"

@@ -1,7 +1,5 @@
 """The analysis of SQL accepts any text, and its cache does not depend on a statement's values."""
 
-from __future__ import annotations
-
 from random import Random
 from uuid import UUID
 

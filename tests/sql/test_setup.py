@@ -1,7 +1,5 @@
 """The option url_file, and the messages for an unsuitable driver or server."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Three embedded nodes whose database servers are slow, or have a disk that hangs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

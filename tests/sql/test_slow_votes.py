@@ -1,7 +1,5 @@
 """Votes that take too long, because of their payload or because of their server."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 

@@ -1,7 +1,5 @@
 """The checks at a manager's start: its tables, its database's owner, and the rows that were there first."""
 
-from __future__ import annotations
-
 import re
 
 from tests.polling import until

@@ -1,7 +1,5 @@
 """Votes and commits on a healthy database."""
 
-from __future__ import annotations
-
 import contextlib
 from decimal import Decimal
 

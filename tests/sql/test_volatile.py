@@ -1,7 +1,5 @@
 """Votes refuse a transaction that depends on a clock, a sequence or random numbers, and no other."""
 
-from __future__ import annotations
-
 import json
 
 from twisted.internet.defer import Deferred, gatherResults

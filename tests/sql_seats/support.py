@@ -1,7 +1,5 @@
 """Helpers for the tests of the example."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The example's README shows the example's code, and its commands and statements hold."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

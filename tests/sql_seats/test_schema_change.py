@@ -1,7 +1,5 @@
 """The README's rolling change of the schema works under load, with restarts and snapshots between its steps."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Iterator

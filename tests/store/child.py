@@ -5,8 +5,6 @@ outstanding. It prints one unbuffered line per event: ``open N`` (the last seq f
 and ``closed``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -1,7 +1,5 @@
 """Sample entries, absence records and a format 1 database for the store's tests."""
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Setting the files of a corrupt store aside."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The mark of a rejected copy, and the record of a changed machine ID."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests of the parts of a store error's message."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The real store with gaps in its log, compared with a list."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from random import Random

@@ -1,7 +1,5 @@
 """Test the order of the real store's syncs during a handover."""
 
-from __future__ import annotations
-
 import errno
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """A marker file that cannot be read stops the node, and a missing one does not."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Queues between threads."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tests of the file in which a data directory records the resource managers that have run with it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.logger import capturedLogs

@@ -1,7 +1,5 @@
 """The refusal of a manager's database lasts until the manager is empty."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """The number of files with replaced rows, and their space, are limited."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.trial import unittest

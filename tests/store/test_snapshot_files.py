@@ -1,7 +1,5 @@
 """Snapshot files: direct I/O, and the reuse of an obsolete file."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

@@ -1,7 +1,5 @@
 """The fill rate of a disk, and reports of low space."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

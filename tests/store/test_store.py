@@ -1,7 +1,5 @@
 """The contract that both stores fulfil, and the behaviour of the real store with disks and processes."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

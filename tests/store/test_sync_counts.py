@@ -3,8 +3,6 @@
 Run as a program, this module writes to a real store in the given directory, so that strace can count the syncs.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

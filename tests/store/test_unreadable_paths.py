@@ -1,7 +1,5 @@
 """A file that cannot be examined does not count as missing."""
 
-from __future__ import annotations
-
 import errno
 import os
 

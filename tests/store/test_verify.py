@@ -1,7 +1,5 @@
 """Detection of corruption in data directories."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

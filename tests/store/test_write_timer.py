@@ -1,7 +1,5 @@
 """Tests of the measurement of disk writes."""
 
-from __future__ import annotations
-
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.store.write_timer import WriteTimer

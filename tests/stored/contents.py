@@ -1,7 +1,5 @@
 """Read a cluster's contents over HTTP, in the same way from every release."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

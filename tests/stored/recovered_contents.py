@@ -1,7 +1,5 @@
 """The managers of a fixture whose cluster was recovered, which every release writes and reads in the same way."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

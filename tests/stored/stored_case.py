@@ -1,7 +1,5 @@
 """Unpack the fixtures, and run this version's nodes on them."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

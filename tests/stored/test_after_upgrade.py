@@ -1,7 +1,5 @@
 """Old data that meets newer data in a cluster whose feature level has risen."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """This version opens each fixture whole: after a restart, as a copy, and from its backup."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A log below the lowest supported level takes no writes until every member has started or has been removed."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from functools import partial

@@ -1,7 +1,5 @@
 """This version opens the data of a cluster that 0.13.0 has recovered, and that release takes it back."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -4,8 +4,6 @@ RELEASE is a wheel, or a virtual environment in which one is installed. Only tha
 its contents. The script needs ``unshare``, and root or user namespaces, to keep this machine's IDs out of the files.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import datetime

@@ -4,8 +4,6 @@ The argument and the requirements are those of :mod:`tests.stored.write`. The cl
 snapshot, and is recovered again with ``vbcast members replace``. Both recoveries discard writes.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import shutil

@@ -1,7 +1,5 @@
 """Resource managers with locks and durable reservations, with and without mistakes. A payload names a row."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import threading

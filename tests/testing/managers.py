@@ -1,7 +1,5 @@
 """Resource managers with and without mistakes."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import pickle

@@ -1,7 +1,5 @@
 """Streaming resource managers, with and without mistakes. Their state is the list of the committed payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``check_manager`` names each kind of mistake, and passes correct managers."""
 
-from __future__ import annotations
-
 import struct
 import subprocess
 import sys

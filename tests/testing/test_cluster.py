@@ -1,7 +1,5 @@
 """The in-memory cluster for applications' tests."""
 
-from __future__ import annotations
-
 from twisted.trial import unittest
 
 from tests.testing.managers import RaisesWithoutPrepare, Rows, Sliced, Tally

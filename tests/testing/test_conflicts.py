@@ -1,7 +1,5 @@
 """``check_manager`` rejects a manager that accepts payloads which are declared to conflict."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.internet import reactor

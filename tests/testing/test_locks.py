@@ -1,7 +1,5 @@
 """``check_manager`` finds hangs and leftover reservations, and tests managers with a database."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

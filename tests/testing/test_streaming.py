@@ -1,7 +1,5 @@
 """``MemoryCluster`` and ``check_manager`` with managers that stream their snapshots."""
 
-from __future__ import annotations
-
 import itertools
 
 from twisted.internet.defer import Deferred, fail

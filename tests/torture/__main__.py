@@ -4,8 +4,6 @@ Each basic fault is injected once, and random ones follow until the time is over
 and PID namespaces, as ``test_torture.py`` does, because it filters packets and mounts file systems.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

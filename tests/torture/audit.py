@@ -1,7 +1,5 @@
 """Compare the databases with each other, and with the outcomes and results that clients received."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The two banks as the torture sees them: their tables, payloads, results and rules, and the phases for traps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import ClassVar
 

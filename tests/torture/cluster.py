@@ -1,7 +1,5 @@
 """The nodes of a torture, whose members and databases can be replaced."""
 
-from __future__ import annotations
-
 import functools
 import re
 import subprocess

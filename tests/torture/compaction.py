@@ -1,7 +1,5 @@
 """Fill the log, so that nodes take snapshots and an absent member needs one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from examples.postgres_bank.sandbox.cluster import Node

@@ -1,7 +1,5 @@
 """The operations on a database whose commands depend on its kind."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Callable

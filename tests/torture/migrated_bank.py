@@ -1,7 +1,5 @@
 """The version of the SQL bank that has one more table, whose columns change."""
 
-from __future__ import annotations
-
 from tests.torture.sql_bank import SqlBank
 from txvbcast.sql import Cursor
 

@@ -1,7 +1,5 @@
 """The faults that an application causes: rivals with wrong keys or none, exceptions, and endless votes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 Each change builds on the one before it, so they run in order, after the other faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial

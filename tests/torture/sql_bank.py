@@ -1,7 +1,5 @@
 """A bank on :class:`~txvbcast.sql.SqlManager` whose rule spans rows, so that write skew would break it."""
 
-from __future__ import annotations
-
 import os
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The node that a fault hits, and the steps from which faults are made."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

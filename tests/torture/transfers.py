@@ -1,7 +1,5 @@
 """Clients that send random transfers through fixed nodes, and record the outcomes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

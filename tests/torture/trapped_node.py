@@ -5,8 +5,6 @@ triggers, the file gets the suffix ``.ACTION.sprung``. The node runs in the grou
 recognize its connections.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The first run downloads and compiles them in .tools/upstream, or $TXVBCAST_TOOLS
 results agree with tests/upstream/exceptions.toml, 1 if they do not or no test ran, and 2 if the set-up failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import os

@@ -1,7 +1,5 @@
 """Clusters of txvbcast or etcd for upstream tests, on the network of :mod:`tests.blackbox.lab`."""
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Run one Go test in a process of its own, and serve the requests of ``adapters/control.go`` meanwhile."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import select

@@ -3,8 +3,6 @@
 The sources stay as Debian ships them: Go's ``-overlay`` option substitutes the files that differ.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Judge the results of upstream tests by the list of exceptions, ``exceptions.toml``."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Watchers on the simulator's clock, whose requests reach the HTTP handlers of simulated nodes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ A run is a series of operations on one member's guest, each with a fault. Two ho
 a restored copy of it throughout. A seed always gives the same run.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from twisted.logger import capturedLogs

@@ -1,7 +1,5 @@
 """Generate the tables of ``docs/protocol/messages.md`` from the message classes and their docstrings."""
 
-from __future__ import annotations
-
 import enum
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Validation of API arguments. Each error names the argument."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any
 

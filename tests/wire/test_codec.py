@@ -1,7 +1,5 @@
 """The frame and entry codecs: fragmented input, malformed input, and property tests."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 import time

@@ -1,7 +1,5 @@
 """The datagram codec: allowed types, cluster check, size limit and checksum."""
 
-from __future__ import annotations
-
 import msgspec
 from hypothesis import strategies as st
 from twisted.trial import unittest

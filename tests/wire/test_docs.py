@@ -3,8 +3,6 @@
 ``TXVBCAST_REWRITE_DOCS=1`` regenerates the tables of ``messages.md``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """The checks of Hello messages, and their rejection reasons."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

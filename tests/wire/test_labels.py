@@ -1,7 +1,5 @@
 """Parsing, slicing and expanding the labels of a flight."""
 
-from __future__ import annotations
-
 from itertools import chain
 
 from hypothesis import strategies as st

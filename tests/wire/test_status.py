@@ -1,7 +1,5 @@
 """Tests of the declared type of a node's status."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 ``TXVBCAST_REWRITE_VECTORS=1`` regenerates the files. Review the diff before you commit it.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable, Iterable, Mapping

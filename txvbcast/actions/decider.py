@@ -1,7 +1,5 @@
 """End the votes on runs. This is the master's task, so a run does not depend on the node that proposed it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

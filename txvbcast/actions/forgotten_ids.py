@@ -3,8 +3,6 @@
 Request deduplication cannot do this: it would also use up the ID of a proposal that was rejected as busy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final

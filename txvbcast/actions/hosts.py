@@ -1,7 +1,5 @@
 """Select the members that take part in actions. Such a member is called a host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from txvbcast.core.base.membership_table import Member

@@ -4,8 +4,6 @@ A host saves each result before it submits it. If a result in its name arrives t
 before that result: it was rolled back, and with it the effects of the command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from txvbcast.actions.state import ActionState

@@ -1,7 +1,5 @@
 """The real processes and files behind the commands of actions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final

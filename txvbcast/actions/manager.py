@@ -7,8 +7,6 @@ A run on n hosts takes 2n + 2 transactions, and a change of a host's ``missed`` 
 actions writes no entries and sets no timers for them, and its snapshots and checksums omit the resource manager.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Publish each host's ``missed`` policies, and refuse a run that would make a host with ``missed: all`` skip one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

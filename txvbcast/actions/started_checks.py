@@ -12,8 +12,6 @@ same happens if the run is dropped or cancelled before that result is in the log
 ``apply`` were reverted with the disk.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.actions.state import ActionState

@@ -4,8 +4,6 @@ It knows nothing about the membership: each command names the hosts that it conc
 old cluster's membership entries, therefore leads to the same state.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final

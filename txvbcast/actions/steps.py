@@ -1,7 +1,5 @@
 """Derive a host's next step for an action from the replicated state."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 import attrs

@@ -1,7 +1,5 @@
 """Describe actions and their runs as the JSON objects of the HTTP API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 

@@ -4,8 +4,6 @@ Each adapter is a module or package. Except for ``pause``, which runs on every n
 is configured, so that its dependencies stay optional.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import import_module
 

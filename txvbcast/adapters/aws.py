@@ -7,8 +7,6 @@ A boot after ``NotBefore`` ends an event's absence. That includes network mainte
 distinguish from power maintenance. While requests fail, the adapter still announces known events on time.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

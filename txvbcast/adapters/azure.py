@@ -3,8 +3,6 @@
 The protocol follows Microsoft's page "Scheduled Events for Linux VMs", API version 2020-07-01.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -6,8 +6,6 @@ its own epoll instance, and gives that instance's descriptor to the reactor. (in
 removal of the cgroup.)
 """
 
-from __future__ import annotations
-
 import errno
 import glob
 import os

@@ -1,7 +1,5 @@
 """Run child processes for adapters, capture the end of their stderr, and terminate them reliably."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -5,8 +5,6 @@ The program prints lines such as ``{"event": "begin", "id": "backup-7", "kind": 
 "confirmed": true, "unsafe": ""}`` on its stdin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, Union
 

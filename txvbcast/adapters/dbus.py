@@ -4,8 +4,6 @@ Jeepney serializes and parses the messages, and Twisted's UNIX sockets carry the
 every message that it forwards, so any malformed input closes the connection.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable

@@ -7,8 +7,6 @@ Google does not report how long maintenance takes, so the adapter reports the co
 connection can die silently, so ``wait`` and ``timeout`` must leave time to detect a preemption within its notice.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

@@ -6,8 +6,6 @@ The record holds the vmclock's generation counter, and a SHA-256 hash of each ge
 node rewrites it and keeps its vote.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

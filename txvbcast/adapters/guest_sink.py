@@ -3,8 +3,6 @@
 It is not part of the public :class:`IChangeSink`, because a watcher runs only built-in adapters.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from txvbcast.interfaces import IChangeSink

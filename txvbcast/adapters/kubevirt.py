@@ -1,7 +1,5 @@
 """The ``kubevirt`` adapter: polls a VirtualMachineInstance in the Kubernetes API for live migrations."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

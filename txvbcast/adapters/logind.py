@@ -9,8 +9,6 @@ The adapter accepts signals only from the owner of ``org.freedesktop.login1``, b
 If an operation begins while the adapter is disconnected, logind waits only if the adapter still holds an earlier lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Mapping
 from contextlib import ExitStack
 from typing import Any, Final

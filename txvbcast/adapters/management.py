@@ -4,8 +4,6 @@ A management API shows that an operation is running, but not when it will pause 
 therefore covers the whole operation, and is extended while the polls succeed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 

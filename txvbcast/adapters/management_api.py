@@ -3,8 +3,6 @@
 Errors never quote a response, because a server or proxy may repeat the credential in it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Limit the time for which an adapter extends an absence, in case the platform never reports its end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import attrs

@@ -1,7 +1,5 @@
 """Strict parsing of adapter options. Errors name the unknown or invalid option."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The base classes by which a built-in adapter declares the policy and the lifetime of its absences."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import ClassVar, Final
 

@@ -1,7 +1,5 @@
 """Poll a platform at a fixed interval, with exponential backoff while it is unreachable."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Only the task's log shows the phases of a migration, as free text, and reading it needs ``Sys.Audit`` on the host.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 Only root can read ``/sys/class/dmi/id/product_uuid``, so the copy that the systemd unit makes is tried first.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

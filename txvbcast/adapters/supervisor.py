@@ -1,7 +1,5 @@
 """Create a node's adapters from its configuration, and start and stop them together."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -5,8 +5,6 @@ Amazon's for Firecracker), send a uevent with ``NEW_VMGENID=1`` in its environme
 most machines never send one.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack

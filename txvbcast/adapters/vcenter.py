@@ -6,8 +6,6 @@ blocks. vCenter sends no update notifications for ``recentTask``, so the propert
 The API does not define which phase or percentage of a task precedes the stun.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final

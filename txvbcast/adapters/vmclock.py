@@ -4,8 +4,6 @@ The layout and the sequence count protocol follow the specification UAPI.13 (VMC
 the two differ (flag 8, offset 0x68), this module follows the header file.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import stat

@@ -11,8 +11,6 @@ Outside a VMware guest, ``vmtoolsd`` 12.2.0 prints nothing and exits with status
 ``command`` to a substitute such as ``tests/adapters/fake_vmtoolsd.py``.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Exit codes and errors of ``vbcast``. A failed command prints one message on stderr and exits with one code."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import IO, Any, Literal

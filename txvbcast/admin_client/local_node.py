@@ -1,7 +1,5 @@
 """Find the nodes on this machine, and connect to them, through their local sockets."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Callable, Iterable, Iterator

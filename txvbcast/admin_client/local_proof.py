@@ -7,8 +7,6 @@ The secret in ``/proc`` is available to a process that sees the node's PID, and 
 node's user, group and capabilities.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

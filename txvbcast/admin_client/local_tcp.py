@@ -1,7 +1,5 @@
 """Open TCP connections that, if they stay on this machine, lead only to a listener of a trusted user."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Iterator

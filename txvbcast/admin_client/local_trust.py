@@ -5,8 +5,6 @@ Any user can listen on a free port or abstract socket, so an address alone does 
 Even with an ``http://`` address, a command prefers the Unix socket if a trusted user listens on it.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

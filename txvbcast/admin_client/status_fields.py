@@ -1,7 +1,5 @@
 """Read the status of a node that may run another version."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from types import UnionType

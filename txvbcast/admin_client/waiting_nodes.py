@@ -4,8 +4,6 @@ Such a node holds a lock on a note in its data directory. A command does not kno
 note among the open files of the processes that hold locks. That needs Linux, and the node's user or root.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

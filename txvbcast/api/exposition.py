@@ -1,7 +1,5 @@
 """Encode Prometheus metrics in small chunks, so that a scrape does not block the node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final

@@ -1,7 +1,5 @@
 """How the HTTP and etcd ports report each failure of a key-value command. Native clients decode the failure itself."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Divide the open file limit between clients, peers and the node's own files."""
 
-from __future__ import annotations
-
 import resource
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``vbcast bench absence``: measure how a node's absence affects clients, and how fast the node catches up."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import time

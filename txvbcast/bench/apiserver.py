@@ -1,7 +1,5 @@
 """Run kube-apiserver on an etcd API, and send requests to it."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

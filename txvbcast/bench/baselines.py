@@ -4,8 +4,6 @@ The load consists of pipelined gRPC ``Put`` calls for etcd, and acknowledged pub
 implement the protocols directly, so that they are not the bottleneck.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """The systems that the benchmarks measure: txvbcast clusters, and etcd or NATS clusters for comparison."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

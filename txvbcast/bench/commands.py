@@ -1,7 +1,5 @@
 """``vbcast bench commands``: compare the CPU time of ``vbcast`` and its node with that of etcdctl and etcd."""
 
-from __future__ import annotations
-
 import os
 import resource
 import statistics

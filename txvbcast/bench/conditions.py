@@ -1,7 +1,5 @@
 """Benchmark parameters that all commands share, so that their results are comparable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

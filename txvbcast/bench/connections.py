@@ -4,8 +4,6 @@ Each connection has a fixed number of slots. A slot holds one outstanding transa
 transaction completes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

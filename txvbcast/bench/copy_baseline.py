@@ -1,7 +1,5 @@
 """``vbcast bench copy``: compare the throughput of large values with writing the same bytes directly to files."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

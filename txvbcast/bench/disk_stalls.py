@@ -7,8 +7,6 @@ during the delay distinguishes the two cases.
 No stall is detected if Linux has no statistics for the disk, as with tmpfs.
 """
 
-from __future__ import annotations
-
 import bisect
 import os
 import statistics

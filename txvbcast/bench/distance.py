@@ -1,7 +1,5 @@
 """``vbcast bench distance``: measure single requests, throughput and catch-up beside etcd, usually with ``--rtt``."""
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import subprocess

@@ -1,7 +1,5 @@
 """The workloads of ``vbcast bench distance``, which use only the etcd API and signals, and so fit both systems."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

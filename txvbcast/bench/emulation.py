@@ -6,8 +6,6 @@ strace holds back the return of each system call that waits for the disk. Neithe
 txvbcast and the baselines are treated alike.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -7,8 +7,6 @@ The column ``node CPU us/call`` is the three nodes' total CPU time per call. On 
 throughput. ``client cores`` shows whether the load generator got the 0.1 to 0.3 cores that it needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager

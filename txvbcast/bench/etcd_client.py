@@ -1,7 +1,5 @@
 """A minimal etcd gRPC client for unary calls and long-lived streams, used by the watch and lease benchmarks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

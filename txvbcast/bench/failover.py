@@ -1,7 +1,5 @@
 """Measure failover time: how long a client connected to a follower waits for a commit after the master is killed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

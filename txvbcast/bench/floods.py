@@ -3,8 +3,6 @@
 The latencies cover only committed transactions. Rejected ones count as overloaded.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """``vbcast bench freeze``: measure a freeze of the leader as a stock gRPC client sees it, beside etcd."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

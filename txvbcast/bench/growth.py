@@ -1,7 +1,5 @@
 """``vbcast bench growth``: measure disk use, memory use and startup time as the log grows and keys turn over."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """Load from a stock gRPC client (grpcio) that spreads its calls over all endpoints, as etcd's Go client does."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -4,8 +4,6 @@ No signal or cgroup has that effect. ``python -m txvbcast.bench.guest_clock`` th
 clocks that add the stops that another process charges to it, through shared memory.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import runpy

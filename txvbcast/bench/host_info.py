@@ -1,7 +1,5 @@
 """Information about the machine that runs a benchmark, and about its processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

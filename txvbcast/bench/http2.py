@@ -3,8 +3,6 @@
 A general-purpose library would take CPU time away from the servers on the same machine.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Measure the memory and CPU time that a node needs to hold many watches or leases while no keys change."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """``vbcast bench joining``: measure the cost of catching up a member from a snapshot after a long absence."""
 
-from __future__ import annotations
-
 import time
 
 import attrs

@@ -1,7 +1,5 @@
 """``vbcast bench kubernetes``: compare Kubernetes' API server on txvbcast and on etcd."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import secrets

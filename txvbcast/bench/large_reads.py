@@ -1,7 +1,5 @@
 """Measure the reads of a large Kubernetes cluster: counts, paged lists, and quiet watches that resume."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

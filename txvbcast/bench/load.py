@@ -4,8 +4,6 @@ Load generators run in separate processes (see :mod:`txvbcast.bench.process`). T
 with the nodes for CPU time.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterable

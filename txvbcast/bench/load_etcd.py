@@ -4,8 +4,6 @@ Every call sends the same headers. Responses are classified by their frames alon
 before its trailers, and a rejected call has only trailers.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle, islice

@@ -1,7 +1,5 @@
 """A load generator for the HTTP API: ``PUT /v1/kv/KEY``."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """A load generator for the client port, which submits batches through :mod:`txvbcast.client`."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter

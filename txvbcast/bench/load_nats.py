@@ -4,8 +4,6 @@ The protocol is text; see https://docs.nats.io/reference/reference-protocols/nat
 message, the server sends a JSON acknowledgement to the message's reply subject.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

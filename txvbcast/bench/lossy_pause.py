@@ -4,8 +4,6 @@ SIGSTOP alone leaves the kernel acknowledging packets. The filter works on ports
 address. Use it only after :func:`txvbcast.bench.emulation.enter_own_network`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A stock gRPC client that uses only one member, as kube-apiserver does in kubeadm's layout."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

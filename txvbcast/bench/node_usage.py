@@ -1,7 +1,5 @@
 """Measure the disk use, the memory and the restart time of a local cluster's nodes."""
 
-from __future__ import annotations
-
 import time
 
 from txvbcast.bench import host_info

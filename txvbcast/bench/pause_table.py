@@ -9,8 +9,6 @@ The situations with pauses are:
   of ``follower 2``. Their target applies to the rows ``each``; see :func:`over_victims`.
 """
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 import time

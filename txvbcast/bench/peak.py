@@ -1,7 +1,5 @@
 """Sample a quantity in the background, and keep its highest value."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Plot throughput as an SVG chart, with one panel per combination of parameters and one line per protocol."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

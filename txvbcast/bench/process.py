@@ -5,8 +5,6 @@ then reads a :class:`~txvbcast.bench.load.MeasurementWindow`, runs the load, and
 :class:`~txvbcast.bench.load.LoadResult`.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from importlib import import_module

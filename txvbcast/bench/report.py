@@ -1,7 +1,5 @@
 """Print benchmark results as tables or JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Run one benchmark workload against a cluster, and record throughput, latency, and CPU and memory use."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -5,8 +5,6 @@ other times, it overwrites existing keys at ``--rate``, or more slowly if the cl
 or times out is counted as failed, and retried.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ Both methods are inexact. Slow disks use strace, which also delays the servers' 
 server's threads can use several cores while it runs.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

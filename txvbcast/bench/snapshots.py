@@ -1,7 +1,5 @@
 """``vbcast bench snapshots``: measure how writing snapshots affects clients at full load."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from typing import Final

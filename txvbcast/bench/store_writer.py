@@ -3,8 +3,6 @@
 Unlike the load processes, it has no fixed duration and builds each payload on demand, so the store can be of any size.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

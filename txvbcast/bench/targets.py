@@ -1,7 +1,5 @@
 """``vbcast bench targets``: check the performance targets in a single run."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

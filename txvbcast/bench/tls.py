@@ -1,7 +1,5 @@
 """``vbcast bench tls``: measure the overhead of TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

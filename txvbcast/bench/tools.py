@@ -1,7 +1,5 @@
 """Locate the etcd and Kubernetes programs that ``scripts/get-tools`` downloads."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The second part of ``vbcast bench growth``: replace all keys of a store again and again, and then delete them."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Measure the time from a put until every subscriber of a prefix is notified."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The built-in resource managers, by their plugin name in the configuration."""
 
-from __future__ import annotations
-
 from txvbcast.builtin.external.manager import ExternalManagerFactory
 from txvbcast.interfaces import IResourceManagerFactory
 from txvbcast.kv.manager import KeyValueFactory

@@ -1,7 +1,5 @@
 """Create the resource managers that a configuration lists."""
 
-from __future__ import annotations
-
 from txvbcast.builtin import BUILT_IN
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import IResourceManager, IResourceManagerFactory

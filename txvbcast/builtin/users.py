@@ -1,7 +1,5 @@
 """The built-in resource manager for users, roles and invitations. Every node has it, regardless of configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final, get_args

@@ -1,7 +1,5 @@
 """``vbcast version`` and ``vbcast completion``, which describe the command itself."""
 
-from __future__ import annotations
-
 import json
 
 import click

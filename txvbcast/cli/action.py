@@ -1,7 +1,5 @@
 """``vbcast action``: run commands on every host or on none, and inspect the runs."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import sys

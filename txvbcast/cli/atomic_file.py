@@ -1,7 +1,5 @@
 """The output files of commands, which may be devices, pipes or symbolic links."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -3,8 +3,6 @@
 The suite is imported only when the command runs, because it loads trial and the TLS libraries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Look at the start of an input file before reading it, even if the file is a pipe."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """A command group that imports its commands on demand, so that none adds to the startup time of the others."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Options, parameter types and output helpers that the ``vbcast`` commands share."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

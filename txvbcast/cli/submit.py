@@ -1,7 +1,5 @@
 """``vbcast submit``, and the options and helpers that it shares with the commands that write keys."""
 
-from __future__ import annotations
-
 import base64
 import re
 import shlex

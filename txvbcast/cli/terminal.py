@@ -1,7 +1,5 @@
 """Share the controlling terminal between this process's group and the group of a child command."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Track which members have announced an absence, for a leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final

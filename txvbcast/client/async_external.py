@@ -1,7 +1,5 @@
 """Run an external resource manager on an event loop. Slow votes and snapshot uploads run in the background."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any

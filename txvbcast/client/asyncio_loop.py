@@ -1,7 +1,5 @@
 """The methods with which a client wraps an asyncio event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -5,8 +5,6 @@ consecutively. An **attempt** is a part of a batch that was sent over one link. 
 unanswered transactions under the same numbers, so a batch may have several attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

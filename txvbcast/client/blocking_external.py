@@ -1,7 +1,5 @@
 """Run an external resource manager in one thread, which alternates between its votes and its snapshot uploads."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator
 from typing import Any

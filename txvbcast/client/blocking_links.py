@@ -4,8 +4,6 @@ Only :meth:`BlockingLinks.poll` blocks or lets another green thread run. It keep
 shares no epoll instance, and it follows a later patch by gevent or eventlet.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -5,8 +5,6 @@ locks held. Each step here is one call of a primitive. The primitives are looked
 eventlet may replace them at any time.
 """
 
-from __future__ import annotations
-
 import _thread
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 ``ticket`` identifies a submission or a query. ``link`` is the number that the session assigned to a connection.
 """
 
-from __future__ import annotations
-
 from typing import Any, Union
 
 import msgspec

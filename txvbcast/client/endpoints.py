@@ -1,7 +1,5 @@
 """Parse the addresses that applications give to a client. Internally, each is a Twisted endpoint string."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

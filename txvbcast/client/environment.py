@@ -1,7 +1,5 @@
 """Take a client's nodes and credentials from the environment variables that the ``vbcast`` command uses."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Final

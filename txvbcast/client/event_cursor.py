@@ -4,8 +4,6 @@ The position does not depend on wall clocks. Cluster-wide events are identified 
 and local events by the reporting node's own counter.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -1,7 +1,5 @@
 """Find the keys that a request may read or change, and the earlier requests with which it conflicts."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable
 from typing import Final

@@ -7,8 +7,6 @@ A server such as uWSGI forks without running Python's fork handlers. Whatever be
 :func:`current_process`, and compares it at each use. The handler only makes the clean-up prompt.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

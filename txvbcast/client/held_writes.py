@@ -5,8 +5,6 @@ ever waits for an earlier one. But a read may wait for a write whose vote the ap
 awaited another write. That one may therefore leave the queue early, unless it has a conflict.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import takewhile

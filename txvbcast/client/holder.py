@@ -1,7 +1,5 @@
 """Name this process as the holder of a lock."""
 
-from __future__ import annotations
-
 import os
 import socket
 

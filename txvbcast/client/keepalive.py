@@ -1,7 +1,5 @@
 """Decide when to renew a lease and when to consider it lost. This module does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.config.units import DURATION_S_MAX, format_duration

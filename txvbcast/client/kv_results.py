@@ -1,7 +1,5 @@
 """The results of multi-key transactions and watches."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Union
 

@@ -1,7 +1,5 @@
 """The requests that a leader makes, and their implementation on the native protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """The decisions of a leader, which the clients' ``lead`` and ``vbcast kv lead`` share. This module does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, Final

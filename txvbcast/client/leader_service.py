@@ -1,7 +1,5 @@
 """A Twisted service for the client's ``lead`` method."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The state of one connection to a node, and its outstanding requests."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

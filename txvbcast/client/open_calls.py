@@ -4,8 +4,6 @@ An exception from outside, such as Ctrl-C, can stop a session in the middle of a
 from the session, so that the driver can replace it and still complete every call. Completing a call twice is harmless.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -8,8 +8,6 @@ ordered by the log and by epochs. After a failover, a subscription therefore res
 that come after the position reached so far, which :mod:`txvbcast.client.event_cursor` tracks.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Callable

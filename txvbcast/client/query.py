@@ -1,7 +1,5 @@
 """The state of one outstanding query or event subscription."""
 
-from __future__ import annotations
-
 from typing import Union
 
 import attrs

@@ -1,7 +1,5 @@
 """Run the recipes of :mod:`txvbcast.client.recipes` on an event loop."""
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine

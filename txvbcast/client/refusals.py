@@ -1,7 +1,5 @@
 """Read the cause from a node's ``Refused``."""
 
-from __future__ import annotations
-
 from txvbcast.wire.client_messages import Refused
 from txvbcast.wire.problems import RefusalCode
 

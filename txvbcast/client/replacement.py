@@ -1,7 +1,5 @@
 """Decide whether a client's cluster has been replaced, as by a restore. This module does no I/O."""
 
-from __future__ import annotations
-
 
 def is_later_generation(theirs: str, ours: str) -> bool:
     """Return whether the cluster ID ``theirs`` names a later generation of ``ours``. Each is ``ID[/GENERATION]``."""

@@ -1,7 +1,5 @@
 """Result types and query builders that all clients share."""
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

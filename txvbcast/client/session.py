@@ -8,8 +8,6 @@ the link is lost, or the node is silent or has no quorum. Unanswered transaction
 once, because its request ID consists of the session's name and a number.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Callable, Iterable, Sequence

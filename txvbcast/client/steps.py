@@ -1,7 +1,5 @@
 """Builders for the conditions and operations ("steps") of a multi-key transaction; see :meth:`Client.txn`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, Protocol
 

@@ -1,7 +1,5 @@
 """Buffer events until their subscriber reads them."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

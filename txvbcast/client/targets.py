@@ -1,7 +1,5 @@
 """The addresses that a client can dial, both supplied by the application and discovered from nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

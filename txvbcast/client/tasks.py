@@ -1,7 +1,5 @@
 """Background tasks that behave alike on Twisted's reactor and on an asyncio loop."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 

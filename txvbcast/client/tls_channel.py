@@ -1,7 +1,5 @@
 """The client side of a TLS connection, over memory buffers instead of a socket."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ An application may create a write and a read together, and then await one after 
 if that was created first, and otherwise must not; see :mod:`txvbcast.client.held_writes`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Reversible

@@ -5,8 +5,6 @@ it. But a ``with`` statement looks up the exit method just before it enters, and
 A weak reference to it therefore shows whether the block is still running.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import threading

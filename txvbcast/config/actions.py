@@ -1,7 +1,5 @@
 """The settings of a cluster-wide action, and the validation of its name and arguments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parse and validate ``HOST:PORT`` addresses."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Format settings for a generated configuration file, with their descriptions and their defaults as comments."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Declare a setting on the attrs field that holds its value, and list the declarations of a settings class."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, cast
 

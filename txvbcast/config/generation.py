@@ -1,7 +1,5 @@
 """Generations, which distinguish clusters that share an ID because one was recovered from the other's data."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from typing import Any, Final

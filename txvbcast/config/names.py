@@ -1,7 +1,5 @@
 """The rule for the names of clusters, nodes, virtual machines and resource managers."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: The longest name of a cluster, node, virtual machine or resource manager.

@@ -3,8 +3,6 @@
 That command also reads them from a configuration, and must not load an adapter for that.
 """
 
-from __future__ import annotations
-
 from txvbcast.config.settings import PluginConfig
 
 

@@ -1,7 +1,5 @@
 """The bootstrap permit's default name, and the texts that tell an operator how to create it."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Check that key-value stores still fit in a node's memory when they have reached their quota."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from txvbcast.config.units import format_approximate_size, format_size

@@ -3,8 +3,6 @@
 A setting is reloadable if the node reads it each time it is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from operator import attrgetter
 from typing import Any, Final

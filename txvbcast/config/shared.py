@@ -1,7 +1,5 @@
 """The cluster-wide settings, which should be the same on every node and which a joining node copies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import reduce
 from operator import attrgetter, getitem

@@ -1,7 +1,5 @@
 """Parse and format durations (``250ms``, ``5s``, ``1m30s``, ``1h``) and sizes (``64KiB``, ``1MiB``, ``1GiB``)."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 The checks of single values follow from their declarations. The checks across keys are written out here.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A type only describes its values, so that the protocol core can import the setti
 :mod:`txvbcast.config.file` parses each type, and :mod:`txvbcast.config.validation` checks it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Report VM changes to the node under test through its ``command`` adapter."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """The base class of conformance cases, and the decorator that ties a case to its requirements."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypedDict, Unpack

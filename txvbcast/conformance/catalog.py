@@ -1,7 +1,5 @@
 """Find the conformance cases, and select some of them."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import importlib.util

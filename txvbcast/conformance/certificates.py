@@ -1,7 +1,5 @@
 """A certificate authority (CA) for one case, and TLS contexts with the certificates that it issues."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A simulated client of the native client protocol."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 from typing import Any, Final

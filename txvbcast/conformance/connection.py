@@ -1,7 +1,5 @@
 """A TCP connection with the node under test, which carries frames and can be upgraded to TLS."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any, Final
 

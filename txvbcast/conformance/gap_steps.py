@@ -1,7 +1,5 @@
 """Steps that the cases about gaps in the log have in common."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 from unittest import SkipTest

@@ -1,7 +1,5 @@
 """Received messages, and the expectations that a case states about them."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Steps that the cases about links, disks and invalid input have in common."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from txvbcast.conformance.cluster import Cluster

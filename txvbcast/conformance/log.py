@@ -1,7 +1,5 @@
 """A model of the replicated log and the membership table, implemented from the specification."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import zlib

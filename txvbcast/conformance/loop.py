@@ -4,8 +4,6 @@ There are no threads. Whenever a case waits for something, the loop serves all s
 members act only during waits, and a case can change their state between two waits without a race.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

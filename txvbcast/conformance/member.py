@@ -1,7 +1,5 @@
 """A simulated member of the cluster, which can be a follower or the master."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Any

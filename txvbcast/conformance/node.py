@@ -1,7 +1,5 @@
 """The process of the node under test."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The transport of a simulated member: its ports, its link with the node under test, and its datagrams."""
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import socket

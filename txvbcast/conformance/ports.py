@@ -1,7 +1,5 @@
 """Reserve a block of loopback ports for one case."""
 
-from __future__ import annotations
-
 import random
 import socket
 from typing import Final

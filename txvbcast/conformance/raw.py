@@ -1,7 +1,5 @@
 """Build frames and datagrams field by field, so that a case can make any one field invalid."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import zlib

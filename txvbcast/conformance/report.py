@@ -4,8 +4,6 @@ A failure shows what was expected, the statement of the case, the text of its re
 decoded exchange, and the last 16 KiB of the node's output. Control characters are escaped.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator

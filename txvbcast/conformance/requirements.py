@@ -1,7 +1,5 @@
 """Parse the numbered requirements of the protocol specification."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator, Mapping

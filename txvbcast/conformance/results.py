@@ -1,7 +1,5 @@
 """The result of one conformance case."""
 
-from __future__ import annotations
-
 import enum
 import textwrap
 import traceback

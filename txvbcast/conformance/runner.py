@@ -1,7 +1,5 @@
 """Run conformance cases in worker processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Sealed datagrams, implemented from the specification and independently of the node's own code."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cryptography.exceptions import InvalidTag

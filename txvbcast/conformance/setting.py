@@ -1,7 +1,5 @@
 """The state that all simulated members of one case share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -1,7 +1,5 @@
 """The check that precedes all cases: the program starts, listens, and states a supported feature level."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 

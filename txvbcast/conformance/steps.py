@@ -1,7 +1,5 @@
 """Steps that the cases about the log, absences and changes of master have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The program under test, and the environment variables that describe it to trial and to worker processes."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

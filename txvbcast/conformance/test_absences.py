@@ -1,7 +1,5 @@
 """Cases for ``absences.md``: the three messages of an absence, and the timeouts that they change."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Cases for ``datagrams.md``: UDP messages and their sealing."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 
 from txvbcast.conformance.case import ConformanceCase, checks

@@ -1,7 +1,5 @@
 """Cases for ``elections.md``: probes, claims, grants and bootstrap."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Cases for ``framing.md``: frames and the encoding of messages."""
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

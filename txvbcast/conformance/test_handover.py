@@ -1,7 +1,5 @@
 """Cases for ``handover.md``: planned changes of master, and handback."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Cases for ``handshake.md``: links, Hello, incarnations and disk IDs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

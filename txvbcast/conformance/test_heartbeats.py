@@ -1,7 +1,5 @@
 """Cases for ``heartbeats.md``: heartbeats, their replies, and failure detection."""
 
-from __future__ import annotations
-
 import time
 
 from txvbcast.conformance.case import ConformanceCase, checks

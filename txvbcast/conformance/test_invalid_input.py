@@ -1,7 +1,5 @@
 """Cases for ``invalid-input.md``: the reaction to malformed or stale input."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 

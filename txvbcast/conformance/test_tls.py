@@ -1,7 +1,5 @@
 """Cases for ``tls.md``: the upgrade of a link, and certificates."""
 
-from __future__ import annotations
-
 from cryptography import x509
 from OpenSSL import SSL
 

@@ -1,7 +1,5 @@
 """Cases for ``voting.md``: two-phase and three-phase commit."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks

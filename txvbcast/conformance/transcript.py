@@ -1,7 +1,5 @@
 """The decoded exchange with the node under test, which is printed when a case fails."""
 
-from __future__ import annotations
-
 import enum
 import time
 from collections import deque

@@ -4,8 +4,6 @@ The environment describes the target. When the input closes, the worker abandons
 not outlive the runner.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

@@ -1,7 +1,5 @@
 """Determine how far the cluster gets without this node's disk. Safety does not depend on this module."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from txvbcast.core.base.membership_table import majority_watermark

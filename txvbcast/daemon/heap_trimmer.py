@@ -3,8 +3,6 @@
 Of its own accord, glibc shrinks its heap only from the top, so one small object there keeps all freed values resident.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ Each event is one line, whatever user-supplied names it contains, because contro
 tracebacks and configuration errors with several problems have continuation lines, which begin with a tab.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

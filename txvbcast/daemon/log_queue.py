@@ -1,7 +1,5 @@
 """Write the log from a thread, so that a stalled disk or a full pipe does not stop the node."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

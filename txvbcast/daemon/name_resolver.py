@@ -4,8 +4,6 @@ Twisted's resolver uses the reactor's thread pool, for which the reactor waits a
 interrupted, and takes up to a minute while the name servers are silent.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Signal handling, exit status and startup reporting for a node that runs under ``twistd``."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

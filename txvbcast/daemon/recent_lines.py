@@ -1,7 +1,5 @@
 """An in-memory copy of the most recent log lines, for ``vbcast support``."""
 
-from __future__ import annotations
-
 import threading
 import traceback
 from collections import deque

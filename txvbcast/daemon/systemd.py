@@ -8,8 +8,6 @@ unit therefore sets a long watchdog timeout, and a thread triggers the watchdog 
 event loop, so it can tell a hang from a pause.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

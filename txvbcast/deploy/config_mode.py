@@ -3,8 +3,6 @@
 A command finds the node's user from the owner of the data directory or of the node's key.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import stat

@@ -1,7 +1,5 @@
 """Copy an etcd member's server certificate, its key and its client CAs, because the service cannot read etcd's."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

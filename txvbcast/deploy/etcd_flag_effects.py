@@ -1,7 +1,5 @@
 """The flags of etcd 3.4 to 3.7, grouped by the effect of not carrying them over."""
 
-from __future__ import annotations
-
 from typing import Final
 
 TLS_FLAGS: Final = ("cert-file", "key-file", "trusted-ca-file", "client-cert-auth")

@@ -1,7 +1,5 @@
 """Derive a new node's etcd port from one with etcd's access policy: the signer's, or the one saved in a backup."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from typing import Final

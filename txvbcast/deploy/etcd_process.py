@@ -1,7 +1,5 @@
 """Read the flags of a running etcd from ``/proc``, and format them as an environment file."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The files that ``vbcast init`` writes."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

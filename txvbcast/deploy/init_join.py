@@ -1,7 +1,5 @@
 """``vbcast init --join``: add a new node to a running cluster."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import shutil

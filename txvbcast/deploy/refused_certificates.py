@@ -1,7 +1,5 @@
 """Find the client certificates that etcd accepts and its successor would refuse, among the files beside etcd's own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise, starmap

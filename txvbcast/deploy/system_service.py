@@ -1,7 +1,5 @@
 """Give a host that has txvbcast from pip the account and the systemd units of the Debian package."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Systemd units: the per-node units of ``vbcast init --systemd``, and the template units of a host's service."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Batch the key-value commands of one reactor turn into a single submission, which is much cheaper for the node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

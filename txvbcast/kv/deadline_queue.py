@@ -1,7 +1,5 @@
 """A priority queue of deadlines that can be changed and removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final

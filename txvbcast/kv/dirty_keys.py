@@ -1,7 +1,5 @@
 """Track the keys that have changed since the last snapshot, so that the next delta snapshot can include them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain

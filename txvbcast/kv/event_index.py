@@ -4,8 +4,6 @@ The first watch that passes a segment of the history sorts its events by key, an
 segment. Watches thus share one pass over the history, even if they resume one after another.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The names are kept in sorted leaves of a few hundred. Copies and ranges share th
 before it is changed. The sorted containers of other libraries would have to copy every name for that.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge

@@ -5,8 +5,6 @@ absent since that renewal, up to ``hold_max``, and expires afterwards. An absenc
 does not depend on the number of leases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import compress
 from math import inf

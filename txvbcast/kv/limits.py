@@ -1,7 +1,5 @@
 """The replicated limits and alarms of a key-value store, which decide whether it accepts a write."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from typing import Final

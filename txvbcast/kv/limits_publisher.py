@@ -3,8 +3,6 @@
 The master also writes the first revision of a store on which the nodes may disagree; see ``BeginStore``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

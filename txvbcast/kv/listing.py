@@ -1,7 +1,5 @@
 """Key listings, which show a range of a key-value store as it was when they were opened."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ because writers have to record their changes for a listing until then. From then
 :mod:`txvbcast.kv.pinned_ranges` applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain

@@ -4,8 +4,6 @@ A view shares the store's data, and keeps only the old values of the keys that h
 see while a log entry is applied in slices, and it lets a long read continue while later entries are applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from copy import copy
 from itertools import chain, islice

@@ -4,8 +4,6 @@ The first range at an earlier revision undoes the later events on a copy of the 
 so each further page reads the events since the previous one. Reads of a single key are not cached.
 """
 
-from __future__ import annotations
-
 from sys import getsizeof
 from typing import Final
 

@@ -11,8 +11,6 @@ etcd instead reads each message separately, which fails after a compaction. That
 its key history automatically.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Find the subscribers of a key. The lookup time does not grow with the number of watched keys and prefixes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Read access to a key-value store: current keys, past revisions, and the results of transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import Final

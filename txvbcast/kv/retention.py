@@ -7,8 +7,6 @@ Once the events are released, a request for such results fails, or reports them 
 ``DISCARDED_VALUES_LEVEL``, a compaction only makes the values unreadable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final

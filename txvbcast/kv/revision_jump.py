@@ -9,8 +9,6 @@ A later jump leaves room for the writes since the previous one, which is under 1
 revision is already that high, as after a clock has gone back, the jump adds 10^9 and begins a new series.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 #: How far the first recovery of some data raises the revision at least, so that no lost write's revision is reused.

@@ -7,8 +7,6 @@ key history, so that the table describes exactly the values at the start of the 
 A single counter would be smaller than the table, but one key's writes would then cancel the watches of all others.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest

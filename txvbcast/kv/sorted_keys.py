@@ -5,8 +5,6 @@ the index. It sorts the changed keys into small blocks first, and takes the lowe
 changes only a few leaves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import filterfalse, islice

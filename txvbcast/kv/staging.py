@@ -1,7 +1,5 @@
 """Derive what a key-value store needs from a snapshot's rows in short steps, before the snapshot is installed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """The small tables that a key-value store saves in snapshots next to its keys, such as its counters and leases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -22,8 +22,6 @@ A put can keep a key's current value, as with etcd's ``ignore_value``. Such a pu
 transaction or log entry has already written that key. The etcd port retries such a put in a later entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ versions in transactions' results and in key events are chosen when a response i
 current value. If a later entry has written the key by then, neither number can match.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 

@@ -5,8 +5,6 @@ must therefore find each other by other means: from their configurations, and fr
 wrong address is harmless, because the handshake verifies which node has responded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from txvbcast.config import Address, MemberConfig

@@ -1,7 +1,5 @@
 """Keep dialling a member at its last working IP address while DNS hangs or fails."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

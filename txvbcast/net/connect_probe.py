@@ -5,8 +5,6 @@ after a heartbeat timeout. A live node immediately sends Hello or a request to u
 connection that closes without data may have been accepted for a process that was exiting, so the probe tries again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

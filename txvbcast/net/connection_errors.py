@@ -1,7 +1,5 @@
 """Describe failed connections to peers in an operator's words."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

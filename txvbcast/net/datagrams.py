@@ -5,8 +5,6 @@ authenticated) with keys derived from it. A datagram that cannot be sent or deco
 tolerates.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reconnect to a member, with exponential backoff, for as long as there is no link to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -14,8 +14,6 @@ whichever came first. Its duplicate is sent a link time of :data:`ALWAYS_MS`, an
 applied by a node whose log is older than the duplicate's, because it cannot know which disk is registered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Often only one member meets a duplicate, and only once. Each member therefore reports its own rejections to the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Log link events without repeating them, and keep link problems for the node's status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

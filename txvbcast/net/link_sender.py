@@ -1,7 +1,5 @@
 """Send messages over links, with one write per link and reactor turn."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from txvbcast.net.link import Link

@@ -1,7 +1,5 @@
 """Bind this node's addresses, waiting for those that are not available yet while the machine boots."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Open a node's outgoing connections: links to the members with a lower ID, and connect probes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A node's transport to its peers: TCP links and UDP datagrams, which share one address."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -6,8 +6,6 @@ this node as a member, because it would otherwise reject the link. The probe sen
 acknowledge entries or respond to quorum checks.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 from typing import Any, Final

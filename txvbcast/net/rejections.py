@@ -1,7 +1,5 @@
 """Track problems with running peers for the node's status: rejected links, other generations and settings."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from txvbcast.config import HeartbeatConfig

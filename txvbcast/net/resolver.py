@@ -1,7 +1,5 @@
 """Resolve host names without blocking the reactor."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address

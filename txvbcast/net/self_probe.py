@@ -12,8 +12,6 @@ learn it from its Hello. Or the node was removed while it was down, and receives
 after a lost link, because the members forget this node's address if a clone takes its place.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

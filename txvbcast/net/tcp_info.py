@@ -1,7 +1,5 @@
 """Read the counters of a TCP connection from Linux's ``TCP_INFO``."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

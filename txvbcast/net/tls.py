@@ -8,8 +8,6 @@ The datagram keys are derived from a TLS link. They outlive the link, so that an
 handshake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

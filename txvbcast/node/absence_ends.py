@@ -4,8 +4,6 @@ The log has only the first estimate of an absence, and no time. A node that lear
 restart or a catch-up, would therefore count from the wrong moment. No decision depends on these reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

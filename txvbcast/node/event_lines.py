@@ -1,7 +1,5 @@
 """Build the log line of an event. Its declared summary and level are adjusted where a kind has several meanings."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """An in-memory log of a node's recent cluster events, such as elections and absences."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import cast

@@ -3,8 +3,6 @@
 This is verbose, so it is enabled only on request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from twisted.logger import Logger

@@ -4,8 +4,6 @@ The master's database may differ, and a master that has restarted lacks earlier 
 only if this node was absent at the entry, or has none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Connect the managers with group commit to the core's rival queues."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from txvbcast.core.base.inputs import GroupRefusal, GroupRefused, Queueing

@@ -1,7 +1,5 @@
 """Merge the heartbeats that have piled up in a late node's sockets, so that being late causes no extra work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

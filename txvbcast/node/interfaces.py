@@ -1,7 +1,5 @@
 """The interface through which the ports of a node report on it and administer it."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred

@@ -1,7 +1,5 @@
 """Read log entries for the protocol core, and report the entries that are corrupt or unreadable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

@@ -1,7 +1,5 @@
 """A node's counters for metrics and the dashboard. Latency is measured once per log entry, not per transaction."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping

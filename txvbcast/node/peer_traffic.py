@@ -1,7 +1,5 @@
 """Count the traffic with each peer, and measure the round-trip time of the master's heartbeats."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ reactor is checked, never whether transactions commit. A missing quorum, a slow 
 stalled disk therefore do not count. Checks are counted instead of seconds, so overload and pauses do not count either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ A normal member can fall far behind without losing its standing, because heartbe
 link. Its clients' requests then time out, so it reports that it is not ready. Nothing in the protocol depends on this.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ back. It does not get the ID, because the old member's certificate names that ID
 and hooks refer to IDs, and follow the name through :func:`former_id`.
 """
 
-from __future__ import annotations
-
 import itertools
 
 from txvbcast.core.base.former_members import FormerMember

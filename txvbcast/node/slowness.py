@@ -3,8 +3,6 @@
 Slowness is a condition that lasts or recurs. A single pause or stall, however long, is reported elsewhere.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Warn when a cluster that was built to survive the loss of a machine depends on a single voter."""
 
-from __future__ import annotations
-
 import attrs
 from twisted.logger import Logger
 

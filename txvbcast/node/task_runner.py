@@ -1,7 +1,5 @@
 """Run long background tasks in short steps, so that the node stays responsive."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Coroutine
 from time import thread_time

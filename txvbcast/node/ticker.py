@@ -1,7 +1,5 @@
 """The timer for a replica's ticks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

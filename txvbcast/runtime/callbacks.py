@@ -1,7 +1,5 @@
 """Run the callbacks of a shared queue or timer so that none of them can disable it for the others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

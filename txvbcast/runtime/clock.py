@@ -1,7 +1,5 @@
 """Event loop helpers: clock interfaces, callbacks that run at the end of a reactor turn, and a reactor thread check."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Like the reactor, they belong to the process. A benchmark installs those of a throttled guest before its node starts.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Run functions that may wait for a disk, without blocking the reactor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial

@@ -1,7 +1,5 @@
 """Replace files atomically, and make files and directories durable."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Iterator

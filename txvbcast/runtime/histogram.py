@@ -1,7 +1,5 @@
 """A histogram of durations that is cheap enough to update for every request."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate

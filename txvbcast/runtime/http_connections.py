@@ -1,7 +1,5 @@
 """Blocking HTTP connections to a node, with the small segments of :mod:`txvbcast.runtime.segments`."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

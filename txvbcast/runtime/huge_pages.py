@@ -7,8 +7,6 @@ The daemon does this shortly after it starts, and an embedded node never does. A
 ``PR_SET_THP_DISABLE``, or by setting ``enabled`` or ``defrag`` in ``/sys/kernel/mm/transparent_hugepage`` to ``never``.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

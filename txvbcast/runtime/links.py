@@ -5,8 +5,6 @@ can write. A path is resolved one component at a time and then used through a de
 after the check has no effect. This needs Linux's ``/proc``. Other users' paths are used unchanged.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Read the identifiers that distinguish this machine from others."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Find out how much memory this process may use."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

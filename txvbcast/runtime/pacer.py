@@ -3,8 +3,6 @@
 Work is counted instead of timed, so that a simulation depends only on its seed. A unit is roughly a microsecond.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final

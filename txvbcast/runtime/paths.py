@@ -4,8 +4,6 @@ The methods of :class:`pathlib.Path` return False for every error. After an I/O 
 directory would then look empty. These functions raise :class:`OSError` instead. They follow symbolic links.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

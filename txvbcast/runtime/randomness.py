@@ -1,7 +1,5 @@
 """Random numbers that differ between two resumptions of the same VM snapshot."""
 
-from __future__ import annotations
-
 import os
 import time
 from base64 import urlsafe_b64encode

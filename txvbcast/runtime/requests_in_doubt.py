@@ -1,7 +1,5 @@
 """Remember the ``since`` of the requests whose outcome a sender has reported as unknown."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

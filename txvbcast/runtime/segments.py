@@ -1,7 +1,5 @@
 """Keep TCP segments small enough for a tunnel that drops larger packets without an ICMP error."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import Final

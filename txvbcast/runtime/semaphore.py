@@ -1,7 +1,5 @@
 """A semaphore whose stack depth does not grow with the number of waiters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from twisted.internet.defer import DeferredSemaphore

@@ -1,7 +1,5 @@
 """A large set of keys that can grow and be freed without blocking the reactor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -6,8 +6,6 @@ the GIL at least once per switch interval, and the kernel counts each of these w
 late thread with many switches was therefore running on a working machine, and one with few was stopped.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 import threading

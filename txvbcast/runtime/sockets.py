@@ -1,7 +1,5 @@
 """TCP socket options and low-latency writes, for nodes and clients."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

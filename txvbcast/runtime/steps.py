@@ -1,7 +1,5 @@
 """Computations that are written as generators, so that their caller can do other work between two steps."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any, Final, cast
 

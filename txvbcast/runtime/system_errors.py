@@ -1,7 +1,5 @@
 """Tell a system call's error from one that a signal handler has raised during that call."""
 
-from __future__ import annotations
-
 
 def system_reason(error: OSError) -> str:
     """Return the reason why a system call has failed.

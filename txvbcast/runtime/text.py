@@ -1,7 +1,5 @@
 """Make other people's text safe to show."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: Precedes the output of a user's program in a message. Diagnostic bundles and limited users get nothing after it.

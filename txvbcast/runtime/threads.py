@@ -1,7 +1,5 @@
 """Start threads that delay neither signals nor the exit of the process."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tell whether a timer is late because the process was busy or short of CPU, or because it was paused."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Callable

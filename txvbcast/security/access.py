@@ -1,7 +1,5 @@
 """Caller identities, and the interface through which the client-facing ports check permissions."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol

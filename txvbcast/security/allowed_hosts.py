@@ -1,7 +1,5 @@
 """Match host names and addresses against the signer's ``security.allowed_hosts``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """The audit trail: one log line for each administrative request, whichever port has served it."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Keys use the P-256 curve, which every TLS library supports.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from collections.abc import Iterable

@@ -8,8 +8,6 @@
 ============================= ======================================================================
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 from collections.abc import Iterable, Mapping

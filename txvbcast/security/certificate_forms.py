@@ -1,7 +1,5 @@
 """Recognize the forms of client certificates that OpenSSL rejects, although etcd accepts them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cryptography import x509

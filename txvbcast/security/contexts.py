@@ -7,8 +7,6 @@ A certificate is identified by its URI (:mod:`txvbcast.security.identity`), neve
 address. Session resumption is disabled, so every connection has fresh keys and every certificate is verified.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 from weakref import WeakSet

@@ -1,7 +1,5 @@
 """TLS credentials: a certificate chain, its private key and the trusted CAs."""
 
-from __future__ import annotations
-
 import datetime
 import functools
 from collections.abc import Iterable, Sequence

@@ -7,8 +7,6 @@ This applies only under etcd's access policy, and against ``etcd.client_ca`` alo
 be X.509 v3, and the CAs must have RSA or ECDSA keys.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from typing import Final

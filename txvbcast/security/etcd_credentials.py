@@ -1,7 +1,5 @@
 """The etcd port's own server certificate and client CAs, which count on no other port."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Report how long a node's certificate chain remains valid and whether it has the node's addresses."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Read and write private keys and certificates as PEM files."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

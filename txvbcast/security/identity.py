@@ -9,8 +9,6 @@ Any CA can therefore issue the certificates. Characters that a URI cannot contai
 created for a cluster has the URI ``txvbcast://CLUSTER_ID``, which identifies neither a node nor a user.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, Union
 from urllib.parse import quote, unquote

@@ -3,8 +3,6 @@
 A command whose condition does not hold changes nothing. The node that submitted it learns the result from the table.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

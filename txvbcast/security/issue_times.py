@@ -4,8 +4,6 @@ A validity period has only whole seconds, so the serial number holds a marker, t
 bits. Unlike a new extension, that needs nothing from a client's TLS library.
 """
 
-from __future__ import annotations
-
 import datetime
 import secrets
 from typing import Final

@@ -1,7 +1,5 @@
 """Rate limiting for log messages: report each distinct problem once, however often it occurs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable
 from typing import Final

@@ -3,8 +3,6 @@
 New passwords are hashed with scrypt. bcrypt hashes come from etcd, or from an etcd port with its access policy.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

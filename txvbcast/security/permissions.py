@@ -1,7 +1,5 @@
 """A user's effective permissions, compiled from the user's roles for fast lookup."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The permission that each kind of request requires. The APIs attach these to their routes and methods."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import Final

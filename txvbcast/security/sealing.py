@@ -22,8 +22,6 @@ received after the VM snapshot.
 This module uses no clocks, sockets or random numbers.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

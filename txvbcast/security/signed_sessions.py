@@ -4,8 +4,6 @@ The public half of that session key is replicated. Every node can therefore veri
 is down, but nothing in a backup or on a disk can sign one.
 """
 
-from __future__ import annotations
-
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 Only the public key of a request is used. The signer decides which node and which hosts the certificate names.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

@@ -3,8 +3,6 @@
 The end that rejects the handshake knows the reason. The other end receives only a one-byte alert code.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Final
 

@@ -8,8 +8,6 @@ With ``startTLS`` the protocol's transport also remains the TCP connection, so :
 would bypass TLS. Here the protocol's transport is the one that encrypts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ message is not encrypted, so it can be passed to the port's real TLS context in 
 would check neither the purpose nor the strength of keys and digests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hide other users' keys and results from callers whose permissions are limited to some keys."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol
 

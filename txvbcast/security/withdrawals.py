@@ -1,7 +1,5 @@
 """The replicated tables of revoked keys, of removed users, of ended sessions, and of the keys that sign sessions."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Container
 from typing import Final

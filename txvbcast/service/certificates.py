@@ -1,7 +1,5 @@
 """Keep a running node's certificate current: use files that were replaced, and renew the certificate when it is due."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress

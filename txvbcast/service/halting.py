@@ -1,7 +1,5 @@
 """Make a process fail when its node halts, even under twistd, which always exits with 0."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The state of a started service, and the order in which it shuts down."""
 
-from __future__ import annotations
-
 import os
 
 import attrs

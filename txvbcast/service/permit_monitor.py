@@ -1,7 +1,5 @@
 """Keep a node without data informed of its bootstrap permit, and delete the permit once the node has a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final

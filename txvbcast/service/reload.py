@@ -1,7 +1,5 @@
 """Reload the configuration and the TLS credentials of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import attrs

@@ -1,7 +1,5 @@
 """Automatic repair of a corrupt data directory: move its files aside, so that the node can rejoin without data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Submit an embedding application's requests, each with the ``since`` of its first attempt in doubt."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.python.failure import Failure
 

@@ -1,7 +1,5 @@
 """The fields of a node's status that come from outside the protocol driver, such as plugins, disk and ports."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The placeholder for a node whose store is not open yet."""
 
-from __future__ import annotations
-
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import NodeCallbacks, make_node

@@ -3,8 +3,6 @@
 A port that needs no credentials binds an address beyond its preferred one only if that is a loopback address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The file by which a node without open ports tells local commands that it is waiting for a database."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -3,8 +3,6 @@
 The node's end of each connection runs the production code of the client port.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """A simulated cluster, which runs the production protocol code with virtual time, a simulated network and disks."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The observer interface of the simulator, on which invariant checks, traces and counters are built."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from txvbcast.core.base.effects import Effect

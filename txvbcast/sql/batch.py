@@ -5,8 +5,6 @@ Its error therefore surfaces late, possibly in a later payload. No outcome count
 and the caller repeats a failed batch statement by statement.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

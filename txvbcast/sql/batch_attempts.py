@@ -1,7 +1,5 @@
 """Try to run several payloads in one call of the database's thread, and hold back after failures."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Time the calls in a database's thread, and cancel the votes that take too long."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The cursor through which ``apply`` uses the database."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice

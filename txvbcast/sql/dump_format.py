@@ -23,8 +23,6 @@ The header has these fields:
   is omitted if there is none, and below feature level 18.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Generator, Sequence
 from typing import Final

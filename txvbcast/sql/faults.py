@@ -1,7 +1,5 @@
 """The kinds of database error, which decide whether a transaction fails or its node has an outage."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

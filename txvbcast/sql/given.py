@@ -3,8 +3,6 @@
 A wrong decision would let databases differ, so only literals and parameters count, as their column stores them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 

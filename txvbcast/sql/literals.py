@@ -1,7 +1,5 @@
 """Reduce a literal or a parameter to one of a few tokens, which keep only what the checks of a vote need."""
 
-from __future__ import annotations
-
 import datetime
 import math
 import re

@@ -1,7 +1,5 @@
 """The table in which a database records its owner and how much of the log it has applied."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ The dump is read twice. First, its rows' hashes are counted in a scratch databas
 these, and is saved if there is none. The disk therefore holds only the hashes and the saved rows.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

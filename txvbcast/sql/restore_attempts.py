@@ -3,8 +3,6 @@
 The node then has an outage, and keeps its rows. If the quorum may need it, it gives them up instead, and reports that.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The framing of a committed transaction's result, which tells success from failure."""
 
-from __future__ import annotations
-
 from txvbcast.errors import VbcastError
 from txvbcast.errors import Veto as Veto
 from txvbcast.wire.sql_results import FAILED, OK, reason_of

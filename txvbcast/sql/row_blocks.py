@@ -1,7 +1,5 @@
 """Blocks of rows in MessagePack, as the dumps of SQLite and MariaDB contain them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any

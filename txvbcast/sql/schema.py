@@ -1,7 +1,5 @@
 """Descriptions of the replicated tables, and digests of their rows."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence

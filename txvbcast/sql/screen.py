@@ -1,7 +1,5 @@
 """Screen the statements of a vote for effects that other nodes, replays or backups would not reproduce."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ its connection for the only one: it resets the log's index when it opens the fil
 when it closes it. Later commits would go to a file that nobody else can read.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -1,7 +1,5 @@
 """The state machine that decides when a supervisor checks its database, and which calls may take any time."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Protocol
 

@@ -4,8 +4,6 @@ This is no parser, and accepts any text. sqlglot reads neither the bodies of tri
 ``OVERRIDING SYSTEM VALUE``, and needs longer for a statement than the database does.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress

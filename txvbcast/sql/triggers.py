@@ -4,8 +4,6 @@ A trigger's conditions count as true, except those that the statement decides: t
 value is :mod:`missing <txvbcast.sql.given>`, and of whether a column has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

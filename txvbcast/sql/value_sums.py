@@ -1,7 +1,5 @@
 """Sums of a column's dumped values, which are equal if two column types merely spell those values differently."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from decimal import Decimal

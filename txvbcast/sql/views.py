@@ -1,7 +1,5 @@
 """Fixed views of a database, from which dumps and checksums are read while later transactions commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import closing, suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Find the built-in functions that read a clock, a sequence or random numbers, and so differ between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Find the tables and columns that a statement writes. Whatever is not recognized is left out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 

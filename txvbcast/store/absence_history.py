@@ -4,8 +4,6 @@ The history only improves estimates of future absences. An error that affects on
 records, but never fails the log.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A node cannot tell its first start from a start after its disk was wiped.  The p
 because it is deleted as soon as the node belongs to a cluster.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from twisted.logger import Logger

@@ -9,8 +9,6 @@ SQLite syncs the database file only at that point. The thread therefore syncs it
 dirty pages would accumulate, and delay the writer and every other user of the disk.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import queue

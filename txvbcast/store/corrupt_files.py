@@ -5,8 +5,6 @@ first, and the write-ahead log and the segments last. A data directory left half
 as having lost its database. This module never deletes the moved files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

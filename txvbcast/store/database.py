@@ -19,8 +19,6 @@ The database has these tables:
 - ``absences`` has the records of past absences, and of pauses with the outcome ``unannounced``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Open a node's database, after checking that it is complete and belongs to this node."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ A file system that is mounted with ``discard`` reports freed blocks to the disk.
 the disk busy and delay commits. On a nearly full disk, files are nevertheless freed at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@ Direct I/O must be block-aligned, both in the file and in memory: see O_DIRECT i
 :class:`OSError`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import mmap

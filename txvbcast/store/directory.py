@@ -1,7 +1,5 @@
 """Create and lock a node's data directory, and detect whether it has been copied."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """The disk ID, which lets the cluster distinguish a node's registered disk from a copy or a restored backup of it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

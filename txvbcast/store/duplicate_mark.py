@@ -6,8 +6,6 @@ The mark names the untrusted disk to which it applies. Older versions ignore the
 once that disk has another ID, has been re-admitted, or belongs to another cluster or generation.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

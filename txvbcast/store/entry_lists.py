@@ -1,7 +1,5 @@
 """Look up seqs in a list that holds a whole log. After a gap, an entry's index no longer follows from its seq."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from operator import attrgetter

@@ -3,8 +3,6 @@
 Only a missing mark has no effect. One that cannot be examined or read stops the node, because it may be in force.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from txvbcast.errors import StoreError

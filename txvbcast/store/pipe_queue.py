@@ -4,8 +4,6 @@ The sender releases the GIL while it writes to the pipe. With a lock-based queue
 wait for the GIL.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable

@@ -17,8 +17,6 @@ deleted or older WAL; a truncated or older open segment; and corruption in the l
 append.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

@@ -1,7 +1,5 @@
 """Quarantine a data directory, so that no node starts from it again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from txvbcast.errors import StoreError

@@ -1,7 +1,5 @@
 """Read log entries for lagging members in a dedicated thread, so that reads never delay a transaction."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable

@@ -5,8 +5,6 @@ The log soon passes such a manager's ``applied_seq``. From then on, only this fi
 The file is a JSON object with the ``applied_seq`` of each such manager. Release 0.12.0 wrote a list of names.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 A file's name is ``MANAGER-NUMBER-DIGEST.sqlite``. The number orders a manager's files without a clock.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

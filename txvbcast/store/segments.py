@@ -23,8 +23,6 @@ A segment is created as a sparse file of its full size, so a shorter file indica
 database does not list the last entry of the open segment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import struct

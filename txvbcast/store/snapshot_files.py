@@ -10,8 +10,6 @@ A received file can hold several deltas, some of which the node may later merge 
 always extend to the end of the received file, so the part that remains in use is a prefix of that file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import queue

@@ -1,7 +1,5 @@
 """Measure the space of a data directory and its disk, compute what a node needs, and predict a full disk."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Delete the snapshot files and segments that an earlier run left behind, before a store is opened."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

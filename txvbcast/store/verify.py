@@ -26,8 +26,6 @@ These faults lose no data, so they do not prevent a start:
 - a corrupt snapshot, if the whole log still exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

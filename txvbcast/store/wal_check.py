@@ -5,8 +5,6 @@ torn the last transaction. Every earlier transaction was durable, however. A mis
 SQLite would silently discard all later transactions. SQLite documents the format under "WAL-mode File Format".
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 import time

@@ -1,7 +1,5 @@
 """Measure the duration of the store's writes, without blaming the disk for a pause of the whole node."""
 
-from __future__ import annotations
-
 import math
 
 from txvbcast.node.metrics import DISK_BOUNDS_S

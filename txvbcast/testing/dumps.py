@@ -1,7 +1,5 @@
 """Hold the dump of a streaming resource manager in memory, so that it can be read without waiting."""
 
-from __future__ import annotations
-
 import io
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Compare a manager's grouped commits with single ones, to find state that lasts for a database transaction."""
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Sequence
 

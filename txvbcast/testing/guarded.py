@@ -1,7 +1,5 @@
 """Stand between a simulated node and a resource manager that works in real time, and may hang."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

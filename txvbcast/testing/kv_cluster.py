@@ -1,7 +1,5 @@
 """An in-memory cluster with the key-value store, for unit tests of client programs."""
 
-from __future__ import annotations
-
 from random import Random
 
 from txvbcast.client import recipes

@@ -1,7 +1,5 @@
 """Give a manager the seqs that follow a recovery, to find a column or a field of 32 bits."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final

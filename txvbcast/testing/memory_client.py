@@ -1,7 +1,5 @@
 """The production Twisted client in a simulated process."""
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from collections.abc import Callable

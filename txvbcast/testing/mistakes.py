@@ -1,7 +1,5 @@
 """The mistakes that :func:`~txvbcast.testing.check_manager` reports."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from txvbcast.errors import reduce_error

@@ -1,7 +1,5 @@
 """The virtual clock of a client program, with Twisted's interface for timers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Wait in real time for a resource manager's calls, while virtual time is stopped, and detect those that hang."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Reservations may be anywhere, so they are observed through votes: an idle manage
 and again, until it refuses. With a leftover reservation, it refuses earlier.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import reprlib

@@ -1,7 +1,5 @@
 """Run the simulator's nodes with an application's resource manager in place of the simulator's own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compare the state of a resource manager between nodes, without knowing its structure."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import numbers

@@ -1,7 +1,5 @@
 """Find a view of a streaming resource manager that is not fixed, and so shows later commits."""
 
-from __future__ import annotations
-
 import contextlib
 import os.path
 from collections.abc import Callable, Iterator

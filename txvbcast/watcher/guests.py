@@ -1,7 +1,5 @@
 """The guests of one watcher, each with the sink for its adapter."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from twisted.logger import Logger

@@ -1,7 +1,5 @@
 """The state machine of a guest's absence for one kind of VM change. ``absence.py`` sends each state's requests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from math import inf

@@ -1,7 +1,5 @@
 """Create the adapters that a watcher runs, one for each guest."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Mapping
 from typing import Any

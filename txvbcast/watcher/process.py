@@ -1,7 +1,5 @@
 """Run the watcher's reactor until a signal stops it."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ Each node gets one request. A retry would reach a node that was down only after 
 then cost the member a second re-admission.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

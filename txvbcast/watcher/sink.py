@@ -1,7 +1,5 @@
 """The sink of one guest. It turns an adapter's reports into the absences of the guest's member."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from typing import Final, Protocol
 

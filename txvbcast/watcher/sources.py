@@ -8,8 +8,6 @@ for all of its hosts, so its sources name none.
 Watchers of different versions end each other's absences, so these strings must not change.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final

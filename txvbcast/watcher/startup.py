@@ -1,7 +1,5 @@
 """Check the watcher's set-up against the cluster and the platform, so that a mistake shows before the first pause."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Collection
 from typing import Any, Final

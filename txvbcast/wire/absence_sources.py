@@ -3,8 +3,6 @@
 The log records only this string, so it also names the proxy and the owner. Stored logs hold it, so its form is fixed.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

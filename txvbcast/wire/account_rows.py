@@ -1,7 +1,5 @@
 """The rows in which a snapshot stores users, roles and invitations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 Only nodes create these commands: the client-facing ports reject transactions for :data:`ACTIONS_MANAGER`.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Final, Union
 

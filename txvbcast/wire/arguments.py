@@ -3,8 +3,6 @@
 In each function, ``name`` is the argument's name for the error message, and ``given`` is its value.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The lines of JSON that precede the backup in the response to ``GET /v1/backup?progress=true``."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -4,8 +4,6 @@ A body is a map from field names to values, and is validated against its class w
 wrong type or a number out of range is an error. Unknown fields are skipped, so that later versions can add fields.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import attrs

@@ -7,8 +7,6 @@ numbers increase, and are never reused on a connection. Across connections and n
 The docstrings of the classes generate the tables in ``docs/protocol/messages.md``.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, Union
 

@@ -3,8 +3,6 @@
 A frame is a 12-byte header and a body. See ``docs/protocol/framing.md`` for the layout.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Any, Final, overload

@@ -4,8 +4,6 @@ A datagram holds one message, and identifies its sender and cluster. It may be l
 unknown host, so receivers simply drop any that they cannot decode.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import struct

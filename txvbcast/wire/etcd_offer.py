@@ -1,7 +1,5 @@
 """The description of a node's etcd port, from which a joining or restored host derives its own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

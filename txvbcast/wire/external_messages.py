@@ -4,8 +4,6 @@ The module defines the transactions that a node delivers to such a manager. It a
 manager submits to upload a snapshot to the log.
 """
 
-from __future__ import annotations
-
 from typing import Final, Union
 
 import msgspec

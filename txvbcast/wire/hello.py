@@ -3,8 +3,6 @@
 Both sides call :func:`check_hello`. A side that finds a problem sends the reason and closes the connection.
 """
 
-from __future__ import annotations
-
 import hashlib
 from itertools import zip_longest
 from typing import Final

@@ -5,8 +5,6 @@ any key that begins with :data:`MARK`, is stored as MARK followed by one charact
 kinds, names sort in the byte order of their keys.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Half-open ranges of keys."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

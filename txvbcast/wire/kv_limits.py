@@ -4,8 +4,6 @@ Only nodes submit these commands. They are addressed to the store's internal nam
 :data:`txvbcast.wire.labels.INTERNAL_PREFIX`), and are malformed if they are addressed to its ordinary name.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Union
 

@@ -7,8 +7,6 @@ A result records what was changed, and the position in the key history at which 
 read can be recovered from the history, so it need not be stored for duplicate requests.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Union
 

@@ -1,7 +1,5 @@
 """The records of keys and key events that the key-value store shares with its APIs."""
 
-from __future__ import annotations
-
 import msgspec
 
 

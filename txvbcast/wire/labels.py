@@ -5,8 +5,6 @@ The transactions of a client's batch have one resource manager and consecutive r
 They are interpreted when transactions are prepared or applied.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence

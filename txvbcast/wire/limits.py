@@ -1,7 +1,5 @@
 """The version and the limits of the wire format."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: The version in every frame and datagram. :class:`~txvbcast.wire.messages.Hello` gives the supported range.

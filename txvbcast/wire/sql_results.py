@@ -1,7 +1,5 @@
 """The framing of an SQL manager's results, by which nodes and clients tell a failure from a success."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.errors import Committed, FailedInCommit

@@ -1,7 +1,5 @@
 """Tests of the dashboard's files and update stream, over loopback against a fake node."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

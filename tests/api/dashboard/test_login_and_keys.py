@@ -1,7 +1,5 @@
 """Tests of the dashboard's login form, key browser, members and events, against a fake node."""
 
-from __future__ import annotations
-
 import base64
 import time
 from typing import Any

@@ -3,8 +3,6 @@
 All data on both servers is deleted. The exit status is 0 if their responses match, and 1 otherwise.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

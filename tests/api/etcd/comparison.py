@@ -1,7 +1,5 @@
 """Send a request sequence to two servers, and find the first response that differs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Generate deterministic request sequences from a seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final

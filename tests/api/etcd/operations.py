@@ -1,7 +1,5 @@
 """Random KV request bodies that are likely to interact: few keys, few values and nearby revisions."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

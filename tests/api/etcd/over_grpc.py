@@ -1,7 +1,5 @@
 """Send requests over gRPC, as etcd's own clients do."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Send requests as JSON over HTTP/1.1, in the format of etcd's gateway."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

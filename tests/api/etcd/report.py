@@ -1,7 +1,5 @@
 """Format a difference between two servers as a readable report."""
 
-from __future__ import annotations
-
 import base64
 import difflib
 import json

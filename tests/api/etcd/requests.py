@@ -4,8 +4,6 @@ A request's body is its JSON object, with bytes not yet base64-encoded. Revision
 servers are placeholders, which each server's :class:`~tests.api.etcd.translation.Translator` fills in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

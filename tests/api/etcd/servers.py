@@ -1,7 +1,5 @@
 """Start the servers to compare: real etcd, and a txvbcast cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """One of the two servers in a comparison."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Final, Protocol

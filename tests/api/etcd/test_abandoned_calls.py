@@ -3,8 +3,6 @@
 The client writes from the reactor's thread, so the port cannot read before everything has arrived. No clock shows that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Differential tests: txvbcast and real etcd must respond identically to the same requests."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the Cluster, Maintenance and gRPC health services."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from tests.api.etcd.test_services import STATUS, ServicesCase

@@ -1,7 +1,5 @@
 """Tests that the comparison detects differences: etcd is compared with an etcd whose traffic is altered."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

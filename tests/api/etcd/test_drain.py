@@ -1,7 +1,5 @@
 """Tests of draining the etcd API port's connections, and of holding off new ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from h2.events import RemoteSettingsChanged

@@ -1,7 +1,5 @@
 """Tests of the etcd API port's health and metrics endpoints."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the etcd port's addresses, own certificates and admitting settings, on a real node."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """The descriptor set and the type stubs of etcd's messages follow from the ``.proto`` files."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """kubeadm's preflight check of an external etcd, against a node with TLS."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of etcd requests whose evaluation or response takes several reactor turns."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.trial import unittest

@@ -1,7 +1,5 @@
 """Tests of request size limits, on a cluster in which one node still has an earlier version's lower limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The etcd port spreads its work on many watches, streams and connections over reactor turns."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

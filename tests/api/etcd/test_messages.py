@@ -1,7 +1,5 @@
 """Tests of the protobuf schema, including a comparison with the descriptors embedded in the etcd binary."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

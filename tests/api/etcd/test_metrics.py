@@ -1,7 +1,5 @@
 """Tests of the metrics under etcd's names that need no port."""
 
-from __future__ import annotations
-
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.test_auth import Ours, b64

@@ -1,7 +1,5 @@
 """Tests of the etcd port of a node whose disk has never caught up."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import fail
 
 from tests.api.etcd.test_services import LEASES, ServicesCase

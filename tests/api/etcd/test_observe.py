@@ -1,7 +1,5 @@
 """Observe delivers every leader and every proclamation in order, or fails."""
 
-from __future__ import annotations
-
 from tests.api.etcd.test_watch_delivery import LARGE, OBSERVE, DeliveryCase, delete, put
 from txvbcast.api.etcd import observe
 from txvbcast.api.etcd.proto.messages import LeaderRequest

@@ -1,7 +1,5 @@
 """Tests of the etcd port's permission checks that need no real etcd."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests of the etcd API port's connection limit, and of its memory limits for slow clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from h2.events import ConnectionTerminated

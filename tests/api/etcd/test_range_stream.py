@@ -1,7 +1,5 @@
 """RangeStream returns what Range returns, in several messages, and a slow reader harms no other client."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import tracemalloc

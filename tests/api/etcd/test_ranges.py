@@ -1,7 +1,5 @@
 """Tests of chunked range reads while the store is changing."""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Large responses on different connections share one memory budget."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Any

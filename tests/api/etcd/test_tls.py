@@ -1,7 +1,5 @@
 """Tests of the etcd API port with TLS, using etcdctl, grpcio and curl."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Watches, lock waiters and observers get every event once, or an error: slow readers, compaction and snapshots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.api.etcd.stored import StoredClient, StoredSide

@@ -1,7 +1,5 @@
 """Differential test against real etcd after both clusters have lost their quorum."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor

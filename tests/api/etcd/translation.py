@@ -1,7 +1,5 @@
 """Fill in a request's placeholders for one server, and normalize its responses for comparison."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

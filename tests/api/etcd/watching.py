@@ -1,7 +1,5 @@
 """Record a server's responses on a watch stream, separately for each watch."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

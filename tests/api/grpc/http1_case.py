@@ -1,7 +1,5 @@
 """Build HTTP/1.1 requests for the JSON gateway, and parse its responses."""
 
-from __future__ import annotations
-
 from twisted.trial.unittest import TestCase
 
 from tests.api.grpc.in_memory_port import Side

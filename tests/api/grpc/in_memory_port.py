@@ -1,7 +1,5 @@
 """An in-memory etcd API port with stub services, and a client for it that uses the ``h2`` library."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

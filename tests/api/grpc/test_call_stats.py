@@ -1,7 +1,5 @@
 """Tests of the counters of each method's calls, over gRPC and the JSON gateway."""
 
-from __future__ import annotations
-
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,7 +1,5 @@
 """Tests of the JSON gateway and the GET endpoints, over HTTP/1.1 and HTTP/2."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

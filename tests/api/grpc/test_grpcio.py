@@ -1,7 +1,5 @@
 """Tests of the gRPC server with grpcio as the client, over loopback."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The JSON gateway sends a large watch response in pieces, but as one HTTP chunk or WebSocket frame."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from typing import Any

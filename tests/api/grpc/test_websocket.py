@@ -1,7 +1,5 @@
 """Tests of the JSON gateway's calls over WebSocket."""
 
-from __future__ import annotations
-
 import json
 from itertools import chain
 from typing import Any

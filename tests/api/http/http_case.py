@@ -1,7 +1,5 @@
 """An HTTP API with a fake node, and clients for it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A minimal HTTP client for the cluster tests: one keep-alive connection, one request at a time."""
 
-from __future__ import annotations
-
 import asyncio
 
 

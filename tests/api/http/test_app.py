@@ -1,7 +1,5 @@
 """Tests of the HTTP API's routes and input validation, over loopback against a fake node."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

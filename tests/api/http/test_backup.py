@@ -1,7 +1,5 @@
 """Tests of backups over HTTP: back-pressure, failures and the concurrency limit."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Tests of multi-key transactions over HTTP."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from typing import Any

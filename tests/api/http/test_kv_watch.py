@@ -1,7 +1,5 @@
 """Tests of key watches over HTTP: no change is lost or repeated, and gaps are reported."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of leases over HTTP."""
 
-from __future__ import annotations
-
 from tests.api.http.http_case import HttpCase
 from tests.api.http.test_kv_txn import KeyCase
 from tests.kv.contents import lease_times

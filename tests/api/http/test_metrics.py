@@ -3,8 +3,6 @@
 ``TXVBCAST_REWRITE_DOCS=1`` regenerates the tables in ``docs/reference/metrics.md``.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """``POST /v1/members/ID/reverted``."""
 
-from __future__ import annotations
-
 from tests.api.http.test_users import EVE, UsersCase, allow
 from txvbcast.errors import NoQuorum
 

@@ -1,7 +1,5 @@
 """Tests of HTTP connections when the client disconnects early or the node stops."""
 
-from __future__ import annotations
-
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock

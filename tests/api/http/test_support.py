@@ -1,7 +1,5 @@
 """Tests of redaction in ``GET /v1/support``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

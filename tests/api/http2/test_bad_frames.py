@@ -1,7 +1,5 @@
 """Tests of HTTP/2 protocol violations: each gets the right error code, and other streams are unaffected."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the header decoder's direct use of hpack's dynamic table."""
 
-from __future__ import annotations
-
 from hpack import Encoder
 from twisted.trial.unittest import SynchronousTestCase
 

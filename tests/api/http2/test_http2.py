@@ -1,7 +1,5 @@
 """In-memory tests of gRPC over HTTP/2, with the ``h2`` library as the client."""
 
-from __future__ import annotations
-
 import gzip
 from typing import Any
 

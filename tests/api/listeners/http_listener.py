@@ -1,7 +1,5 @@
 """Test helpers: an HTTP port that reports the caller's identity, and blocking clients that run in threads."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests of rate limiting for failed authentication attempts."""
 
-from __future__ import annotations
-
 import traceback
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of tracking when clients' certificates expire."""
 
-from __future__ import annotations
-
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 from twisted.trial import unittest

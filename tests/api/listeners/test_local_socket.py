@@ -1,7 +1,5 @@
 """Tests of the local socket, on which commands and nodes authenticate each other by user ID and by a secret."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests whose request line or headers exceed the limits."""
 
-from __future__ import annotations
-
 from tests.api.grpc.http1_case import Http1Case, parse_responses, request
 from tests.api.listeners.http_listener import ListenerCase
 from tests.security.certified import program

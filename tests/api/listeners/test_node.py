@@ -1,7 +1,5 @@
 """Tests of a complete TLS-only node's ports with real clients."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

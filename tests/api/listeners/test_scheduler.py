@@ -1,7 +1,5 @@
 """Tests of the time slices for client work."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of TLS and plaintext on one port, over real connections."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 import json

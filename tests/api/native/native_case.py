@@ -1,7 +1,5 @@
 """A native port with a fake node, and a minimal client for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

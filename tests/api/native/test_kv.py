@@ -1,7 +1,5 @@
 """Tests of watches, key ranges and leases on the native port, against a fake node."""
 
-from __future__ import annotations
-
 import msgspec
 from twisted.internet.task import Clock
 

@@ -1,7 +1,5 @@
 """A node keeps a native client's listing between its pages, so that the listing outlasts the key history."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable
 from copy import copy

@@ -4,8 +4,6 @@ Python imports this module at startup. The clocks then lag by the seconds in a s
 while the node is frozen. A time namespace cannot be changed later, and libfaketime is too slow without its cache.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import time

@@ -1,7 +1,5 @@
 """Runs of an action. Every host must apply the committed runs in the same order, and no other run."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 

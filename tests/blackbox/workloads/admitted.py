@@ -1,7 +1,5 @@
 """A client with a certificate of etcd's CA, which only one node admits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Final

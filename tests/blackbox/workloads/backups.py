@@ -1,7 +1,5 @@
 """Backups that are restored into a new cluster, which must hold the original's data as of the backup's seq."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path

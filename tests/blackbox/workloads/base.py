@@ -1,7 +1,5 @@
 """The base class of all workloads."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

@@ -1,7 +1,5 @@
 """Bursts of TLS connections. A node must complete their handshakes, and release them when they close."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Frequent corruption checks, which must never find a difference."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tests.blackbox.disturbance import Violation

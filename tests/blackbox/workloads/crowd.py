@@ -1,7 +1,5 @@
 """More watches of one key than a node serves in a reactor turn. Each must get a burst of writes once and in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

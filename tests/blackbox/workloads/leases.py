@@ -1,7 +1,5 @@
 """Leases that are renewed and then abandoned. Their keys must disappear, but never before the TTL has passed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Final

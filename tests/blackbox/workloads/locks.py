@@ -1,7 +1,5 @@
 """Contenders for one lock on the native and etcd ports. A holder whose key still exists must be first in the queue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

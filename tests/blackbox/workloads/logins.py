@@ -1,7 +1,5 @@
 """Bursts of password logins. A node may shed them, but must not deny a correct password or stop working."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

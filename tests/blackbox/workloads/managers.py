@@ -1,7 +1,5 @@
 """Transactions for an embedded and an external resource manager, some of them in entries that are applied in slices."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The check that several observers have seen the same things, once each and in the same order."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 

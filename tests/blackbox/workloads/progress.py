@@ -1,7 +1,5 @@
 """Writers that know all nodes, and that planned faults must neither fail nor stop."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Node certificates that become due, which the nodes must renew and use without help."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tests.blackbox.ports import CALL_S, eventually

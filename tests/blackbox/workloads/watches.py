@@ -1,7 +1,5 @@
 """Writes and watches on all three ports. Every watch must deliver every write once, in the same order."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Credentials that are withdrawn while a client uses them. No node that has applied that may serve the client."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 from collections.abc import Iterable, Iterator

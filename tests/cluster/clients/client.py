@@ -12,8 +12,6 @@ it only watches the prefix. Each line of the output is a JSON object with one fi
 - ``resumed``: why the watch has ended. It is then resumed after its last event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -4,8 +4,6 @@ The module for a section is named after its page, such as ``replication`` or ``c
 sequence of :class:`WrongNode`.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

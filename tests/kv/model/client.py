@@ -1,7 +1,5 @@
 """The behaviour that the model's clients of all three ports share."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from random import Random
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """The model's client of the etcd port: gRPC over HTTP/2, with all watches on one stream."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The model's client of the HTTP port, with one connection for each command and each watch."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

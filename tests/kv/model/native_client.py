@@ -1,7 +1,5 @@
 """The model's client of the native port, with all commands and watch queries on one connection."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulated nodes that serve the three real ports, and in-memory connections to them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

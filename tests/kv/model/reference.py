@@ -1,7 +1,5 @@
 """The reference model: a dictionary and a list of events, computed from the committed log without the real store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """One seeded run of the model-based test: random commands, watches and faults on a simulated cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import count

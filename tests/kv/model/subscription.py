@@ -1,7 +1,5 @@
 """Check everything that one watch receives, on whichever port and node, against the reference model."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence

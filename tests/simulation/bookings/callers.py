@@ -1,7 +1,5 @@
 """Callers that resubmit or settle a request, with the same ID and anywhere, until its result is definite."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from random import Random

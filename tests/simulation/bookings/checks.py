@@ -4,8 +4,6 @@ These checks know the callers' responses, the managers' calls and the request ID
 voters are, what is in doubt or what it remembers.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Time the rivals and the faults of a booking run, so that they meet within the few round trips of a vote."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

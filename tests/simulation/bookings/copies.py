@@ -1,7 +1,5 @@
 """Run a copy of each booking manager for every node, inside the node or as an external instance."""
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Neither check limits the time that a node takes, so both hold under every fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 from math import inf

@@ -1,7 +1,5 @@
 """A booking manager with a database and group commit, so that booking runs cover rival queues and groups."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Records of what the callers and the resource managers of a booking run have seen."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import attrs

@@ -1,7 +1,5 @@
 """The resource managers of a booking run. Each copy reports its calls to the check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """The options of a booking run."""
 
-from __future__ import annotations
-
 import enum
 from random import Random
 

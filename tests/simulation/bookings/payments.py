@@ -3,8 +3,6 @@
 Its transactions get a default vote, so each of them must have been accepted by an instance (invariant 8).
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from random import Random

@@ -4,8 +4,6 @@ A single copy that still knows the first buyer saves a seat, and any other fault
 of faults therefore rarely show what these rounds do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import combinations
 from typing import Final

@@ -1,7 +1,5 @@
 """Assemble the managers, callers, faults and checks of a booking run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

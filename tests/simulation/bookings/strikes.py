@@ -1,7 +1,5 @@
 """The faults that a booking run aims at the votes. Each one changes who votes, or delays or erases a vote."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -54,8 +54,6 @@ conditions for a skip are:
 * ``end of the run``: The run has the fault ``rolled_back``, or has ended at an excused violation.
 """
 
-from __future__ import annotations
-
 from tests.simulation.checks.absences import AbsenceCheck
 from tests.simulation.checks.agreement import Agreement
 from tests.simulation.checks.bounds import EqualSnapshots, LimitCheck

@@ -1,7 +1,5 @@
 """Invariants 11 and 20: no member is marked failed or replaced as master because of an announced absence."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import inf
 

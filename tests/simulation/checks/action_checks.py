@@ -15,8 +15,6 @@
 * Once the faults end, every vote ends, and every host finishes each committed run as its ``missed`` policy requires.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Invariants 1, 2 and 5: every node applies the same entries in the same order, and no batch of transactions twice."""
 
-from __future__ import annotations
-
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver

@@ -1,7 +1,5 @@
 """Invariants 47 and 48: a bootstrap passes over no known node with a newer log, and promotes no learner needlessly."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce

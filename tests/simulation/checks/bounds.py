@@ -1,7 +1,5 @@
 """Invariants 19 and 21: every queue stays within its limit, and equal logs produce equal application state."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Invariants 37 and 39: a member becomes normal only when it is current, and needs one snapshot to get there."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.simulation.checks.verdict import Exemption

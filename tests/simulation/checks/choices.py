@@ -1,7 +1,5 @@
 """Invariant 12 in every run: a handback goes to a higher ID only while an operator's choice can be in effect."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 A missing response does harm only in a rare failover, so these checks do not wait for the harm.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

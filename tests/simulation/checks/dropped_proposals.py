@@ -1,7 +1,5 @@
 """The limit of invariant 15: a lagging member drops a proposal at its limits, and then never votes on it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.simulation.checks.verdict import Exemption

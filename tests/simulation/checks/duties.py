@@ -3,8 +3,6 @@
 In a random run, the next fault or request soon repairs such a stall, so its clients rarely notice.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Invariant 55 for an absence that another node has ended: the member learns of that, or fails after its grace."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import inf

@@ -4,8 +4,6 @@ This does not rely on the replicas' own bookkeeping. A node's log is derived fro
 log from the first application of each entry. Durability is read from the simulated disks.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 

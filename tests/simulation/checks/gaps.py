@@ -1,7 +1,5 @@
 """Invariant 2, as far as it concerns gaps: exactly the recoveries skip seqs, and they skip all that were ever used."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 

@@ -3,8 +3,6 @@
 These checks also hold when disks silently lose committed entries, which breaks most other invariants.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import combinations

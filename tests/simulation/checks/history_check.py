@@ -7,8 +7,6 @@ the clients' observations. The functions are pure and return a list of problems,
 in any unit, but must come from one clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Union
 

@@ -1,7 +1,5 @@
 """A model of the key-value store: a dictionary and a list of events, which share no code with ``txvbcast.kv``."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from operator import eq, gt, lt, ne

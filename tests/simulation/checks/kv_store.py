@@ -3,8 +3,6 @@
 The log is the linearization. Each response must match the model at some entry between its request and itself.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cached_property

@@ -3,8 +3,6 @@
 List a field in :data:`UNTIL_NEXT_WRITES` if only a later write releases it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 #: The fields, and the classes with all that they reach, by the reason for which they last.

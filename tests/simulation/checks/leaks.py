@@ -5,8 +5,6 @@ every field of every object of a node. A field that was empty, false or None bef
 unless :mod:`.lasting_state` says why not. A new field is thus checked without any change here.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Invariants 31 and 44: a lease ends neither early nor late, and is renewed if and only if it has not ended."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container
 from math import inf

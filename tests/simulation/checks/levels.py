@@ -1,7 +1,5 @@
 """Invariant 64: no transaction enters a log below the minimum feature level, and every bootstrap reaches that level."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from tests.simulation.checks.steps import Check, StepHandler

@@ -6,8 +6,6 @@ linearizable exactly if each key's history is (Herlihy and Wing's locality prope
 be in any unit, but must come from one clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Invariants 3, 4 and 5 from the clients' side: every reported outcome matches the log."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 

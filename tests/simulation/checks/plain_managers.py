@@ -1,7 +1,5 @@
 """Invariant 61: no corruption check finds a difference in the ``snapshot()`` of an intact cluster's managers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from txvbcast.core.base.effects import Effect

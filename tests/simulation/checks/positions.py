@@ -1,7 +1,5 @@
 """Invariant 58: every applied position that a node reports is the one that its resource managers have reached."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

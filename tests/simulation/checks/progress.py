@@ -1,7 +1,5 @@
 """Invariant 24: writes commit while confirmed absences, or announcements without a pause, are the only fault."""
 
-from __future__ import annotations
-
 from math import inf
 
 from txvbcast.errors import OutcomeUnknown

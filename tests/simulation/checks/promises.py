@@ -2,8 +2,6 @@
 crashes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import attrs

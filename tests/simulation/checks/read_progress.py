@@ -1,7 +1,5 @@
 """Invariant 45: a linearizable read neither fails nor hangs while its node serves other requests."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final

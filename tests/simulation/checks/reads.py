@@ -1,7 +1,5 @@
 """Invariant 16: linearizable reads and writes of each register form a linearizable history."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence

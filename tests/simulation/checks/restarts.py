@@ -1,7 +1,5 @@
 """Invariant 60: all nodes have the same replicated state, and each recovers exactly that state from its own disk."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Invariants 13, 21 and 46: the log is retained for absent members and no longer, and a merge changes no snapshot."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

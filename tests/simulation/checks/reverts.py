@@ -3,8 +3,6 @@
 Invariant 4 is also checked here, for the transactions that are pending in a VM snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from txvbcast.core.base.effects import Effect, Persist, Send

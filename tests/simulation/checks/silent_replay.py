@@ -3,8 +3,6 @@
 On slow or loaded machines, the allowed margin often exceeds the round, so the comparison of gaps then shows nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 

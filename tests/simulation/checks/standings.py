@@ -1,7 +1,5 @@
 """Invariants 12 to 14, 17, 22 and 26: membership and status changes are safe, and returning members can catch up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from tests.simulation.checks.steps import Check, StepHandler

@@ -1,7 +1,5 @@
 """Invariant 49 in every run: the conditions under which a master may leave for lack of CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

@@ -1,7 +1,5 @@
 """Pass each event that a replica processes, and each effect that it returns, to the matching invariant checks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Invariants 24 and 37: a confirmed absence and a member's return depend on the entries that nodes really have."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import takewhile

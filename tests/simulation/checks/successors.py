@@ -3,8 +3,6 @@
 Health is judged by the injected faults, never by the nodes' reports. Elections and operators' moves are exempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """Invariant 31: recount the time for which announced absences suspend the leases."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Invariants 1, 3, 6, 9, 13 and 14: masters are properly elected, and commits have a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import attrs

@@ -16,8 +16,6 @@ slowest connected machine, and a leader excuses a round only if an injected cut 
 Invariants 38 and 49 limit the number of terms and the choice of a successor.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby

@@ -4,8 +4,6 @@ A 2pc or 3pc transaction is in the log only if every required member accepted it
 transaction only after all normal members have stored it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

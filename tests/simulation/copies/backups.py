@@ -1,7 +1,5 @@
 """Invariant 59: a backup restores to the majority's rows, or has a warning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 

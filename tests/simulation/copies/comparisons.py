@@ -1,7 +1,5 @@
 """Invariant 59: no node gives a copy of a database that a comparison after the request would have found to differ."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import attrs

@@ -1,7 +1,5 @@
 """The faults of a copy run: stray rows, omitted managers, outages and new disks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """The resource managers of a copy run, which report their commits and restores."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice

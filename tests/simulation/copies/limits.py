@@ -1,7 +1,5 @@
 """The limits of the product that excuse a wrong copy. Each is stated in the manual."""
 
-from __future__ import annotations
-
 import enum
 
 

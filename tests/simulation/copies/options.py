@@ -1,7 +1,5 @@
 """The options of a copy run."""
 
-from __future__ import annotations
-
 import enum
 from random import Random
 

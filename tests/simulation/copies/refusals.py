@@ -1,7 +1,5 @@
 """Invariant 59: no node refuses a copy or stops without a planted fault."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

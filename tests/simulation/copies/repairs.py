@@ -1,7 +1,5 @@
 """The operator of a copy run, who repairs differing databases as the manual says."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.simulation.copies.hosts import DatabaseHosts

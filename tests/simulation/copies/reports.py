@@ -1,7 +1,5 @@
 """Remember the reports that each node has received about its data, even if the node forgets them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import attrs

@@ -1,7 +1,5 @@
 """Restore a simulated node's backup into a new simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Assemble the databases, clients, faults and checks of a copy run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import count
 from random import Random

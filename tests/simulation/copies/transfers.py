@@ -1,7 +1,5 @@
 """Invariant 59: no node sends its snapshot while it knows that its data is in doubt."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.simulation.copies.ledgers import strays_in

@@ -1,7 +1,5 @@
 """``python -m tests.simulation.explore``: the command line of the model checker."""
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ Some invariants refer to earlier events, such as responses and commits, so each 
 events (:class:`Past`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import attrs

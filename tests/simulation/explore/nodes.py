@@ -4,8 +4,6 @@ A node's behaviour depends only on its own state and the event. The production :
 therefore runs once for each (state, event) pair that the search encounters, and the outcome is memoized.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Union

@@ -4,8 +4,6 @@ The replay uses none of the search's shortcuts. Each node is a long-lived :class
 clock, disk, network and resource manager do only what the trace specifies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import attrs

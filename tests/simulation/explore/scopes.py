@@ -4,8 +4,6 @@ The scopes ``votes`` and ``votes-four`` begin with two absences in force, so tha
 return of votes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

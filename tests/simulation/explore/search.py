@@ -9,8 +9,6 @@ times, in any order, or never. Packets therefore form a growing set, and loss ne
 can be delayed forever.
 """
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence

@@ -16,8 +16,6 @@ check that the encoding omits nothing, a test repeats random walks of the search
 compares each node's log, promises, role and sent messages after every step.
 """
 
-from __future__ import annotations
-
 import enum
 import types
 from array import array

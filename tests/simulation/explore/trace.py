@@ -20,8 +20,6 @@ Each line describes one event on one node. Lines that begin with ``#`` are comme
 * ``N change WHAT P``: An operator asks N to ``add`` or ``remove`` member P.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import attrs

@@ -1,7 +1,5 @@
 """Make single reads of the log or of a snapshot file return corrupt data, from which a running node must recover."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

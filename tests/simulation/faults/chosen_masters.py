@@ -1,7 +1,5 @@
 """Runs in which an operator chooses masters. Invariant 12 is judged by where mastership settles after each event."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.machines.impairments import Machines

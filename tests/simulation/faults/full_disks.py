@@ -1,7 +1,5 @@
 """Fill the nodes' disks for a while, so that merges, early snapshots and defragmentations lack space."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

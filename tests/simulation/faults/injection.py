@@ -1,7 +1,5 @@
 """Fault injection for simulated clusters, with one function for each kind of fault."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -6,8 +6,6 @@ CPUs, disks and links stay slow, stalled or stopped. UDP is blocked, or two mach
 both. A write costs as many syncs as in the real store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import permutations

@@ -14,8 +14,6 @@ one of these has happened since the cluster last recovered:
 * A removed node was restored. The later members do not dial it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ old when a stall begins, and the next can take another interval. Lost datagrams,
 up any remaining margin.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

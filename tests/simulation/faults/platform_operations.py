@@ -1,7 +1,5 @@
 """Invariants 27 and 28: no overlap of platforms' announcements makes three nodes less dependable than silence would."""
 
-from __future__ import annotations
-
 from tests.simulation.faults.injection import QUEUED_S, FaultInjector
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, VMOTION

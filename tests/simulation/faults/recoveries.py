@@ -1,7 +1,5 @@
 """Make a cluster recover with a gap in its log. No write is lost, so all checks of the run still apply."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -12,8 +12,6 @@ The cluster must then recover without an operator, and keep every committed entr
 excuse is "every copy of a write reverted".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import takewhile

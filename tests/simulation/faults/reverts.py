@@ -22,8 +22,6 @@ that it reports to a client. A transaction that is pending in a memory image may
 revert, so that failure counts as an unknown outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import dropwhile
 

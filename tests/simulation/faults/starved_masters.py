@@ -1,7 +1,5 @@
 """Runs in which the master is throttled. Invariant 49 is judged by the injected faults and the changes of master."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.checks.starvation import PROBATION_S_FIRST

@@ -1,7 +1,5 @@
 """Runs in which the member that the IDs would make master is unhealthy. A ``SuccessorCheck`` judges the handovers."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The time that injected faults and scarce resources allow a cluster, for the machines that a task needs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from tests.simulation.machines.impairments import MachineFaults, Machines

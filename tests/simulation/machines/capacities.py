@@ -5,8 +5,6 @@ The idea is FoundationDB's randomized knobs. The capacities are constants, so al
 such a constant where it is used, and not as a default argument.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Tell the resource managers of the product and of the simulator from those that a test has added."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.sim.node import SimNode

@@ -5,8 +5,6 @@ Some managers stream their snapshots, and those streams sometimes fail. The boot
 row, which a new disk's database must receive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Invariant 59: a database that is known to differ gives no answers, and no other database is doubted."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The machines under a simulated cluster, whose processes, CPUs, disks and links can be impaired for any time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal

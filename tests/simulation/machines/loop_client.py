@@ -1,7 +1,5 @@
 """The production event-loop client, with a simulated clock and simulated connections."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ The resources are small rather than the load large, so that a run takes little r
 Memory and send buffers are unlimited.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import attrs

@@ -1,7 +1,5 @@
 """Shorten the timers that would otherwise outlast a run, and check that pins of the log expire (invariant 46)."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from txvbcast.core.queue.catchup import LogPin

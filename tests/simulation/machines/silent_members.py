@@ -1,7 +1,5 @@
 """Decide from the injected faults which members may have lost their vote to ``quorum.last_man_standing``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from txvbcast.core.base import epochs

@@ -1,7 +1,5 @@
 """Make simulated nodes apply some log entries in slices, so that faults strike while an entry is partly applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 

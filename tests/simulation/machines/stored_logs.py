@@ -7,8 +7,6 @@ Nodes take no transaction until all members are linked and the level has risen. 
 that wait: one member starts late, starts late with an empty disk, or stays down until it is removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Measure the cost of a log entry and of a heartbeat round, in messages, bytes and steps, at several cluster sizes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -4,8 +4,6 @@ Simulation proves nothing about a branch that it never takes. Each run yields th
 final report lists the probes that no run hit. The idea comes from FoundationDB's code probes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Set
 from enum import Enum

@@ -6,8 +6,6 @@ left margin shows the time.
 A dashed arrow is still in transit. Injected faults are written in red, and the nodes' events in black.
 """
 
-from __future__ import annotations
-
 import math
 import textwrap
 from bisect import bisect_left

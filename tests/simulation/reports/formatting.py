@@ -1,7 +1,5 @@
 """Format protocol messages and log entries as single lines of text."""
 
-from __future__ import annotations
-
 import enum
 import re
 from functools import singledispatch

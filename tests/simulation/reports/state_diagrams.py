@@ -4,8 +4,6 @@ The manual holds them as SVG files, which both a Git host and the built site sho
 diagrams draw every ignored input and every output, which hides the few transitions that change the state.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from tests.simulation.reports.state_tables import StateTable

@@ -5,8 +5,6 @@ state and input is left undecided. Automat has no public introspection API, so t
 here depends on set order, so the page is the same under any hash seed.
 """
 
-from __future__ import annotations
-
 import enum
 import inspect
 import re

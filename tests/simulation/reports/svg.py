@@ -1,7 +1,5 @@
 """A minimal SVG writer for shapes with a CSS class and a tooltip."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from xml.sax.saxutils import escape

@@ -1,7 +1,5 @@
 """Records of a run: cheap counters for summaries, and a detailed trace for event lists and diagrams."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter, deque

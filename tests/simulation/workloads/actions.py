@@ -1,7 +1,5 @@
 """Run the production code of actions on simulated hosts, and check each command against the committed log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final

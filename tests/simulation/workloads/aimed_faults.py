@@ -3,8 +3,6 @@
 Such a moment lasts for about one round trip, so a fault at a random time rarely meets it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final

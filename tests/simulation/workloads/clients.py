@@ -1,7 +1,5 @@
 """The workload of a random run: clients that submit transactions, retry them by request ID, and read."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.options import Options

@@ -1,7 +1,5 @@
 """Simulate clients that erase a secret: they put it, delete it, compact at that revision, and defragment their node."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Simulated clients that read, write, watch and hold leases through each node's production key-value service."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from itertools import count

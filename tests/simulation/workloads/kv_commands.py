@@ -1,7 +1,5 @@
 """Random commands for the key-value store, on so few keys and leases that clients get in each other's way."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Simulated clients of the watch engine, and invariant 42: a watch misses nothing and repeats nothing."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import islice, takewhile, zip_longest

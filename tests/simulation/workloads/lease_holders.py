@@ -4,8 +4,6 @@ A holder is paused, killed and restarted together with its machine. After a succ
 its lease for one TTL from the time at which it sent the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, repeat
 from math import inf

@@ -1,7 +1,5 @@
 """Simulate an operator, who reads statuses, checks for corruption, takes backups and runs jobs on a faulty cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress

@@ -7,8 +7,6 @@ A connection closes when its node crashes, unless the host dies too. A frozen no
 respond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from random import Random

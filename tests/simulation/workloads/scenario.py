@@ -4,8 +4,6 @@ Each line is a command, and the indented lines below it are its output. The outp
 when behaviour does. The idea comes from the data-driven tests of etcd-io/raft.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

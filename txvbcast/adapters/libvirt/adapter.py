@@ -4,8 +4,6 @@ The adapter calls libvirt from separate threads, so a hung daemon never blocks t
 a busy guest for 30 seconds, as during a VM snapshot, so each guest has its own query.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A blocking connection to the libvirt daemon, and the events and guest states that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ in another thread may hold. So the loop runs in one thread per process, and each
 worker threads. All of these are daemon threads, so a hung call neither blocks the node nor keeps its process alive.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue

@@ -10,8 +10,6 @@ Only a poll can distinguish a save from a pause. libvirt has no statistics for a
 reported only for guests in ``members``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 

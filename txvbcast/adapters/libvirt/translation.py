@@ -1,7 +1,5 @@
 """Translate libvirt's jobs, devices and guest states into VM changes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

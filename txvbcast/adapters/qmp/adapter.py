@@ -4,8 +4,6 @@ QEMU does not respond while it saves or loads a VM snapshot. If that takes longe
 ``lost``, and the absence continues until the adapter reconnects or the absence expires.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any, Final, cast

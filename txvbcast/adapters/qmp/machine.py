@@ -12,8 +12,6 @@ by polling alone.
 The adapter treats migration states added after QEMU 7.2 as part of the migration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 This implements the parts of QEMU's ``docs/interop/qmp-spec`` that the adapter needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any, Final

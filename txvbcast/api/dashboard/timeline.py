@@ -3,8 +3,6 @@
 The data is limited in size and shared by all viewers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Decide which calls the etcd port still serves at its connection limit, and explain each refusal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Record administrative calls of the etcd API in the audit trail."""
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
 from typing import Any, Final

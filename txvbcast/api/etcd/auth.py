@@ -1,7 +1,5 @@
 """etcd's Auth service, backed by the cluster's users and roles. etcd's ``root`` role is called ``admin`` here."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Conversions between the key-value store's types and etcd's messages."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from txvbcast.api.etcd.proto.messages import KeyValue

@@ -6,8 +6,6 @@ While the port serves a Go client's extra channel (:meth:`Connections.serve_surp
 briefly use this node too, so a pause at that moment delays them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial

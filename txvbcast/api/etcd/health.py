@@ -1,7 +1,5 @@
 """etcd's health endpoints: ``/health``, ``/livez`` and ``/readyz``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

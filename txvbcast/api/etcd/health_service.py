@@ -1,7 +1,5 @@
 """The standard gRPC health service. As in etcd, it knows only the empty service name, which means the whole server."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

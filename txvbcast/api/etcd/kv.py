@@ -1,7 +1,5 @@
 """etcd's KV service. Reads are served from this node's applied state, and writes go through the log."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Resource limits of the etcd API port."""
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.config import LimitsConfig

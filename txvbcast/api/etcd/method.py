@@ -1,7 +1,5 @@
 """Typed definitions of etcd's gRPC methods. A definition must state how the caller's permissions are checked."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, Self
 

@@ -1,7 +1,5 @@
 """The metrics that etcd's standard alerts and dashboard use, under etcd's names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The optional port that serves etcd's metrics and health endpoints without credentials (``listen.etcd_metrics``)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

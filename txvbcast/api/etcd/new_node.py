@@ -1,7 +1,5 @@
 """Delay the streams that read from a node's own data while that node's disk has never caught up."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

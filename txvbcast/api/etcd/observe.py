@@ -1,7 +1,5 @@
 """etcd's Observe stream, which reports each leader of an election and each of its proclamations, in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import nsmallest
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The etcd API port, which serves gRPC over HTTP/2, and JSON over HTTP/1.1 or HTTP/2."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final

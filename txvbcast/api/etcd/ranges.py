@@ -1,7 +1,5 @@
 """Build etcd's Range and RangeStream responses in small chunks, so that a large range does not block the reactor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from heapq import merge

@@ -3,8 +3,6 @@
 etcd's own clients set this option on their streams, and switch to another node when such a stream fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

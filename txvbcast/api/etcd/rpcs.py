@@ -3,8 +3,6 @@
 A service binds a handler to a definition: ``rpcs.RANGE.bind(self.range)``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.api.etcd import permissions, validation

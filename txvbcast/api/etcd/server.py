@@ -1,7 +1,5 @@
 """Assemble a node's etcd API: all gRPC services, plus the endpoints for the version, health and metrics."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """etcd's Maintenance.Snapshot method: ``etcdctl snapshot save`` receives an etcd database with the store's data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Authenticate the caller of a gRPC call, by its connection or by a token in the call's metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The contract between the gRPC transport and its services: methods, streams and errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from time import monotonic

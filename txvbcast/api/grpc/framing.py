@@ -1,7 +1,5 @@
 """gRPC's length-prefixed message framing: a compression flag and a four-byte length precede each message."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from typing import Final

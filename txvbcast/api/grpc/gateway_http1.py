@@ -1,7 +1,5 @@
 """The JSON gateway over HTTP/1.1, using ``twisted.web``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus

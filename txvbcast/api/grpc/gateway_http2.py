@@ -1,7 +1,5 @@
 """The JSON gateway over HTTP/2."""
 
-from __future__ import annotations
-
 from txvbcast.api.grpc.calls import Admit
 from txvbcast.api.grpc.gateway import Gateway, PendingResponse, WebRequest, too_long
 from txvbcast.api.http2.frames import DATA, END_STREAM, frame

@@ -1,7 +1,5 @@
 """The JSON gateway's calls over WebSocket (RFC 6455), with one JSON message per WebSocket message."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

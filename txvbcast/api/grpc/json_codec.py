@@ -1,7 +1,5 @@
 """The protobuf JSON mapping: 64-bit integers are strings, bytes are base64, and default values are omitted."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode, b64encode

@@ -4,8 +4,6 @@ The budget for large responses is charged for one unsent message at a time. The 
 the store, and so is a large value in that message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol

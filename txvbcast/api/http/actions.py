@@ -1,7 +1,5 @@
 """The HTTP handlers for actions and their runs."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ Each handler declares its route with :func:`~txvbcast.api.http.routing.route`, v
 :mod:`txvbcast.api.http.parsing`, and reports errors by raising :class:`~txvbcast.api.http.problems.Problem`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

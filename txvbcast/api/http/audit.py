@@ -1,7 +1,5 @@
 """Record administrative HTTP requests in the audit trail."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 from urllib.parse import parse_qsl

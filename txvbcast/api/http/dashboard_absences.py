@@ -1,7 +1,5 @@
 """The HTTP handler for the dashboard's button that ends an absence."""
 
-from __future__ import annotations
-
 from typing import Final, cast
 
 from twisted.web.server import Request

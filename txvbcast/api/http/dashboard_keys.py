@@ -1,7 +1,5 @@
 """The HTTP handlers for the dashboard's key browser, which shows each user the keys that the user may read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final

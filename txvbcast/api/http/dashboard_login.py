@@ -4,8 +4,6 @@ The browser keeps the session token in its storage for this origin, and sends it
 be sent to every other port of the node's host.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted.web.server import Request

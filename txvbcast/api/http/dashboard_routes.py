@@ -1,7 +1,5 @@
 """The HTTP handlers for the dashboard: its static files and its update stream."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The update stream of one open dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Stream a node's event log as server-sent events, and report any gap explicitly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

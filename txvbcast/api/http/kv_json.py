@@ -1,7 +1,5 @@
 """Convert keys, key events and operation results to JSON objects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Encode a key listing in chunks, so that a large one neither blocks the reactor nor exhausts memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """Parse the JSON form of a multi-key transaction: its conditions and its ``then`` and ``else`` operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, Final
 

@@ -1,7 +1,5 @@
 """Stream key changes as server-sent events, one event per log entry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Write large responses as fast as the client reads them, within the node's memory budget."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The HTTP handlers for membership, under ``/v1/members`` and ``/v1/master``."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import msgspec

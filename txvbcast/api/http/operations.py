@@ -1,7 +1,5 @@
 """The HTTP handlers for corruption checks and configuration reloads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted.internet.defer import Deferred

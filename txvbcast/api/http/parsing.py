@@ -1,7 +1,5 @@
 """Parse request bodies and queries strictly.  Unknown or invalid fields are rejected, and the error names them."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """HTTP errors as problem documents (RFC 9457).  Each error kind has a fixed status, title and ``type``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Redact passwords, tokens, private keys and subprocess output from diagnostic bundles."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final

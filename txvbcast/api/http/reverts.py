@@ -1,7 +1,5 @@
 """The HTTP handler by which a hypervisor reports that it has reverted a member's VM."""
 
-from __future__ import annotations
-
 from twisted.logger import Logger
 from twisted.web.server import Request
 

@@ -1,7 +1,5 @@
 """The HTTP handlers that revoke the keys of certificates, and list them."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """Declare each HTTP route on its handler, together with the permission that is checked before the handler runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, cast

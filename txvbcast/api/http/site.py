@@ -1,7 +1,5 @@
 """The HTTP server, with body size limits, authentication, cross-site protection and response helpers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The base class for server-sent event streams, with back-pressure and keep-alive messages."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``GET /v1/support``: a node's data for a diagnostic bundle, without user data or secrets."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Callable, Collection, Mapping
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """The HTTP handlers for transactions of any resource manager, under ``/v1/tx`` and ``/v1/settlements``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.web.server import Request

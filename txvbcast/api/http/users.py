@@ -1,7 +1,5 @@
 """The HTTP handlers for users, tokens and roles."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Final
 

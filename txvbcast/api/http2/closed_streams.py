@@ -1,7 +1,5 @@
 """Distinguish a late frame on a closed HTTP/2 stream from a protocol violation (RFC 9113, section 5.1)."""
 
-from __future__ import annotations
-
 from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError, H2StreamError
 
 

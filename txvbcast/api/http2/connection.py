@@ -1,7 +1,5 @@
 """An HTTP/2 connection: startup, draining, shutdown and back-pressure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

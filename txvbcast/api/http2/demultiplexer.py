@@ -1,7 +1,5 @@
 """Route an HTTP/2 connection's incoming frames to its streams, and detect protocol violations."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Final

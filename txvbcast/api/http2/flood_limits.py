@@ -4,8 +4,6 @@ A legitimate client sends some of these, in proportion to its requests. A client
 node's CPU time.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError

@@ -1,7 +1,5 @@
 """HTTP/2 frame parsing and serialization, error codes and errors (RFC 9113)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

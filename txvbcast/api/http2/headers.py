@@ -3,8 +3,6 @@
 Most requests on a connection have the same fields and therefore the same encoded bytes, so decoded headers are cached.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """An HTTP/2 stream: one request, its response, and flow control for the request body."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

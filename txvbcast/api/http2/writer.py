@@ -1,7 +1,5 @@
 """The output side of an HTTP/2 connection: write coalescing per reactor turn, and send flow control."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -5,8 +5,6 @@ Invalid tokens are counted separately, because a client whose token has ended mu
 token is always accepted, because tokens cannot be guessed.
 """
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import math

@@ -1,7 +1,5 @@
 """The identity and metadata of a call's client."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import attrs

@@ -1,7 +1,5 @@
 """Track when the certificates of a node's clients expire."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Identify the clients that only the etcd port accepts: those with a certificate of its own CAs, or without TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final

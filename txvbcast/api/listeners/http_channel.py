@@ -4,8 +4,6 @@ At the limit, a new connection evicts one that is idle or still sending its requ
 response are kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 

@@ -1,7 +1,5 @@
 """HTTP/1.1 requests with a body size limit, and checks of the ``Origin`` and ``Host`` headers."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

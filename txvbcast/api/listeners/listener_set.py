@@ -1,7 +1,5 @@
 """The listeners for a node's client-facing ports (TLS, plaintext or both) and for its local socket."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ The node draws a secret for each socket that it opens, and keeps it in two place
 - A file in the data directory, for a client that may not look into the node's process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hmac
 import io

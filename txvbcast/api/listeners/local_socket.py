@@ -13,8 +13,6 @@ nothing between them, the node responds with PROOF_START and the directory of th
 The name is ``vbcast-http-PORT``, or ``vbcast-http-ADDRESS:PORT`` if ``listen.http`` is a loopback address.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import socket

@@ -5,8 +5,6 @@ holds the client back until another request completes or is abandoned.  A reques
 others are waiting.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, Protocol
 
 from twisted.logger import Logger

@@ -11,8 +11,6 @@ directly from the store as fast as the client reads, nor an etcd Range, Put or D
 large value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final

@@ -8,8 +8,6 @@ The three client-facing ports share the time slices. The local socket for ``vbca
 events, lease renewals, lease expiries and drains are also spread over reactor turns, by their own modules.
 """
 
-from __future__ import annotations
-
 import enum
 import socket
 import time

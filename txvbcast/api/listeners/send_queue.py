@@ -4,8 +4,6 @@ A transport copies what it is given. A stream whose client has stopped reading t
 keeps a reference to the rest, which the response budget counts once.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

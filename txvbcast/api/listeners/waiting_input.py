@@ -5,8 +5,6 @@ client may since have written a newer value through another node, which the aban
 applies at all times, because a node whose clock was stopped does not know of its pause.
 """
 
-from __future__ import annotations
-
 import fcntl
 import math
 import socket

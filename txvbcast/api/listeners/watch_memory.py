@@ -3,8 +3,6 @@
 A watch that waits for memory holds only its position in the key history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

@@ -1,7 +1,5 @@
 """Hold back a native connection's large responses until they fit in the node's memory budget."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final

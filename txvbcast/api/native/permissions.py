@@ -1,7 +1,5 @@
 """The permissions that each kind of native query requires."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ long.  Unread responses are charged to the node's memory budget, for which the r
 The messages produced in one reactor turn are written together at the end of that turn.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Give external resource managers time to return to their home node after its absence or restart."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

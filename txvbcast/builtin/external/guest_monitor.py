@@ -1,7 +1,5 @@
 """Limit the wait for the default votes of guests, which may be paused together with their home."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

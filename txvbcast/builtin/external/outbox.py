@@ -1,7 +1,5 @@
 """The transactions that external resource managers may still have to apply, in log order."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The latest snapshot uploaded by an external resource manager, for clients that are too far behind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Detect stalled snapshot uploads, which could otherwise keep an external resource manager's outbox full for ever."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

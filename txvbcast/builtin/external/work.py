@@ -1,7 +1,5 @@
 """Build the responses to an external resource manager's polls: vote requests, decisions and snapshot chunks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.builtin.external.outbox import ExternalOutbox

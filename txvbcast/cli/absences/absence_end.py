@@ -1,7 +1,5 @@
 """Run the command of ``vbcast inactive run``, and end the announced absence when it exits."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext

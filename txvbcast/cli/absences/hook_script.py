@@ -1,7 +1,5 @@
 """The parts that both libvirt hooks share: the installation of a script, its input and its warnings."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

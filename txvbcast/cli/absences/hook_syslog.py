@@ -1,7 +1,5 @@
 """Write to syslog from a hook, which must not hang the backup or the migration that waits for it."""
 
-from __future__ import annotations
-
 import syslog
 from concurrent import futures
 from typing import Final

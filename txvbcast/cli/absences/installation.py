@@ -1,7 +1,5 @@
 """The installation of txvbcast that hook scripts run."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import Path

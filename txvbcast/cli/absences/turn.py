@@ -5,8 +5,6 @@ once QEMU has started, which takes minutes for a large guest with preallocated m
 that time, or the whole migration if that watcher is down, and expires if its process is killed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Its standard output must stay empty, because libvirt would take it for the guest's new domain XML.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

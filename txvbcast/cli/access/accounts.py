@@ -1,7 +1,5 @@
 """Code shared by the ``vbcast user`` and ``vbcast role`` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import quote

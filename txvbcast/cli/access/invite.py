@@ -1,7 +1,5 @@
 """``vbcast members invite``, ``vbcast members invitations`` and ``vbcast members revoke``."""
 
-from __future__ import annotations
-
 import datetime
 
 import click

@@ -1,7 +1,5 @@
 """Tell this machine's certificate directories when a user was removed, because issuing a certificate asks no node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Renew the certificate of this host's node, for ``vbcast cert renew`` without a directory."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from contextlib import suppress

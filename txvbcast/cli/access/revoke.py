@@ -1,7 +1,5 @@
 """``vbcast cert revoke`` and ``vbcast cert revoked``."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``vbcast role``: manage roles and their permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Read a file that holds a backup or an etcd snapshot."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext

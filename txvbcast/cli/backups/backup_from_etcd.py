@@ -3,8 +3,6 @@
 The backup has a snapshot at seq 1 and no log entries. Every key therefore has version 1 in the native and HTTP APIs.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator

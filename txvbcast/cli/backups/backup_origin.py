@@ -3,8 +3,6 @@
 Modules that only a restore needs are imported late, because they would double the time of a small backup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Read the progress reports that precede a backup while the node dumps its databases."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

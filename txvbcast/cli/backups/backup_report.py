@@ -1,7 +1,5 @@
 """Check and describe a backup, for the commands that write and read one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

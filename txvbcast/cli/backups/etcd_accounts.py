@@ -1,7 +1,5 @@
 """Convert the users and roles of an etcd snapshot, without giving anyone a permission that etcd did not give."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Decide which etcd clients a restored node serves, and report how they differ from the backed-up node's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

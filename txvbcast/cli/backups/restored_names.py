@@ -1,7 +1,5 @@
 """Choose the ID and the name of a restored cluster's first node, and say which hosts get theirs back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import attrs

@@ -1,7 +1,5 @@
 """Report the settings and resource managers in which a restored node differs from the backup's cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from txvbcast.cli.backups.backup_origin import BackupOrigin

@@ -5,8 +5,6 @@ it. The command is put in the foreground at once if stdin and stdout are the ter
 process may need the terminal, that happens only when the command tries to use it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import queue

@@ -11,8 +11,6 @@ Of the processes that stem from earlier children, only one that becomes an orpha
 of its start is taken for the command's.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The ``--kill-after`` option of the commands that run another command."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Read the state of the machine's processes, from /proc where it shows them."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -1,7 +1,5 @@
 """Kill a command's process group if this process dies, even by SIGKILL."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

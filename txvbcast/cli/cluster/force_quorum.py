@@ -1,7 +1,5 @@
 """``vbcast members force-quorum``: last-resort recovery from the permanent loss of a quorum."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``vbcast members``: list and change the cluster's membership."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

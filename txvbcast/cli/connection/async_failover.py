@@ -1,7 +1,5 @@
 """Failover for a command that keeps several requests outstanding on an asyncio loop."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

@@ -3,8 +3,6 @@
 Option values are copied into the environment, so that child processes inherit them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import closing

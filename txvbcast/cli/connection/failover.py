@@ -1,7 +1,5 @@
 """The nodes that a command uses, and failover between them: a command uses the first one that can serve it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The options of ``vbcast`` that may precede or follow a command's name. They load no HTTP client."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable

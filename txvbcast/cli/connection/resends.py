@@ -1,7 +1,5 @@
 """Send writes with ``since``, so that no late attempt is applied after the cluster has forgotten its request ID."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

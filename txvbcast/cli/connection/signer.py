@@ -1,7 +1,5 @@
 """Find and contact the signer, the node that holds the CA key."""
 
-from __future__ import annotations
-
 import http.client
 import ssl
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Explain that a node has no open port because it is, or may be, waiting for its database at startup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

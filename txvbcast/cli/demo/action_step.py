@@ -1,7 +1,5 @@
 """The step of ``vbcast demo`` that changes a file on every host with a cluster-wide action."""
 
-from __future__ import annotations
-
 from typing import Final, cast
 
 from txvbcast.cli.demo.steps import CONFIRM_S, TIMEOUT_S

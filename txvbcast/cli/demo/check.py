@@ -1,7 +1,5 @@
 """Check that ``vbcast demo`` lost nothing, by comparing the nodes' logs and keys with the clients' results."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 

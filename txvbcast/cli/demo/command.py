@@ -1,7 +1,5 @@
 """The ``vbcast demo`` command: options, cluster setup and teardown."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

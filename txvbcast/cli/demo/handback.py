@@ -1,7 +1,5 @@
 """Follow the master in ``vbcast demo``, and report a handback that a busy machine postpones."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Each node has its own pool of clients. A scheduled write waits for the next free
 response does not block the other clients.
 """
 
-from __future__ import annotations
-
 import enum
 import http.client
 import json

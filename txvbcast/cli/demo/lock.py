@@ -1,7 +1,5 @@
 """The client of ``vbcast demo`` that holds a lock, and is frozen together with its node, as on a paused machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The main sequence of ``vbcast demo``: start a cluster and its load, run each absence, and compare the results."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

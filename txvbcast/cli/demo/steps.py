@@ -1,7 +1,5 @@
 """The steps of ``vbcast demo``: freeze or kill a node, measure the cost, and check the guarantees."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The summary of ``vbcast demo``: a table of its steps, and a comparison of the master's two freezes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rich.table import Table

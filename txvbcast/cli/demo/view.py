@@ -1,7 +1,5 @@
 """The live display of ``vbcast demo``: each node's standing and the commit rate."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

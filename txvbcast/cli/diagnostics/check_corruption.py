@@ -1,7 +1,5 @@
 """``vbcast check-corruption``: compare the checksums of all nodes' data on demand."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import click

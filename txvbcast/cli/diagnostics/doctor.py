@@ -1,7 +1,5 @@
 """``vbcast doctor``: diagnose a node and its environment, and suggest fixes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The doctor's checks of whether a node can pass its data on, and can get a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from txvbcast.cli.diagnostics.finding import PROBLEM, WARNING, Finding

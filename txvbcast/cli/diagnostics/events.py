@@ -1,7 +1,5 @@
 """``vbcast events``: print or follow a node's cluster events."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The result of one check of ``vbcast doctor``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import attrs

@@ -1,7 +1,5 @@
 """The doctor's checks for copied nodes and changed machines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from txvbcast.cli.diagnostics.finding import WARNING, Finding

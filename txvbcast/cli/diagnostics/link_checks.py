@@ -1,7 +1,5 @@
 """The doctor's account of the members to which a node has no link."""
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.cli.diagnostics.finding import OK, WARNING, Finding

@@ -1,7 +1,5 @@
 """The doctor's check of the permissions that name members."""
 
-from __future__ import annotations
-
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.diagnostics.finding import WARNING, Finding

@@ -1,7 +1,5 @@
 """Find the time of day at which unannounced pauses recur, which points to a scheduled job such as a backup."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Final

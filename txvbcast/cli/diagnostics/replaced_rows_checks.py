@@ -1,7 +1,5 @@
 """The doctor's note of the rows that dumps have removed from SQL databases."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The doctor's checks of TLS, certificates and their renewal."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

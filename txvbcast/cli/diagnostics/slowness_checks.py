@@ -1,7 +1,5 @@
 """The doctor's checks for a slow disk, late timers and slow links."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.cli.diagnostics.finding import OK, WARNING, Finding

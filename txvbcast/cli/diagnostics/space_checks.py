@@ -1,7 +1,5 @@
 """The doctor's checks that a node's disk is large enough for its data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from txvbcast.cli.diagnostics.finding import OK, WARNING, Finding

@@ -1,7 +1,5 @@
 """``vbcast status``: show the cluster's status once, or continuously."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The live view that ``vbcast status --watch`` shows on a terminal."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

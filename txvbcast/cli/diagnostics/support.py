@@ -1,7 +1,5 @@
 """``vbcast support``: collect a diagnostic bundle for a bug report."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """The doctor's checks of nodes that wait at startup, for their databases or for a bootstrap permit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``vbcast check-config``: validate a node's configuration file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

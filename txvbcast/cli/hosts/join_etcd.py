@@ -1,7 +1,5 @@
 """Choose and install the etcd port of a host that runs ``vbcast join`` or ``vbcast restore``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

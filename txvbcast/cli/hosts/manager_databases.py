@@ -1,7 +1,5 @@
 """What the recovery commands say about resource managers that keep their own databases."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.config import Config

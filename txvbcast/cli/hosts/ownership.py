@@ -1,7 +1,5 @@
 """Root's work in a data directory that belongs to the node's account."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

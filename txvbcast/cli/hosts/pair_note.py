@@ -1,7 +1,5 @@
 """The note with which ``vbcast init`` and ``vbcast join`` tell a new pair its choices."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.config import Config

@@ -1,7 +1,5 @@
 """``vbcast reload``: reload a running node's configuration and certificates."""
 
-from __future__ import annotations
-
 import click
 
 from txvbcast.cli.session import CommandSession, single_node_command

@@ -1,7 +1,5 @@
 """The ``--revision-jump`` option of the commands that recover a cluster."""
 
-from __future__ import annotations
-
 import click
 
 #: Passes ``small_jump`` to the command: True, False, or None to let the data decide.

@@ -1,7 +1,5 @@
 """Check that the node which ``vbcast join --if-missing`` finds on a host is still a member of the token's cluster."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 from txvbcast.admin_client.exit_codes import CommandError

@@ -1,7 +1,5 @@
 """``--from-etcd`` for ``vbcast restore`` and ``vbcast join``, and ``vbcast cert import-etcd``."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -3,8 +3,6 @@
 The registration belongs to the VM, which may have only one, and cannot be removed without its token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write many keys in concurrent batches, for ``vbcast kv import``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice

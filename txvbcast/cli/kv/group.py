@@ -1,7 +1,5 @@
 """The command group of ``vbcast kv``, which knows what other key-value stores call its commands."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

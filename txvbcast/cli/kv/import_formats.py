@@ -1,7 +1,5 @@
 """Decode one entry of an import file, in the JSON of ``vbcast kv export``, etcd or Consul."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

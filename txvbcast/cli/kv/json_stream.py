@@ -1,7 +1,5 @@
 """Read the entries of large JSON documents one at a time: arrays, etcd's range responses, and single objects."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

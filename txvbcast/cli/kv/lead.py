@@ -1,7 +1,5 @@
 """``vbcast kv lead``: run a command on one of several machines, and move it before an announced pause."""
 
-from __future__ import annotations
-
 import click
 
 from txvbcast.cli.child.kill_after import locked_kill_after_option

@@ -1,7 +1,5 @@
 """The lock client of ``vbcast kv lock`` and ``vbcast kv lead``, over the HTTP API."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """Run a command as the work of the client library's leader, for ``vbcast kv lead``."""
 
-from __future__ import annotations
-
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError

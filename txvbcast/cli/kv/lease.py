@@ -1,7 +1,5 @@
 """``vbcast kv lease``: grant, renew, revoke and inspect leases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

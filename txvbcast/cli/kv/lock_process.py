@@ -4,8 +4,6 @@ This command does not retry, so its requests have no time limit of their own: ea
 node's error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

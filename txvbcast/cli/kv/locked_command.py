@@ -4,8 +4,6 @@ The lock is acquired and renewed on an asyncio loop in a background thread. The 
 only that thread can handle signals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import signal

@@ -1,7 +1,5 @@
 """``vbcast kv watch``: stream changes to keys."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

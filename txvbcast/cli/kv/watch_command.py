@@ -1,7 +1,5 @@
 """Run the command of ``vbcast kv watch -- CMD`` for the changes in a watch event."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

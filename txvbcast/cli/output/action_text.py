@@ -1,7 +1,5 @@
 """Format actions and their runs as text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Describe the fault or catch-up that keeps a member inactive, and its remedy."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.events import DATABASE_FAULT, DISK_FAULT

@@ -1,7 +1,5 @@
 """Print listings of any length. Layout by rich and a flush for each line would cost far more than the request."""
 
-from __future__ import annotations
-
 import codecs
 import sys
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Print other users' data unchanged to a pipe or file, and with control characters escaped on a terminal."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Text tables and number formatting. Tables are never truncated when the output is not a terminal."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

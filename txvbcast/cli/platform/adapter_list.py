@@ -1,7 +1,5 @@
 """Add and remove items of ``adapters`` in a configuration file, without touching its other lines or its comments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

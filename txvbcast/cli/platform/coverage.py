@@ -1,7 +1,5 @@
 """Work out which kinds of pause will be announced on a machine, and what to do about the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any, Final

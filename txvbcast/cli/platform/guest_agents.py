@@ -1,7 +1,5 @@
 """Inspect, install and remove the freeze hook of the QEMU guest agent and of VMware Tools."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

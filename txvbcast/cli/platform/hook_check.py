@@ -1,7 +1,5 @@
 """Find out whether the freeze hook reaches the running nodes, without announcing anything."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping

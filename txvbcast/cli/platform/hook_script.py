@@ -1,7 +1,5 @@
 """The script through which a guest agent runs ``vbcast hook``."""
 
-from __future__ import annotations
-
 import pwd
 import re
 import shlex

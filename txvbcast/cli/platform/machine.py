@@ -1,7 +1,5 @@
 """The system files of this machine, and the platform that they reveal. Nothing here uses the network."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The platform of a node's machine, as ``vbcast create``, ``join`` and ``doctor`` report it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Report whether a node can see its VM generation, and make QEMU's ID readable for a node without our units."""
 
-from __future__ import annotations
-
 import stat
 import subprocess
 from collections.abc import Sequence

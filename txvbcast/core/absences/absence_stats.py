@@ -1,7 +1,5 @@
 """Absence statistics for ``status``, ``doctor`` and metrics: counts, and the accuracy of the estimates."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

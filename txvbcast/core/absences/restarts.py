@@ -8,8 +8,6 @@ Records are written with the next log entries, or in a handover with the electio
 latest one. A node that cannot read or write them continues without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final

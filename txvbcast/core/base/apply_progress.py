@@ -5,8 +5,6 @@ log, so they wait for no manager. The node usually *applies* the entry before th
 in slices or waits for its database, the node reports its progress instead.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -6,8 +6,6 @@ the probes that none of its runs has hit (``tests/simulation/reports/coverage.py
 code probes and Antithesis' "sometimes" assertions. The core's behaviour must never depend on a probe.
 """
 
-from __future__ import annotations
-
 from enum import Enum, unique
 
 

@@ -3,8 +3,6 @@
 Two candidates' epochs never compare equal, because the node id is part of the number.
 """
 
-from __future__ import annotations
-
 _NODE_BITS = 16
 
 

@@ -1,7 +1,5 @@
 """The members of the backup from which a cluster was restored, whose hosts get their names back."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Iterable

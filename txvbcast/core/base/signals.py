@@ -1,7 +1,5 @@
 """Signals between the components of a replica, routed by :class:`~txvbcast.core.replica.Replica`."""
 
-from __future__ import annotations
-
 from typing import Union
 
 import msgspec

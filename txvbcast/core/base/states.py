@@ -4,8 +4,6 @@ These are plain enums, because the type checker accepts the comparison of a ``St
 appear in the status and in events.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 

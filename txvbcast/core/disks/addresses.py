@@ -4,8 +4,6 @@ Each node states its configured addresses in Hello. The master copies them into 
 row, so that every node knows them while the member is down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 

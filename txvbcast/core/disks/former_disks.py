@@ -14,8 +14,6 @@ The log keeps no list of former disks, so the rule has these limits:
 - A new disk at a new address waits too, if its link breaks after it has fetched the log and before it is re-admitted.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import attrs

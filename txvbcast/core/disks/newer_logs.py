@@ -3,8 +3,6 @@
 A reverted node's log may predate joins and removals. Only its peers' Hello messages then show who the members are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from math import inf
 

@@ -1,7 +1,5 @@
 """The time for which mastership avoids a member after repeated setbacks, such as pauses or failed handovers."""
 
-from __future__ import annotations
-
 #: The delay after the second setback, and the limit up to which it doubles. A setback can stop writes for a second or
 #: two, so a member that keeps causing them soon costs almost nothing. A series ends after that limit without one. Both
 #: values are rough choices: the first is long compared with a setback, and the limit is the longest time for which a

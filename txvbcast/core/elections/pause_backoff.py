@@ -1,7 +1,5 @@
 """Keep mastership away from a member that repeatedly has unannounced pauses, disk stalls or link faults."""
 
-from __future__ import annotations
-
 from math import inf
 
 import attrs

@@ -3,8 +3,6 @@
 A claim that cannot win delays the others, or deposes a master. Safety depends only on the grants that follow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from txvbcast.core.base import epochs

@@ -3,8 +3,6 @@
 ``docs/reference/reason-codes.md`` explains each code.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ therefore never hands back, and applies this rule only after a probation in whic
 depend on this module.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import attrs

@@ -4,8 +4,6 @@
 ``docs/design/replication.md``.
 """
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.core.base.context import ReplicaContext

@@ -4,8 +4,6 @@ The node that receives an operator's request resends it to the master until its 
 rejects it. The master keeps no state for the request, so the request survives a change of master.
 """
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.config.addresses import parse_address

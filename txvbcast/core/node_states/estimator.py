@@ -4,8 +4,6 @@ An estimate comes from the platform, from a formula over reported details such a
 durations of earlier changes, or from a fixed time per kind of change. See ``docs/adapters/estimates.md``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -20,8 +20,6 @@ After a pause of 5 s or more, or after its VM was restored from a saved state, t
   restore, it reopens them whatever the length of the pause.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import attrs

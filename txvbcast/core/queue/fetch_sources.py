@@ -1,7 +1,5 @@
 """Choose the member from which a follower fetches the entries that it lacks."""
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.core.base.context import ReplicaContext

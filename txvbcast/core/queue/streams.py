@@ -14,8 +14,6 @@ Under TLS, a frame's header is unreadable until 16 KiB have arrived. On a very t
 still be sent twice.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import islice, takewhile

@@ -3,8 +3,6 @@
 On a thin link, such a fetch delays the following payloads, which are then fetched too.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import attrs

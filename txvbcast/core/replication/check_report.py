@@ -1,7 +1,5 @@
 """The result of a corruption check, for each member and as a whole."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping

@@ -3,8 +3,6 @@
 ORDER corresponds to Raft's AppendEntries, and STORED to its acknowledgement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

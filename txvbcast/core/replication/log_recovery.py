@@ -4,8 +4,6 @@ The node's memory holds the result of every applied entry, and every other entry
 copy, so the node keeps running, takes a snapshot that covers the corrupt entries, and drops them.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import attrs

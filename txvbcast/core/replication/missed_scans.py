@@ -4,8 +4,6 @@ The measure is the number of scans that have not compared all members, rather th
 pause and a lost quorum therefore make nothing overdue.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final

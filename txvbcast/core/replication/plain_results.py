@@ -7,8 +7,6 @@ The master compares. Every node repeats the results in its heartbeats or replies
 master and a rolling restart. No node stores them, so a restart of all nodes ends a report until the next check.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final

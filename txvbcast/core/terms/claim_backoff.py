@@ -1,7 +1,5 @@
 """Give an election the time that slow machines need. Safety does not depend on this module."""
 
-from __future__ import annotations
-
 from math import inf
 
 import attrs

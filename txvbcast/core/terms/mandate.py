@@ -1,7 +1,5 @@
 """The conditions on which a master has taken over, which limit its own optional handovers."""
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.wire.messages import Handoff, HandoverWhy

@@ -5,8 +5,6 @@ or link never becomes normal under steady writes. If they are too lax, a member 
 absence is confirmed, and writes wait for that backlog. Each value is a rough choice between these two failures.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import attrs

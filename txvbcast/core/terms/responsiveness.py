@@ -4,8 +4,6 @@ A platform reports a migration for minutes, but not the moment at which it stops
 that. Safety does not depend on this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import attrs

@@ -1,7 +1,5 @@
 """Check that particular members respond over their links, before the master makes the cluster depend on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import attrs

@@ -5,8 +5,6 @@ before that, the next vote on the transaction waits. Since the answer may never 
 ``response_timeout.normal``, but its refusal is then only temporary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import attrs

@@ -8,8 +8,6 @@ A stalled cluster (a change of master, a stalled disk) is different: nothing com
 transactions that will complete soon. After a stall, the backlog may take as long to drain as the stall lasted.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

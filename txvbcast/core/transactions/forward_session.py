@@ -1,7 +1,5 @@
 """Number the forwarded transactions that have no request ID, so that the log can deduplicate their resubmission."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import attrs

@@ -6,8 +6,6 @@ It proposes an unconfirmed one again, alternately with and without asking the gu
 Such transactions can wait for long. Each external manager therefore has its own queues, flights and limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

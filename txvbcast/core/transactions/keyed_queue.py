@@ -4,8 +4,6 @@ A transaction that meets a busy key moves to that key's **lane**. Only the oldes
 again, so the work for a flight does not depend on how many wait behind it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Choose when a transaction is proposed again after a temporary refusal, such as for a lock."""
 
-from __future__ import annotations
-
 import attrs
 
 #: The first delay is at most this long, or two votes' time: about as long as a rival holds its locks.

@@ -3,8 +3,6 @@
 ``Unanswered`` is a list of (offset in the flight, submission slice) pairs, in ascending order of offset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from txvbcast.core.base.effects import Effect, ReplyAborted, ReplyUnknown, SubmissionSlice

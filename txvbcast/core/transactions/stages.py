@@ -4,8 +4,6 @@ A pending transaction is in exactly one stage: a queue, a flight, an absent node
 rival queue, or the pending aborts. A query that omitted one could report an abort of a request that still commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Protocol
 

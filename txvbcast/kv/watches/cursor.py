@@ -1,7 +1,5 @@
 """Read the key history in batches of limited size, from a revision or a log entry."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby

@@ -3,8 +3,6 @@
 :mod:`txvbcast.kv.watches.engine` explains the three ways, and decides when each of them runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import count
 from operator import attrgetter

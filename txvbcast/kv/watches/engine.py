@@ -14,8 +14,6 @@ Feeds and watches that are behind take turns in a fair queue, whose work per rea
 the buffer overflows, this node's writers wait for the delivery of their events. Other nodes' writers can outrun it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter

@@ -4,8 +4,6 @@ A node with many watches delivers events over several reactor turns. A compactio
 displace those events, must not end the watches that were only waiting for the node.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from operator import attrgetter

@@ -9,8 +9,6 @@ the revision of an idle watch's creation. The watch ends instead if it needs the
 earlier event of the key in that revision; see :mod:`txvbcast.kv.rewrites`.
 """
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.kv.rewrites import PUTS

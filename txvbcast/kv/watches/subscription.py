@@ -1,7 +1,5 @@
 """A watch, and the interfaces through which the watch engine reaches the port that serves it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol

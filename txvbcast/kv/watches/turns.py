@@ -1,7 +1,5 @@
 """Share a node's delivery work fairly among watches, and make the writers that cause too much of it wait."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush

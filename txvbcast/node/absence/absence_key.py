@@ -3,8 +3,6 @@
 A job warns if its absence expired early, but it cannot do so if that node has forgotten the absence in a restart.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """The limits and the JSON form of the records of absences."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

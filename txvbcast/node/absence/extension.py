@@ -14,8 +14,6 @@ reporter:
 The member's absence history lists each of a proxy's steps separately, but its summary counts the job only once.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

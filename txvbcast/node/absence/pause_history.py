@@ -1,7 +1,5 @@
 """Record this node's unannounced pauses, and count them beside the announced ones."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import deque

@@ -1,7 +1,5 @@
 """The policies of absences: what each sort of announcer asks of the cluster."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

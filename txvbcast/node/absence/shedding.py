@@ -5,8 +5,6 @@ too slow to serve that client anyway. The clients' own load may cause the shorta
 node to node, so a node waits ever longer between its drains.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from math import inf

@@ -4,8 +4,6 @@ A change with ``during_copies`` takes turns with others of its sort, but does no
 only being copied. The master cannot confirm it then, so the log order alone releases it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from txvbcast.config.units import format_duration

@@ -4,8 +4,6 @@ The check is an ordinary one on demand, which members of all versions take part 
 copy waits for it. A difference then stops the source or puts it in doubt, as after any check; see :mod:`.doubts`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -3,8 +3,6 @@
 Log entries are never withheld: they are the same on every node, whatever its managers have made of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from txvbcast.core.base.inputs import Input, SnapshotWanted

@@ -15,8 +15,6 @@ If the node applies the log up to ``applied_seq`` before it knows a limit, the m
 one of the two has happened.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checksum the databases for a corruption check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Capture and restore the dumps of databases. :mod:`txvbcast.node.databases.dump_rules` decides when."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from reprlib import repr as shortened
 from typing import Any, Final

@@ -6,8 +6,6 @@ absence as for a stalled disk. If all nodes do so, the master stands in, and the
 Changes of users wait for the database too, so the monitor also reports when this node's users are outdated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

@@ -6,8 +6,6 @@ If ``vbcast check-corruption`` runs repeatedly, only about one run per ``corrupt
 overdue comparison. The count begins again if all nodes restart at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Final

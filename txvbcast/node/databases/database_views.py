@@ -1,7 +1,5 @@
 """Read a fixed view of a manager's database while the node applies later entries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Start, stop and wait for those resource managers of a node that have a database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final, cast
 

@@ -1,7 +1,5 @@
 """Keep a node's reasons to doubt its data across restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -11,8 +11,6 @@ A node that is blamed, but not outvoted in the latest check, refuses its votes o
 next one. That happens for a moment after a blamed member's return.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from txvbcast.config.shared import INITIAL_ROWS

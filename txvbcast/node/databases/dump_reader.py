@@ -1,7 +1,5 @@
 """Read a database's dump from a snapshot's files, without holding it in memory."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 

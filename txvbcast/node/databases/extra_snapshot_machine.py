@@ -1,7 +1,5 @@
 """The state machine of the extra snapshots, which a node takes only to dump its databases."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Protocol
 

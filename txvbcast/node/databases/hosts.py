@@ -1,7 +1,5 @@
 """The parts of a node that its database code uses, but cannot import without a cycle."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from txvbcast.errors import CorruptStore

@@ -1,7 +1,5 @@
 """Remember that the members' data in memory differs, and that no majority shows whose is correct."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from txvbcast.core.replication.check_report import CheckReport, Verdict, list_nodes

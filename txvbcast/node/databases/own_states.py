@@ -13,8 +13,6 @@ Unequal bytes do not prove that an operator has changed a state. A manager that 
 it again, with a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

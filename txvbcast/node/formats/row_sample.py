@@ -5,8 +5,6 @@ memory. So one byte in every ``STRIDE_BYTES`` is sampled randomly, and only the 
 For 32 MiB of live rows the standard error is at most 3 %, and for 2 GiB at most 0.4 %.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Decode a received snapshot without a second copy of the rows that the node already has."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Both decide what is applied from ``SAFE_EVICTION_LEVEL`` on, so they depend only on what a snapshot holds.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush

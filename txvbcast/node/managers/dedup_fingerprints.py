@@ -5,8 +5,6 @@ in the order of their creation, in immutable rows, so a delta snapshot needs onl
 objects would be too large, so an index of byte strings finds an ID's row. Both take 15 bytes per ID.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b

@@ -5,8 +5,6 @@ horizon passes its ``since`` or its vote, or if the floor passes its number. The
 and has upper bounds for the horizons and floors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import UNSET

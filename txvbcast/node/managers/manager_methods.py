@@ -1,7 +1,5 @@
 """Find the methods that a resource manager lacks, before the node needs them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zope.interface import providedBy

@@ -3,8 +3,6 @@
 The checksums are exchanged and compared in :mod:`txvbcast.core.replication.plain_results`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import cast
 

@@ -3,8 +3,6 @@
 A table's checksum is the sum of its rows' checksums, so it does not depend on their order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from hashlib import sha256

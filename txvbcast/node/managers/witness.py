@@ -3,8 +3,6 @@
 It votes yes on every transaction, and applies only changes to users, roles and the runs of actions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec import UNSET

@@ -1,7 +1,5 @@
 """Supervise the program of a hook, an action or an adapter, together with all processes that it starts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ This is a separate script that replaces itself with the program. Doing the same 
 which gets slower as the node's memory grows.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Run the command of a hook or an action: pass it its input, enforce its limits, and collect its result."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

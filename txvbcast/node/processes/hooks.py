@@ -1,7 +1,5 @@
 """Hooks: commands that this node runs on cluster events."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

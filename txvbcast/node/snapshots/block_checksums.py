@@ -1,7 +1,5 @@
 """In-memory checksums of a file's blocks, to verify any part of it when it is read back."""
 
-from __future__ import annotations
-
 from array import array
 from typing import Final
 

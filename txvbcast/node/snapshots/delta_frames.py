@@ -1,7 +1,5 @@
 """Turn the captured parts of a snapshot into the frames of a delta."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Iterator
 
 import attrs

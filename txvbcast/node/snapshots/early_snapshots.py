@@ -6,8 +6,6 @@ Nodes compare checksums only if they take their snapshots at the same seqs, and 
 early snapshot waits for a pause in the log, unless the deletion lasts or the disk is short of space.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final

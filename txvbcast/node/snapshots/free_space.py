@@ -1,7 +1,5 @@
 """Decide whether optional snapshot work fits on the disk, without taking the space that the log needs."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -1,7 +1,5 @@
 """Read the rows of several snapshot deltas that no later delta overrides."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from itertools import chain

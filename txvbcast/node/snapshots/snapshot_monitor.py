@@ -1,7 +1,5 @@
 """Drive the snapshot work that no log entry causes."""
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 from twisted.logger import Logger

@@ -4,8 +4,6 @@ A snapshot is a sequence of deltas (:class:`~txvbcast.node.formats.snapshot_form
 rows that changed since the one before it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial

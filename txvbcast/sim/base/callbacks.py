@@ -1,7 +1,5 @@
 """Dispatch ``on_…`` callbacks to the objects that override them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Deterministic virtual clocks for the simulated world and its nodes."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The CPU time of a simulated process, which a cgroup's quota can limit, and a hypervisor's throttle inflate."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A simulated network with ordered links that can break and datagrams that can be lost."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections import deque

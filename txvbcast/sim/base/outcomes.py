@@ -1,7 +1,5 @@
 """Records of the requests and responses of simulated clients."""
 
-from __future__ import annotations
-
 import attrs
 
 from txvbcast.errors import Committed, Vetoed

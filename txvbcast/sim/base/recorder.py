@@ -1,7 +1,5 @@
 """A resource manager for simulated nodes. It records its calls, and can reject transactions or delay its votes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """The exception that the simulator's invariant checks raise."""
 
-from __future__ import annotations
-
 import re
 
 _NUMBERED = re.compile(r"invariant (\d+): ")

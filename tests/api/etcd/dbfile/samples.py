@@ -1,7 +1,5 @@
 """Small etcd snapshots, and the state that a node loads from their conversion."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

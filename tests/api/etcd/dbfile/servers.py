@@ -4,8 +4,6 @@
 in ``data/``, for versions that the tests cannot download.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

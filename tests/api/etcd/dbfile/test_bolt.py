@@ -1,7 +1,5 @@
 """Tests of the bbolt reader and writer. ``tests.cluster.test_migration`` checks both against etcd itself."""
 
-from __future__ import annotations
-
 import io
 import struct
 

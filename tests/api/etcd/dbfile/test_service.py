@@ -1,7 +1,5 @@
 """Tests of the Maintenance.Snapshot method."""
 
-from __future__ import annotations
-
 import io
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the conversion from and to etcd's snapshot files."""
 
-from __future__ import annotations
-
 import io
 import json
 import tempfile

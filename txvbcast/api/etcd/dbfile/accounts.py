@@ -1,7 +1,5 @@
 """Convert users and roles to the records of etcd's database, and permissions back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 

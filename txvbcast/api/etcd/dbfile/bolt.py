@@ -5,8 +5,6 @@ a B+tree of branch and leaf nodes, each of which takes one or more consecutive p
 the other buckets.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Read a bbolt database from an untrusted file, holding only one path of a tree in memory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from io import BufferedIOBase

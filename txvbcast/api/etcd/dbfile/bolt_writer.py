@@ -4,8 +4,6 @@ Trees are built from the leaves up. The meta pages come first in the file but de
 generates the pages twice: once to count them, and once to send them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Final
 

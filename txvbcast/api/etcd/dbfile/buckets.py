@@ -1,7 +1,5 @@
 """The names of the buckets in etcd's database, and the encoding of their keys."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

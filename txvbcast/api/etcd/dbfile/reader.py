@@ -4,8 +4,6 @@ etcd stores every retained revision of a key, in the order of writing. To find t
 reader indexes the file in a temporary SQLite database.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Convert what a cluster has withdrawn to the records of a bucket that etcd ignores, and back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import batched
 from typing import Annotated, Final

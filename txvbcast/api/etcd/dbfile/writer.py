@@ -1,7 +1,5 @@
 """Encode a key-value store as an etcd snapshot, in short steps and without copying its values."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from heapq import merge

@@ -3,8 +3,6 @@
 The classes use a private descriptor pool, so they do not conflict with etcd's generated classes in the same process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final

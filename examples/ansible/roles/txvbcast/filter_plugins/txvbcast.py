@@ -4,8 +4,6 @@ Ansible's own YAML filters cannot edit a node's configuration. They drop the com
 adapters, and they rewrite values such as ``1.10`` and ``off``.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
