@@ -1,6 +1,7 @@
 """The Twisted, asyncio and blocking clients have the same API, although each spells it out separately."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Container
 
 from twisted.trial import unittest
@@ -10,7 +11,7 @@ from txvbcast.client import aio, async_kv, blocking, blocking_kv, reactor_client
 
 def parameters(function: Callable[..., object], ignored: Container[str] = ()) -> list[str]:
     """Describe the name, kind, type and default of each parameter. Return types differ by design."""
-    found = inspect.signature(function).parameters.values()
+    found = inspect.signature(function, annotation_format=Format.STRING).parameters.values()
     return [f"{each} ({each.kind.description})" for each in found if each.name not in ignored]
 
 

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from txvbcast.config.actions import ActionConfig
+    from txvbcast.config.address_class import Address
     from txvbcast.config.settings import (
         ANY_EVENT,
         CHANGE_KINDS,
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
         LOG_STREAMS,
         STATE_BYTES,
         TIMEOUT_INTERVALS,
-        Address,
         AdvertiseConfig,
         Config,
         EtcdConfig,

@@ -304,7 +304,7 @@ class RestorableReplica:
             return lambda value, name: _Machine((kind, value.__automat_transitioner__._state.name))
         if _is_mutable(kind):
             return self._encode_mutable
-        if attrs.has(kind) and any(field.type in (float, "float") for field in attrs.fields(kind)):
+        if attrs.has(kind) and any(field.type is float for field in attrs.fields(kind)):
             return self._encode_made
         if attrs.has(kind) or issubclass(kind, (enum.Enum, msgspec.Struct, frozenset)):
             return lambda value, name: self._interned.number(value)
