@@ -4,7 +4,7 @@ import errno
 import os
 import shutil
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, override
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -140,16 +140,20 @@ class ChildProcess(ProcessGroup):
             self._is_closed = True  # Twisted must not resume reading a pipe that it is about to close
             self._process.loseConnection()
 
+    @override
     def connectionMade(self) -> None:
         super().connectionMade()
         self._process.registerProducer(_PipeFullNotifier(self._on_full), streaming=True)
 
+    @override
     def outReceived(self, data: bytes) -> None:
         self._on_output(data)
 
+    @override
     def errReceived(self, data: bytes) -> None:
         self._errors = (self._errors + data)[-ERRORS_BYTES_MAX:]
 
+    @override
     def processExited(self, reason: Failure) -> None:
         """Handle the process's exit by waiting briefly for its remaining output.
 
@@ -159,6 +163,7 @@ class ChildProcess(ProcessGroup):
         if self._last_signal is None:
             self._set_timeout(LINGER_S)
 
+    @override
     def processEnded(self, reason: Failure) -> None:
         super().processEnded(reason)
         self.terminate(LINGER_S)

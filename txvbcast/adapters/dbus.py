@@ -8,7 +8,7 @@ import os
 import struct
 from collections.abc import Callable
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, override
 
 from jeepney import DBusAddress, HeaderFields, MessageType, new_method_call
 from jeepney.auth import BEGIN, AuthenticationError, Authenticator
@@ -104,6 +104,7 @@ class Bus(Protocol):
 
     # --- incoming data -------------------------------------------------------------------
 
+    @override
     def connectionMade(self) -> None:
         """Start authenticating with this process's user ID, which the bus verifies with the kernel."""
         self.transport.write(self._authenticator.data_to_send())
@@ -113,6 +114,7 @@ class Bus(Protocol):
         os.set_inheritable(descriptor, False)
         self._descriptors.append(FileDescriptor(descriptor))
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         if self._authenticator.authenticated:
             self._read(data)
@@ -161,6 +163,7 @@ class Bus(Protocol):
         else:
             reply.callback(message)
 
+    @override
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]
         """Fail all outstanding calls and report why the connection ended."""
         problem = self._problem or f"connection closed: {reason.getErrorMessage()}"

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -62,12 +62,14 @@ class LeaderService(Service):
         self._leading: Deferred[None] = succeed(None)
         self._stops = 0
 
+    @override
     def startService(self) -> None:
         """Start connecting and contending, unless the service is running."""
         if not self.running:
             super().startService()  # type: ignore[no-untyped-call]
             self._leading = Deferred.fromCoroutine(self._lead()).addErrback(self._on_failed)
 
+    @override
     def stopService(self) -> Deferred[None]:
         """Cancel ``work``. Return a Deferred that fires when it has ended and the lock is released."""
         super().stopService()  # type: ignore[no-untyped-call]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.application import service
 from twisted.internet.defer import Deferred, succeed
@@ -254,18 +254,21 @@ class NodeProcess(service.MultiService):
             self._level.change(config.log.level, config.log.levels)
         self._config = config
 
+    @override
     def setServiceParent(self, parent: Any) -> None:
         """Attach this service to twistd's application, and install the log observer there."""
         if self._log_observer is not None:
             parent.setComponent(ILogObserver, self._log_observer)
         super().setServiceParent(parent)  # type: ignore[no-untyped-call]
 
+    @override
     def privilegedStartService(self) -> None:
         """Start forwarding startup warnings to the operator's terminal. This runs before twistd drops privileges."""
         if self._launch is not None:
             self._launch.begin()
         super().privilegedStartService()  # type: ignore[no-untyped-call]
 
+    @override
     def startService(self) -> None:
         """Start the node.
 
@@ -308,6 +311,7 @@ class NodeProcess(service.MultiService):
         pause_s = 0.0 if expected_s is None else silence_timeout_s(self._config.protocol, expected_s)
         self._supervisor.expect_pause(pause_s)
 
+    @override
     def stopService(self) -> Deferred[None]:
         """Stop the node."""
         self._supervisor.end_start()

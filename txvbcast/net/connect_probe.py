@@ -6,7 +6,7 @@ connection that closes without data may have been accepted for a process that wa
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, TimeoutError
 from twisted.internet.error import ConnectError, ConnectingCancelledError, ConnectionRefusedError
@@ -36,9 +36,11 @@ class _ProbeProtocol(Protocol):
         self._got_data: Deferred[bool] = Deferred()
         self._end: Deferred[None] = Deferred()
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         self._got_data.callback(True)
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         if not self._got_data.called:
             self._got_data.callback(False)

@@ -7,7 +7,7 @@ tolerates.
 
 import socket
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet import udp
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
@@ -64,6 +64,7 @@ class _Socket(DatagramProtocol):
         self.port: Any = None  # provides IUDPTransport and ISystemHandle
         self._received = received
 
+    @override
     def startProtocol(self) -> None:
         self.port = self.transport
 
@@ -75,6 +76,7 @@ class _Socket(DatagramProtocol):
         except ConnectionRefusedError:
             return  # this reports an earlier datagram
 
+    @override
     def datagramReceived(self, datagram: bytes, addr: Any) -> None:
         self._received(datagram, addr[0])
 

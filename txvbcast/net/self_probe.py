@@ -13,7 +13,7 @@ after a lost link, because the members forget this node's address if a clone tak
 """
 
 import math
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, DeferredQueue, succeed
 from twisted.internet.error import ConnectError, ConnectingCancelledError
@@ -55,6 +55,7 @@ class _ProbeProtocol(Securable):
         self.messages: DeferredQueue[Message | None] = DeferredQueue()
         self._end: Deferred[None] = Deferred()
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         try:
             for message in self._decoder.feed(data):
@@ -63,6 +64,7 @@ class _ProbeProtocol(Securable):
         except RemoteProtocolError:
             self.transport.abortConnection()
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.messages.put(None)
         self._end.callback(None)
@@ -79,6 +81,7 @@ class _ProbeFactory(Factory):
     def __init__(self, encryption: Encryption) -> None:
         self._encryption = encryption
 
+    @override
     def buildProtocol(self, addr: IAddress | None) -> _ProbeProtocol:
         return _ProbeProtocol(self._encryption)
 

@@ -1,6 +1,7 @@
 """A semaphore whose stack depth does not grow with the number of waiters."""
 
 from collections.abc import Callable, Iterator
+from typing import override
 
 from twisted.internet.defer import DeferredSemaphore
 
@@ -19,6 +20,7 @@ class Semaphore(DeferredSemaphore):
         self._released = 0
         self._waking = WakeLoop()
 
+    @override
     def release(self) -> None:
         """Release a token. If the caller is a waiter that is being woken, the token is passed on after it returns."""
         self._released += 1

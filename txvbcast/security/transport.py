@@ -9,7 +9,7 @@ would bypass TLS. Here the protocol's transport is the one that encrypts.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, override
 
 from OpenSSL import SSL
 from twisted.internet.interfaces import (
@@ -74,17 +74,20 @@ class _Transport(TLSMemoryBIOProtocol):
         self._established: SSL.Connection | None = None  # set between the handshake and the loss of the connection
         self.on_lost: Callable[[], None] = lambda: None
 
+    @override
     def makeConnection(self, transport: Any) -> None:
         """Attach to the TCP transport and start the handshake."""
         super().makeConnection(transport)  # type: ignore[no-untyped-call]
         directlyProvides(self, providedBy(transport), ISSLTransport)  # Twisted would provide only ISSLTransport
         self.transport = ImmediateWriter(transport)
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.on_lost()
         self._established = None
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         """Decrypt received data with one OpenSSL call per TLS record.
 
@@ -112,6 +115,7 @@ class _Transport(TLSMemoryBIOProtocol):
         if chunks:
             self.wrappedProtocol.dataReceived(b"".join(chunks))
 
+    @override
     def write(self, data: bytes) -> None:
         """Encrypt ``data`` and send all its records in one write. Twisted's implementation writes them one by one."""
         connection = self._established

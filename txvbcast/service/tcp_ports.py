@@ -4,7 +4,7 @@ A port that needs no credentials binds an address beyond its preferred one only 
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, override
 
 import attrs
 from twisted.internet.error import CannotListenError
@@ -106,8 +106,10 @@ class _UnlessOpen(Factory):
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
 
+    @override
     def logPrefix(self) -> str:
         return self._endpoint.key
 
+    @override
     def buildProtocol(self, addr: Any) -> Any:
         return None if self._endpoint.is_open() else self._endpoint.factory.buildProtocol(addr)

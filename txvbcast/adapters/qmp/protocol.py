@@ -5,7 +5,7 @@ This implements the parts of QEMU's ``docs/interop/qmp-spec`` that the adapter n
 
 from collections.abc import Callable, Mapping
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, override
 
 import attrs
 import msgspec
@@ -102,10 +102,12 @@ class QMP(LineOnlyReceiver):
         self._numbers = count(1)
         self._pending: dict[int, _PendingCommand[Any]] = {}
 
+    @override
     def connectionMade(self) -> None:
         """Start the timeout for QEMU's greeting."""
         self._greeting_timer = self._start_timeout("no greeting")
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.was_closed = not self.problem
         self.give_up("QEMU closed the connection")
@@ -145,9 +147,11 @@ class QMP(LineOnlyReceiver):
                 pending.timer.cancel()
             pending.result.errback(PlatformUnreachable(problem))
 
+    @override
     def lineLengthExceeded(self, line: bytes) -> None:
         self.give_up(f"received a line of more than {LINE_BYTES_MAX} bytes")
 
+    @override
     def lineReceived(self, line: bytes) -> None:
         if self.problem or not line.strip():
             return

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IAddress, IDelayedCall
@@ -54,6 +54,7 @@ class EtcdConnection(Protocol):
         self._tcp: Any = None  # provides ITCPTransport
         self._auth = OPEN
 
+    @override
     def connectionMade(self) -> None:
         """Set the socket options, and register the connection with the port."""
         self._tcp = self.transport
@@ -64,6 +65,7 @@ class EtcdConnection(Protocol):
         """Record the caller's identity, which the listener determines before any data is delivered."""
         self._auth = auth
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the HTTP protocol, once enough has arrived to detect the version."""
         if self._protocol is None:
@@ -78,6 +80,7 @@ class EtcdConnection(Protocol):
             self._protocol.makeConnection(self._tcp)
         self._protocol.dataReceived(data)
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Notify the HTTP protocol and the port that the connection has closed."""
         if self._protocol is not None:
@@ -164,6 +167,7 @@ class EtcdPort(Factory):
         """The number of open connections."""
         return len(self._open)
 
+    @override
     def buildProtocol(self, addr: IAddress | None) -> EtcdConnection | None:
         """Create a connection, or reject it if the port is closing."""
         return None if self._closed is not None else EtcdConnection(self)

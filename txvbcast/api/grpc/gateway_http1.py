@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
-from typing import Any
+from typing import Any, override
 
 from twisted.internet.interfaces import IPushProducer
 from twisted.python.failure import Failure
@@ -30,6 +30,7 @@ class JsonRequest(BoundedRequest):
         _, content_type, body = too_long(self.received_bytes, self.bytes_max)
         return content_type.encode(), body
 
+    @override
     def process(self) -> None:
         """Pass the completely received request to the gateway."""
         if self.is_cut_off:
@@ -41,6 +42,7 @@ class JsonRequest(BoundedRequest):
             channel: Any = self.channel
             self._response.serve(channel.site.gateway)
 
+    @override
     def connectionLost(self, reason: Failure) -> None:
         """Cancel the call, because the client has disconnected."""
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
@@ -172,6 +174,7 @@ class JsonChannel(ApiChannel):
     requests: list[JsonRequest]
     websocket: WebSocket | None = None  # set once the connection has been upgraded
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the HTTP parser, or to the WebSocket that has taken over the connection."""
         if self.websocket is None:
@@ -220,5 +223,6 @@ class JsonSite(Site):
         self.admit = admit
         self.budget = budget
 
+    @override
     def log(self, request: object) -> None:
         """Skip the access log, because there may be hundreds of requests per second."""

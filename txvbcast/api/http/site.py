@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -87,6 +87,7 @@ class ApiRequest(BoundedRequest):
 
     # --- processing a complete request ---
 
+    @override
     def process(self) -> None:
         """Validate the request, authenticate the caller, and route it."""
         if self.is_cut_off:
@@ -170,10 +171,12 @@ class ApiRequest(BoundedRequest):
                 detail = f"the header {header} is not supported; to write a key conditionally, use ?if_version=N"
                 raise Problem("bad-request", detail, {"field": header})
 
+    @override
     def getRequestHostname(self) -> bytes:
         """Return a fixed host name, because no route depends on the name that the client used."""
         return b"node"
 
+    @override
     def write(self, data: bytes) -> None:
         """Write part of the response, adding the standard headers before the first part."""
         if not self.startedWriting:
@@ -187,6 +190,7 @@ class _Channel(ApiChannel):
 
     _is_first_line = True
 
+    @override
     def lineReceived(self, line: bytes) -> None:
         is_native = self._is_first_line and line.startswith(b"\0\0")  # the length of a ClientHello frame
         self._is_first_line = False
@@ -238,11 +242,13 @@ class ApiSite(Site):
         self.is_own_name = is_own_name
         self.native_address: Callable[[], str] = lambda: ""
 
+    @override
     def stopFactory(self) -> None:
         """Close all connections, so that clients cannot reach the stopped node even if the process keeps running."""
         super().stopFactory()
         self.limiter.close()
 
+    @override
     def log(self, request: object) -> None:
         """Skip the access log, because hundreds of transactions per second would bury the important messages."""
 

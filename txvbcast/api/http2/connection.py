@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 import attrs
 from twisted.internet.interfaces import IDelayedCall, IPushProducer
@@ -74,6 +74,7 @@ class Http2Connection(Protocol):
         """Record the caller's identity, which the listener determines before any data is delivered."""
         self.auth = auth
 
+    @override
     def connectionMade(self) -> None:
         """Set up the connection, and send the server's connection preface."""
         context = self._context
@@ -96,6 +97,7 @@ class Http2Connection(Protocol):
         context.limiter.opened(self)
         self._streams.send_preface()
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         """Process received frames, unless the connection is closing."""
         if not self._is_closing:
@@ -233,6 +235,7 @@ class Http2Connection(Protocol):
 
     # --- shutdown ---
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Cancel all streams, and stop counting this connection towards the port's limit."""
         self._is_closing = True

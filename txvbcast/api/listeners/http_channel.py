@@ -5,7 +5,7 @@ response are kept.
 """
 
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, override
 
 from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger, LogPublisher
@@ -42,15 +42,18 @@ class ApiChannel(HTTPChannel):
     _header_bytes = _header_lines = 0  # of the current request, including its request line
     _log = Logger(observer=LogPublisher())  # discard Twisted's messages: idle timeouts are routine
 
+    @override
     def connectionMade(self) -> None:
         super().connectionMade()  # type: ignore[no-untyped-call]
         self.site.limiter.opened(self)
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         """Parse incoming data, unless the request has been refused."""
         if not self._is_refused:
             super().dataReceived(data)  # type: ignore[no-untyped-call]
 
+    @override
     def lineReceived(self, line: bytes) -> None:
         """Parse a request line or a header. Twisted would report its limits as a plain 400."""
         self._header_bytes += len(line)
@@ -60,6 +63,7 @@ class ApiChannel(HTTPChannel):
         else:
             super().lineReceived(line)  # type: ignore[no-untyped-call]
 
+    @override
     def lineLengthExceeded(self, line: bytes) -> None:
         """Refuse a request whose request line or headers are too long, and close the connection soon."""
         status = b"431 Request Header Fields Too Large" if self.requests else b"414 URI Too Long"
@@ -72,6 +76,7 @@ class ApiChannel(HTTPChannel):
         self.clearLineBuffer()  # type: ignore[no-untyped-call]
         self.setTimeout(LINGER_S)  # type: ignore[no-untyped-call]
 
+    @override
     def headerReceived(self, line: bytes) -> bool:
         """Store a header, and return whether it is valid."""
         try:
@@ -99,6 +104,7 @@ class ApiChannel(HTTPChannel):
         self.site.budget.leave(self)
         self.timeoutConnection()
 
+    @override
     def resetTimeout(self) -> None:
         """Note incoming data.  Only the first chunk of a request restarts the timeout."""
         self.site.budget.mark_active(self)
@@ -107,6 +113,7 @@ class ApiChannel(HTTPChannel):
             self.site.limiter.mark_active(self)
             super().resetTimeout()  # type: ignore[no-untyped-call]
 
+    @override
     def allContentReceived(self) -> None:
         """Release the memory reserved for the request body, and mark the connection as waiting for a response."""
         self.site.budget.leave(self)
@@ -114,6 +121,7 @@ class ApiChannel(HTTPChannel):
         self._header_bytes = self._header_lines = 0
         super().allContentReceived()  # type: ignore[no-untyped-call]
 
+    @override
     def requestDone(self, request: Any) -> None:
         """Mark the connection as idle after a response, or close it if the site has stopped."""
         self._begun = False
@@ -122,12 +130,14 @@ class ApiChannel(HTTPChannel):
             self.persistent = False
         super().requestDone(request)  # type: ignore[no-untyped-call]
 
+    @override
     def timeoutConnection(self) -> None:
         """Close the connection, with a 408 response if a request was partially received."""
         if self._begun:
             self.transport.write(b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
         super().timeoutConnection()  # type: ignore[no-untyped-call]
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.site.budget.leave(self)
         self.site.limiter.gone(self)

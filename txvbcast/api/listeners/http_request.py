@@ -4,7 +4,7 @@ import ipaddress
 import re
 from collections.abc import Iterable
 from io import BytesIO
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.web.server import Request
 
@@ -79,6 +79,7 @@ class BoundedRequest(Request):
         value = self.getHeader(name.encode())
         return None if value is None else value.decode("latin-1")
 
+    @override
     def gotLength(self, length: int | None) -> None:
         """Reserve memory for the request body, or reject a body that is far too large.
 
@@ -92,6 +93,7 @@ class BoundedRequest(Request):
             channel: Any = self.channel
             channel.reserve_budget(self.bytes_max if length is None else min(length, self.bytes_max))
 
+    @override
     def handleContentChunk(self, data: bytes) -> None:
         """Store body data up to the size limit, and only count the rest."""
         self.received_bytes += len(data)

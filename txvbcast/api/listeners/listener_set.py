@@ -3,7 +3,7 @@
 import errno
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 from weakref import WeakKeyDictionary
 
 from twisted.internet import unix
@@ -210,6 +210,7 @@ class ListenerSet:
 class _AbstractPort(unix.Port):
     """A Unix port whose closing is logged without its name, because Twisted would write the name's NUL byte."""
 
+    @override
     def connectionLost(self, reason: Failure) -> None:
         context = {"log_format": "(UNIX Port for local commands Closed)"}
         callWithContext(context, super().connectionLost, reason)

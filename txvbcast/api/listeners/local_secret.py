@@ -14,7 +14,7 @@ import os
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet.interfaces import IAddress
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -88,18 +88,22 @@ class LocalListener(Factory):
         self.auth = auth
         self._site = site
 
+    @override
     def logPrefix(self) -> str:
         """Return the site's log prefix."""
         name: str = self._site.logPrefix()
         return name
 
+    @override
     def startFactory(self) -> None:
         self._site.doStart()
 
+    @override
     def stopFactory(self) -> None:
         self.secret.revoke()
         self._site.doStop()
 
+    @override
     def buildProtocol(self, addr: IAddress | None) -> Protocol | None:
         http = self._site.buildProtocol(addr)
         return None if http is None else _ProofReader(self, http)
@@ -115,9 +119,11 @@ class _ProofReader(Protocol):
         self._http = http
         self._received = b""
 
+    @override
     def connectionMade(self) -> None:
         self._http.makeConnection(self.transport)
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         self._received = data = self._received + data
         if data[0] == HANDSHAKE:
@@ -142,5 +148,6 @@ class _ProofReader(Protocol):
         if data:
             self._http.dataReceived(data)
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._http.connectionLost(reason)

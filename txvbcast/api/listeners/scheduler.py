@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet import tcp
 from twisted.internet.error import ConnectionDone
@@ -142,6 +142,7 @@ class _ScheduledConnection(LookaheadConnection):
     server: Any
     _stage = Stage.NEW
 
+    @override
     def doRead(self) -> Any:
         if not self.is_reading:  # paused since the reactor polled
             return None
@@ -151,10 +152,12 @@ class _ScheduledConnection(LookaheadConnection):
         super().stopReading()  # type: ignore[no-untyped-call]
         return None
 
+    @override
     def startReading(self) -> None:
         self.is_reading = True
         super().startReading()  # type: ignore[no-untyped-call]
 
+    @override
     def stopReading(self) -> None:
         """Stop reading, and leave the queue. Twisted calls this when a connection is paused, closed or lost."""
         self.is_reading = False
@@ -205,6 +208,7 @@ class ScheduledPort(tcp.Port):
         self.scheduler = scheduler
         self._ipv6_only = ipv6_only
 
+    @override
     def createInternetSocket(self) -> socket.socket:
         """Create the listening socket, with TCP keepalive options that accepted connections inherit."""
         listener: socket.socket = super().createInternetSocket()  # type: ignore[no-untyped-call]
@@ -216,6 +220,7 @@ class ScheduledPort(tcp.Port):
                 listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), KEEPALIVE_S)
         return listener
 
+    @override
     def doRead(self) -> None:
         if self.scheduler.may_run(Stage.NEW):
             self._accept()

@@ -12,7 +12,7 @@ import struct
 import termios
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 from twisted.internet import tcp
 
@@ -54,6 +54,7 @@ class LookaheadConnection(tcp.Server):
         else:
             self._new.append(call)
 
+    @override
     def doRead(self) -> Any:
         new = self._new = []
         try:

@@ -10,7 +10,7 @@ The messages produced in one reactor turn are written together at the end of tha
 import enum
 from collections.abc import Callable, Iterator
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IAddress, IDelayedCall, IPushProducer, ISSLTransport, ISystemHandle
@@ -108,6 +108,7 @@ class ClientProtocol(TwistedProtocol):
 
     # --- connection lifecycle ---
 
+    @override
     def connectionMade(self) -> None:
         """Create the session and start the handshake timer.  Called again when the connection switches to TLS."""
         self._tcp = self.transport
@@ -125,6 +126,7 @@ class ClientProtocol(TwistedProtocol):
         """Record the caller's identity, which the listener has determined before the first message."""
         self._connection.auth = auth
 
+    @override
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._leave("")
         self._port.responses.release(self._share)
@@ -198,6 +200,7 @@ class ClientProtocol(TwistedProtocol):
 
     # --- receiving ---
 
+    @override
     def dataReceived(self, data: bytes) -> None:
         if self._state is _State.GREETING and len(self._start) < _START_BYTES:
             self._start += data[: _START_BYTES - len(self._start)]
@@ -438,6 +441,7 @@ class ClientPort(Factory):
         self._closing: dict[ClientProtocol, None] = {}  # half-closed, oldest first
         self._closed: Deferred[None] | None = None
 
+    @override
     def buildProtocol(self, addr: IAddress | None) -> ClientProtocol | None:
         """Create the protocol for a new connection, or return None if the port is closed."""
         return None if self._closed is not None else ClientProtocol(self)

@@ -6,7 +6,7 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 from twisted.internet.error import ProcessExitedAlready
 from twisted.internet.process import reapAllProcesses
@@ -95,11 +95,13 @@ class ProcessGroup(ProcessProtocol):
 
     # --- process events ---
 
+    @override
     def connectionMade(self) -> None:
         """Record the ID of the process group."""
         self._process = self.transport
         self._group = self._process.pid
 
+    @override
     def processExited(self, reason: Failure) -> None:
         """Record how the main process has ended. Its children may still run, and output may be unread."""
         ended: Any = reason.value
@@ -110,6 +112,7 @@ class ProcessGroup(ProcessProtocol):
         if self._ticks.running:
             self._ticks.reset()
 
+    @override
     def processEnded(self, reason: Failure) -> None:
         """Finish if the process group is empty, now that all output has been read."""
         if not self._is_finished and self._is_empty():

@@ -5,7 +5,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, override
 
 import attrs
 from twisted.logger import Logger
@@ -103,11 +103,13 @@ class CommandProcess(ProcessGroup):
 
     # --- process events -----------------------------------------------------------------------
 
+    @override
     def connectionMade(self) -> None:
         """Start the timeout."""
         super().connectionMade()
         self._set_timeout(self._command.timeout_s)
 
+    @override
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         """Keep the tail of the command's output, and pause reading if the output exceeds the rate limit."""
         self._printed = (self._printed + data)[-PRINTED_BYTES_MAX:]
