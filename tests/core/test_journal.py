@@ -374,9 +374,9 @@ class MatchingTests(unittest.TestCase):
         same = 0
         while same < min(len(here), len(there)) and here[same] == there[same]:
             same += 1
-        committed = data.draw(st.integers(0, same), "committed here")
-        last = data.draw(st.integers(committed, len(there)), "last seq of the other log")
-        kept = data.draw(st.integers(1, 4), "runs sent")
+        committed = data.draw(st.integers(0, same), label="committed here")
+        last = data.draw(st.integers(committed, len(there)), label="last seq of the other log")
+        kept = data.draw(st.integers(1, 4), label="runs sent")
         base, runs = log_of(there).runs()
         if len(runs) > kept:
             runs = runs[-kept:]
