@@ -23,7 +23,7 @@ import attrs
 import msgspec
 
 from txvbcast.core.base.journal import payload_bytes
-from txvbcast.wire.messages import Entry, Fetch, FetchSnapshot
+from txvbcast.wire.messages import Entry, Fetch, FetchSnapshot, SnapshotChunk
 
 #: The limits and the initial size of the window, which are rough choices. The window starts small, because all of it
 #: may queue in front of heartbeats on a thin link. The maximum limits the memory per stream, and fills a gigabit link
@@ -69,11 +69,24 @@ class InFlight:
 
 @attrs.frozen
 class Offer:
-    """A record of the snapshot whose first chunk answered a request, so that a repeated request gets the same one."""
+    """A record of the snapshot whose first chunk answered a request, so that a repeated request gets the same one.
+
+    :ivar seq: the last entry that the snapshot covers.
+    """
 
     request: Fetch | FetchSnapshot
     name: str
+    seq: int
     sent_s: float
+
+    def answers(self, request: Fetch | FetchSnapshot, compacted: int) -> bool:
+        """Return whether this snapshot is also the response to ``request``, if the log begins after ``compacted``.
+
+        While the first chunk is on its way, late entries from an earlier source can advance the peer's requests.
+        """
+        if isinstance(request, Fetch) and _is_same_data(request, self.request):
+            return request == self.request or request.first <= min(self.seq, compacted)
+        return request == self.request
 
 
 @attrs.define(eq=False)
@@ -117,7 +130,7 @@ class Stream:
     :ivar next: the request that the next response answers. The peer has not sent it yet if responses are in flight.
     :ivar asked_s: when the peer's latest request arrived.
     :ivar acknowledged: the position before the first response in flight.
-    :ivar offer: the snapshot that is being sent, until a different request arrives or ten heartbeat timeouts pass.
+    :ivar offer: the snapshot that is being sent, until the peer asks for other data or ten timeouts pass.
     :ivar snapshot_bytes: the size of the snapshot that is being sent, once it is known.
     :ivar read_began_s: when the latest read began.
     :ivar read_took_s: how long the read of the latest snapshot chunk took.
@@ -226,16 +239,17 @@ class Stream:
         self.next = _at(self.next, last + 1)
         self.in_flight.append(InFlight(last + 1, size_bytes, self._in_flight_bytes + size_bytes, now_s))
 
-    def on_chunk_sent(self, name: str, offset: int, size_bytes: int, snapshot_bytes: int, now_s: float) -> None:
+    def on_chunk_sent(self, chunk: SnapshotChunk, now_s: float) -> None:
         """Record a response with a snapshot chunk. The first chunk of a snapshot replaces what was being sent."""
-        if not offset:
+        name, size_bytes = chunk.name, len(chunk.data)
+        if not chunk.offset:
             self.in_flight.clear()
             self.acknowledged = 0
             if self.offer is None or self.offer.name != name:
-                self.offer = Offer(self.next, name, now_s)
-        end, request = offset + size_bytes, self.next
+                self.offer = Offer(self.next, name, chunk.seq, now_s)
+        end, request = chunk.offset + size_bytes, self.next
         self.next = FetchSnapshot(request.epoch, request.log_epoch, name, end, request.window_bytes)
-        self.snapshot_bytes, self.read_took_s = snapshot_bytes, now_s - self.read_began_s
+        self.snapshot_bytes, self.read_took_s = chunk.size, now_s - self.read_began_s
         self.in_flight.append(InFlight(end, size_bytes, self._in_flight_bytes + size_bytes, now_s))
 
 
