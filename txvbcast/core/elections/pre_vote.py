@@ -43,6 +43,11 @@ def allows_claim(disks: DiskRegistry, supporters: set[int], obstacles: Mapping[i
     return is_unanimous and owner not in obstacles and not _can_lead(disks, owner)
 
 
+def needs_no_support(disks: DiskRegistry, obstacles: Mapping[int, str]) -> bool:
+    """Return whether an operator's declaration lets this node claim an epoch before any peer has responded."""
+    return bool(disks.lost) and _has_granted_in_vain(disks) and allows_claim(disks, {disks.context.me}, obstacles)
+
+
 def _has_granted_in_vain(disks: DiskRegistry) -> bool:
     """Return whether this node's latest vote went to a linked candidate that has not become master."""
     journal = disks.journal
