@@ -8,8 +8,8 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from txvbcast.config import CHANGE_KINDS
+from txvbcast.core.base.notice import Notice
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeSink
-from txvbcast.node.absence.deferrable_changes import Notice
 
 
 @implementer(IChangeSink)

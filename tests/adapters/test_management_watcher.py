@@ -20,7 +20,7 @@ from tests.cluster.running import ClusterCase
 from tests.patience import WAIT_S
 from tests.security.certified import directory
 from tests.tiers import thorough
-from txvbcast.wire.absence_sources import is_from
+from txvbcast.wire.absence_sources import parse_source
 
 VBCAST = Path(sys.executable).with_name("vbcast")
 
@@ -71,7 +71,8 @@ class ManagementWatcherTests(ClusterCase):
 
         def absences():
             rows = self.cluster[3].status()["members"]
-            return {each["node_id"]: is_from(each["source"] or "", owned) for each in rows if each["kind"]}
+            absent = (each for each in rows if each["kind"])
+            return {each["node_id"]: parse_source(each["source"] or "").requested == owned for each in absent}
 
         self.wait_until(f"only node {node_id} is absent", lambda: absences() == {node_id: True})
         self.wait_until("it knows that", lambda: self.cluster[node_id].status()["state"] == "inactive")

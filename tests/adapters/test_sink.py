@@ -10,9 +10,9 @@ from zope.interface.verify import verifyObject
 
 from txvbcast.adapters import sink as sinks
 from txvbcast.adapters.sink import ChangeSink
+from txvbcast.core.base.notice import Notice
 from txvbcast.events import Event, details_of
 from txvbcast.interfaces import Clearance, IChangeSink
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 
 
@@ -52,7 +52,7 @@ class RecordingNode:
         """This object, which also acts as the change announcer."""
         return self
 
-    def hold(self, notice: Notice) -> RecordingChange:
+    def hold(self, notice: Notice, reporter: object = None) -> RecordingChange:
         if self.refusal:
             raise ValueError(self.refusal)
         self.calls.append(("hold", notice))

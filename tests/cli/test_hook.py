@@ -19,7 +19,7 @@ from tests.cli.cli_case import CliCase
 from tests.patience import WAIT_S
 from tests.polling import until
 from txvbcast.cli.absences import hook
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence.policy import OPERATOR
 
 XML = b"<domain type='qemu'><name>g1</name><memory unit='KiB'>2048</memory></domain>"

@@ -14,7 +14,7 @@ from txvbcast.client.kv_results import KeyInfo
 from txvbcast.client.lead_rules import QueuePosition
 from txvbcast.client.recipes import LockClaim
 from txvbcast.client.replacement import is_later_generation
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence.policy import STALL
 
 

@@ -7,7 +7,9 @@ from tests.core.samples import E1_1, config, only, standing, stored
 from txvbcast.core.base.context import TICK, TURN
 from txvbcast.core.base.effects import ChangeAnswered, Persist
 from txvbcast.core.base.inputs import Input, MemberAbsent, Persisted, Received, Restored, TimerFired
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.replica import Replica
+from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.wire.messages import Committed, Heartbeat, Message, Order, Standing, StandingEntry, Start
 
 CONFIRMED = ChangeAnswered(1, confirmed=True)
@@ -22,7 +24,7 @@ class ProxyConfirmationTests(unittest.SynchronousTestCase):
         self.step(Restored((), last=True))
         self.receive(Start(E1_1, 0, (), 0))
         self.commit(1, standing(3, Standing.CATCHING_UP), everywhere=0)
-        self.step(MemberAbsent(1, 2, "snapshot", 60.0, {}, "operator"))
+        self.step(MemberAbsent(1, 2, Notice("snapshot", {}, "operator", False, expected_s=60.0, policy=OPERATOR)))
         self.commit(2, standing(2, Standing.INACTIVE, change_id=1, expected_ms=60_000), everywhere=1)
 
     def step(self, event: Input) -> None:

@@ -9,7 +9,9 @@ from tests.core.samples import context, effects
 from txvbcast.config import HeartbeatConfig, InactivityConfig
 from txvbcast.core.base.effects import ChangeAnswered, ChangeClosed, ChangeOpened
 from txvbcast.core.base.inputs import ChangeBegan, ChangeUpdated
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.node_states.vm_changes import VmChange, VmChanges, silence_timeout_s
+from txvbcast.node.absence.policy import OPERATOR
 
 
 class ChangesTests(unittest.TestCase):
@@ -32,7 +34,8 @@ class ChangesTests(unittest.TestCase):
         facts: Mapping[str, object] | None = None,
     ) -> VmChange:
         """Begin a VM change now."""
-        return self.changes.begin(ChangeBegan(0, kind, expected_s, facts or {}, holdable, "operator"))
+        notice = Notice(kind, facts or {}, "operator", holdable, expected_s=expected_s, policy=OPERATOR)
+        return self.changes.begin(ChangeBegan(0, notice))
 
     def replies(self) -> list[Any]:
         """Return the effects since the last call."""
@@ -40,11 +43,11 @@ class ChangesTests(unittest.TestCase):
 
     def test_changes_are_numbered_from_one_and_reported_with_their_estimate(self) -> None:
         self.assertEqual((bool(self.changes), self.changes.id_count, self.changes.revision), (False, 0, 0))
-        change = self.begin()
-        self.assertEqual(self.replies(), [ChangeOpened(1, 1, "freeze", "operator", 10.0, "told")])
-        self.assertEqual((change.kind, change.source, change.began_s, change.ends_s), ("freeze", "operator", 1e3, 1010))
+        change, notice = self.begin(), Notice("freeze", {}, "operator", True, expected_s=10.0, policy=OPERATOR)
+        self.assertEqual(self.replies(), [ChangeOpened(1, 1, notice, 10.0, "told")])
+        self.assertEqual((change.notice, change.began_s, change.ends_s), (notice, 1e3, 1010))
         self.begin()
-        self.assertEqual(self.replies(), [ChangeOpened(2, 1, "freeze", "operator", 10.0, "told")])
+        self.assertEqual(self.replies(), [ChangeOpened(2, 1, notice, 10.0, "told")])
         self.assertEqual((bool(self.changes), self.changes.id_count, self.changes.revision), (True, 2, 2))
 
     def test_ids_differ_between_starts_and_disks_and_are_exact_in_json(self) -> None:

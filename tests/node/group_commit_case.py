@@ -8,9 +8,9 @@ from twisted.trial import unittest
 from tests.node.database import Database, Table
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.core.base import effects
+from txvbcast.core.base.absence_policy import Policy
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Refused
-from txvbcast.node.absence.policy import Policy
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire.messages import Forward, Mode

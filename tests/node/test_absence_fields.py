@@ -7,8 +7,10 @@ from tests.node.test_job_absences import JobCase
 from tests.tiers import extended
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.cli.diagnostics.history_checks import of_history
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import OPERATOR, STALL, Policy
+from txvbcast.core.base.absence_policy import Policy
+from txvbcast.core.base.notice import Notice
+from txvbcast.node.absence.deferrable_changes import Absence
+from txvbcast.node.absence.policy import OPERATOR, STALL
 
 
 class SourceTests(JobCase):

@@ -7,9 +7,10 @@ from twisted.trial import unittest
 
 from tests.simulation.world import World
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
+from txvbcast.core.base.notice import Notice
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absences import Absences
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR
 
 

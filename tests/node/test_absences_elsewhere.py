@@ -6,7 +6,8 @@ import msgspec
 
 from tests.node.test_absences import AbsencesCase
 from tests.simulation.machines.impairments import Machines
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.core.base.notice import Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.wire.absence_sources import ANY_SOURCE
 from txvbcast.wire.messages import INT64_MAX, AbsenceEnd

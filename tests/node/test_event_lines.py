@@ -9,8 +9,8 @@ from twisted.trial import unittest
 from tests.node.test_driver import ScriptedCase
 from tests.simulation.world import World
 from txvbcast.core.base.effects import Notify
+from txvbcast.core.base.notice import Notice
 from txvbcast.events import Event
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.node.event_lines import EventLevels, describe
 

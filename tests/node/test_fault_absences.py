@@ -3,8 +3,10 @@
 from typing import Any
 
 from tests.node.test_database_cluster import COMPACTING, DatabaseCase
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import OPERATOR, STALL, Policy
+from txvbcast.core.base.absence_policy import Policy
+from txvbcast.core.base.notice import Notice
+from txvbcast.node.absence.deferrable_changes import Absence
+from txvbcast.node.absence.policy import OPERATOR, STALL
 from txvbcast.wire.messages import Mode
 
 

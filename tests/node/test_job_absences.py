@@ -7,10 +7,10 @@ import attrs
 from tests.node.test_absences import AbsencesCase
 from tests.tiers import extended
 from txvbcast.config import InactivityConfig, ProtocolConfig
+from txvbcast.core.base.notice import Notice
 from txvbcast.errors import NoQuorum
 from txvbcast.node.absence import extension
 from txvbcast.node.absence.absence_key import AbsenceKey
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 
 

@@ -3,10 +3,10 @@
 from tests.node.group_commit_case import POLICY, ClusterCase
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.base.coverage import CoverageProbe
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.node_states.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.core.replica import Replica
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.wire.messages import Mode
 from txvbcast.wire.problems import FailureCode
 

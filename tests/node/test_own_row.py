@@ -6,9 +6,9 @@ from tests.simulation.machines.impairments import Machines
 from tests.simulation.world import World
 from txvbcast.api.dashboard.timeline import state_of
 from txvbcast.cli.output.status_text import master_of, standing
+from txvbcast.core.base.absence_policy import Policy
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.base.states import OwnState
-from txvbcast.node.absence.deferrable_changes import Notice
-from txvbcast.node.absence.policy import Policy
 from txvbcast.wire.messages import Standing, StandingEntry
 from txvbcast.wire.status import MemberStatus
 

@@ -4,8 +4,9 @@ from twisted.trial import unittest
 
 from tests.simulation.world import World
 from txvbcast.config import ProtocolConfig, QuorumConfig
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.base.states import MastershipRole
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.wire.messages import SELF, Inactive, Mode, ProbeReply
 

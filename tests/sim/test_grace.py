@@ -8,8 +8,8 @@ from twisted.trial import unittest
 from tests.simulation.workloads.lease_holders import TTL_S, Holders
 from tests.simulation.world import World
 from txvbcast.config import MasterConfig, ProtocolConfig, QuorumConfig
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence import policy
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, MemberChange, Mode, Standing
 

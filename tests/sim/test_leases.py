@@ -8,9 +8,9 @@ from tests.simulation.swarm import Swarm
 from tests.simulation.workloads.lease_holders import TTL_S, Holders
 from tests.simulation.world import World
 from tests.tiers import extended
+from txvbcast.core.base.notice import Notice
 from txvbcast.kv import lessor
 from txvbcast.kv.lease_term import LeaseTerm
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.base.violations import Violation
 from txvbcast.store.memory import Disk

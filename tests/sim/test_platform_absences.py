@@ -12,8 +12,8 @@ from tests.simulation.workloads.lease_holders import TTL_S, Holders
 from tests.simulation.world import World
 from txvbcast.api.http.health import why_not_ready
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence import policy
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.base.network import Conditions
 from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import Mode

@@ -14,7 +14,7 @@ from tests.simulation.world import World
 from tests.tiers import cpu_bound, extended
 from txvbcast.config import QueueConfig
 from txvbcast.core.base.membership_table import recorded_traits
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence.policy import HOOK, OPERATOR
 from txvbcast.wire.levels import SNAPSHOT_TRAIT_LEVEL
 from txvbcast.wire.messages import AbsenceTraits, ChangeMember, MemberChange, Mode, Role

@@ -5,8 +5,8 @@ from twisted.trial import unittest
 from tests.simulation.world import World
 from tests.tiers import extended
 from txvbcast.config import ProtocolConfig, QuorumConfig
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence import policy
-from txvbcast.node.absence.deferrable_changes import Notice
 
 OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0, policy=policy.OPERATOR)
 

@@ -31,7 +31,8 @@ from txvbcast.node.absence.extension import JOB_STEP_S
 from txvbcast.watcher.absence import END_AGAIN_S, END_RETRY_S, HEDGE_S, LATE_S
 from txvbcast.watcher.cluster import WatchedCluster
 from txvbcast.watcher.guests import WatchedGuests
-from txvbcast.watcher.sources import DEFAULT_URI, PLATFORM_KINDS, host_label, is_watcher, source_of
+from txvbcast.watcher.sources import DEFAULT_URI, PLATFORM_KINDS, host_label, source_of
+from txvbcast.wire.absence_sources import parse_source
 
 SUSPENSION, REVERT = "libvirt-watcher suspend", "libvirt-watcher host1 revert"
 UNREACHABLE, UNANSWERED = CommandError("unreachable", "refused"), CommandError("outcome-unknown", "no response")
@@ -579,7 +580,7 @@ class SinkTests(WatcherCase):
             self.begin(kind)
         announced = [(body["source"], body["copying"]) for body in self.bodies if body]
         self.assertEqual(announced, [(f"vcenter-watcher {kind}", True) for kind in CHANGE_KINDS])
-        self.assertTrue(all(is_watcher(f"node 2: {source} [hypervisor]") for source, _ in announced))
+        self.assertTrue(all(parse_source(f"node 2: {source} [hypervisor]").is_watcher for source, _ in announced))
 
     def test_start_ends_leftovers_of_each_kind_that_adapter_reports(self):
         for module in (proxmox, vcenter, kubevirt):
@@ -689,7 +690,7 @@ class ArgumentTests(unittest.TestCase):
         for source in sources:
             self.assertLessEqual(len(source), SOURCE_CHARS_MAX)
             self.assertNotIn("[", source)
-            self.assertTrue(is_watcher(f"node 2: {source} [hypervisor]"))
+            self.assertTrue(parse_source(f"node 2: {source} [hypervisor]").is_watcher)
 
     def test_sources_stay_the_same_between_versions(self):
         self.assertEqual(source_of("libvirt", "suspend", "host1"), "libvirt-watcher suspend")

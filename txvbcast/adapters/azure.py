@@ -19,8 +19,8 @@ from txvbcast.adapters.cloud_metadata import ItemParser, MetadataClient, NamedTi
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
+from txvbcast.core.base.notice import Notice
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeSink
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.extension import Extension
 
 log = Logger()

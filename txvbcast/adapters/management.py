@@ -17,9 +17,9 @@ from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
+from txvbcast.core.base.notice import Notice
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import IChangeAdapter, IChangeSink
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.extension import Extension
 from txvbcast.node.absence.policy import COPY
 from txvbcast.runtime.disk_calls import DiskCalls

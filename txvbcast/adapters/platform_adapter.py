@@ -3,9 +3,10 @@
 from abc import ABC, abstractmethod
 from typing import ClassVar, Final
 
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.core.base.absence_policy import Policy
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence.extension import POLL_INTERVAL_S, Extension
-from txvbcast.node.absence.policy import OPERATOR, Policy
+from txvbcast.node.absence.policy import OPERATOR
 
 #: The length of each extension of a guess, and the age after which a VM change gets no more.
 STEP_S, LIMIT_S = 30.0, 1800.0

@@ -29,8 +29,8 @@ from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.platform_adapter import PlatformAdapter
 from txvbcast.adapters.polling import PlatformUnreachable, Poller, back_off_s
 from txvbcast.config.units import format_duration
+from txvbcast.core.base.notice import Notice
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.absence.extension import Extension
 from txvbcast.node.absence.policy import VMOTION
 from txvbcast.runtime.disk_calls import DiskCalls

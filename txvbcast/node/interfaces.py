@@ -4,11 +4,12 @@ from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
 
+from txvbcast.core.base.absence_policy import Policy
+from txvbcast.core.base.notice import Notice
 from txvbcast.data_node import DataNode
 from txvbcast.events import ChangeOutcome
 from txvbcast.node.absence.absence_key import AbsenceKey, KeyState
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
-from txvbcast.node.absence.policy import Policy
+from txvbcast.node.absence.deferrable_changes import Absence, Reporter
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.messages import ChangeMember
 from txvbcast.wire.status import CorruptionCheckStatus, NodeStatus
@@ -17,7 +18,7 @@ from txvbcast.wire.status import CorruptionCheckStatus, NodeStatus
 class AbsenceControl(Protocol):
     """The absences announced on this node.  See :class:`txvbcast.node.absence.absences.Absences`."""
 
-    def hold(self, notice: Notice, /) -> Absence:
+    def hold(self, notice: Notice, reporter: Reporter | None = None, /) -> Absence:
         """Queue an absence, and announce it once the limit on concurrent absences allows."""
 
     def update(self, change_id: int, expected_s: float | None, /) -> None:

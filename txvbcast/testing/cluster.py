@@ -9,9 +9,10 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
 from txvbcast.config import ProtocolConfig, QueueConfig, QuorumConfig
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.replication.compaction import ENTRY_BYTES
 from txvbcast.errors import Committed, Unsafe
-from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
+from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire import arguments

@@ -6,13 +6,12 @@ suspensions, because a guest that was saved on one host can be restored on anoth
 for all of its hosts, so its sources name none.
 
 Watchers of different versions end each other's absences, so these strings must not change.
+:mod:`txvbcast.wire.absence_sources` reads them.
 """
 
 import hashlib
 import re
 from typing import Final
-
-from txvbcast.wire import absence_sources
 
 DEFAULT_URI: Final = "qemu:///system"
 SUSPEND: Final = "suspend"
@@ -40,13 +39,3 @@ def host_label(hostname: str, uri: str) -> str:
 def source_of(platform: str, kind: str, host: str) -> str:
     """Return the source for a kind of VM change on the host with this :func:`host_label`, which may be empty."""
     return f"{platform}-watcher {host} {kind}" if host and kind != SUSPEND else f"{platform}-watcher {kind}"
-
-
-def given_source(announced: str) -> str:
-    """Return the source that a caller gave, without the node and the user that the cluster has added to it."""
-    return (announced.partition(": ")[2] if absence_sources.names_proxy(announced) else announced).partition(" [")[0]
-
-
-def is_watcher(announced: str) -> bool:
-    """Return whether a source in a node's status or absence history is that of a watcher."""
-    return given_source(announced).startswith(tuple(f"{platform}-watcher " for platform in PLATFORM_KINDS))

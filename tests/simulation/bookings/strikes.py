@@ -6,7 +6,8 @@ from typing import Final
 
 from tests.simulation.bookings.copies import ManagerCopies
 from tests.simulation.faults.injection import FAULTS, QUEUED_S, FaultInjector
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.core.base.notice import Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.node import SimNode
 

@@ -15,12 +15,14 @@ from zlib_ng.zlib_ng import crc32
 from tests.simulation.explore.scopes import Scope
 from tests.simulation.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S, InternTable, RestorableReplica, renumber
 from txvbcast.core.base import effects, inputs
+from txvbcast.core.base.absence_policy import Policy
 from txvbcast.core.base.compacted_prefix import CompactedPrefix, SnapshotInfo
 from txvbcast.core.base.context import COMMIT_NOTIFY, TICK, TURN
 from txvbcast.core.base.effects import Persist, ReadLog, SubmissionSlice
 from txvbcast.core.base.inputs import Identity, Input, StoredState
 from txvbcast.core.base.journal import members_of
 from txvbcast.core.base.membership_table import renamed
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.base.states import MastershipRole, OwnState
 from txvbcast.core.replica import Replica
 from txvbcast.errors import StateDiffers
@@ -632,8 +634,9 @@ def _submit(step: NodeStep, number: int) -> None:
 
 
 def _leave(step: NodeStep, holdable: int) -> None:
-    copied, me = step.scope.copied, step.replica.context.me
-    step.do(inputs.ChangeBegan(0, step.scope.kind, FAR_S, {}, bool(holdable), "operator", me in copied))
+    policy = Policy(copying=step.replica.context.me in step.scope.copied)
+    notice = Notice(step.scope.kind, {}, "operator", bool(holdable), expected_s=FAR_S, policy=policy)
+    step.do(inputs.ChangeBegan(0, notice))
 
 
 def _end(step: NodeStep, change_id: int) -> None:

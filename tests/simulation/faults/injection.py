@@ -13,10 +13,11 @@ from txvbcast.core.base.effects import Apply, Effect
 from txvbcast.core.base.inputs import Input
 from txvbcast.core.base.journal import RUNS_MAX
 from txvbcast.core.base.membership_table import is_same_disk
+from txvbcast.core.base.notice import Notice
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR, requested_policy
 from txvbcast.sim.base.network import PACKET_BYTES, SimNetwork
 from txvbcast.sim.node import SimNode

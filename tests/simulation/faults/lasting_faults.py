@@ -21,7 +21,7 @@ from tests.simulation.faults.injection import FaultInjector
 from tests.simulation.machines.impairments import Cycle, MachineFaults, Machines
 from tests.simulation.machines.scarcity import Resources, Scarcity
 from txvbcast.config import QueueConfig
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.observer import SimObserver

@@ -1,7 +1,8 @@
 """Invariants 27 and 28: no overlap of platforms' announcements makes three nodes less dependable than silence would."""
 
 from tests.simulation.faults.injection import QUEUED_S, FaultInjector
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.core.base.notice import Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR, VMOTION
 from txvbcast.sim.base.violations import Violation
 

@@ -21,7 +21,8 @@ from tests.simulation.faults.injection import FaultInjector
 from tests.simulation.faults.lasting_faults import ABSENCE_S
 from tests.simulation.faults.reverts import Generations, Reverts, VmSnapshot
 from txvbcast.core.base.membership_table import VM_SNAPSHOT
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.core.base.notice import Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import COPY, HOOK, OPERATOR
 from txvbcast.sim.base.violations import Violation
 from txvbcast.wire.messages import Entry
@@ -109,7 +110,8 @@ class SignedReverts(Reverts):
         world.run(random.choice([0.0, 0.0, 0.3, 3.0]))  # the longest may compact that entry
 
     def _has_change(self, node_id: int, kind: str) -> bool:
-        return any(each.kind == kind for each in self._world.nodes[node_id].driver.replica.changes.in_progress.values())
+        changes = self._world.nodes[node_id].driver.replica.changes
+        return any(each.notice.kind == kind for each in changes.in_progress.values())
 
     def _end_absences(self) -> None:
         for _, absence in self._absences:

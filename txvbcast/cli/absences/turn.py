@@ -19,7 +19,7 @@ from txvbcast.cli.session import to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.node.absence.absence_key import AbsenceKey
 from txvbcast.node.absence.policy import VMOTION
-from txvbcast.watcher.sources import is_watcher
+from txvbcast.wire.absence_sources import parse_source
 from txvbcast.wire.levels import PROXY_TURNS_LEVEL
 from txvbcast.wire.status import MemberStatus, NodeStatus
 
@@ -168,4 +168,4 @@ def _belongs_to(change: Mapping[str, Any], key: AbsenceKey) -> bool:
     """Return whether a listed absence is a watcher's for this migration. The incoming one may already be over."""
     has_followed = change.get("kind") == "migrate_in" and change.get("began", 0) * 1e6 >= key.began_us
     is_current = has_followed or not change.get("outcome")
-    return change.get("member") == key.member and is_current and is_watcher(str(change.get("source")))
+    return change.get("member") == key.member and is_current and parse_source(str(change.get("source"))).is_watcher

@@ -22,7 +22,7 @@ from txvbcast.cli.platform.hook_script import SETUP
 from txvbcast.cli.platform.machine import Machine, Platform
 from txvbcast.config import Config
 from txvbcast.config.own_kinds import own_kinds
-from txvbcast.watcher.sources import is_watcher
+from txvbcast.wire.absence_sources import parse_source
 from txvbcast.wire.status import NodeStatus
 
 YES, BEST_EFFORT, PARTLY, NO, NOT_APPLICABLE = "yes", "best effort", "partly", "no", "not applicable"
@@ -214,14 +214,13 @@ def report(
     """
     platform, pauses = machine.platform(), []
     has_run = any(_belongs(each, BACKUPS) for each in absences)
-    is_watched = any(is_watcher(str(each.get("source"))) for each in absences)
-    sees_removals = is_watched or any(each.plugin == "vcenter" for each in adapters)
+    sees_removals = _has_watcher(absences) or any(each.plugin == "vcenter" for each in adapters)
     hook = list(_hook_coverage(machine, platform, sees_removals, has_run, nodes or {}))
     for pause in _KINDS:
         past = [each for each in absences if _belongs(each, pause)]
         seen = {_plugin_of(str(each.get("source"))) for each in past}
         sources = [*(each for each in hook if each.pause == pause), *_adapter_coverage(adapters, pause, seen)]
-        if any(is_watcher(str(each.get("source"))) for each in past):  # only an adopted absence shows a watcher
+        if _has_watcher(past):  # only an adopted absence shows a watcher
             sources.append(Coverage(pause, BEST_EFFORT, "a watcher", evidence=SEEN))
         best = min(sources, key=lambda each: (YES, BEST_EFFORT, PARTLY, NO).index(each.announced), default=None)
         best = best or Coverage(pause, NO)
@@ -232,6 +231,10 @@ def report(
             best = attrs.evolve(best, remedy=broken or _remedy(machine, platform, pause, adapters))
         pauses.append(attrs.evolve(best, last=max((each["began"] for each in past), default=None)))
     return Report(platform, pauses)
+
+
+def _has_watcher(absences: Sequence[Mapping[str, Any]]) -> bool:
+    return any(parse_source(str(each.get("source"))).is_watcher for each in absences)
 
 
 def _belongs(absence: Mapping[str, Any], pause: str) -> bool:

@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from txvbcast.core.base.inputs import PastAbsence
-from txvbcast.wire import absence_sources
+from txvbcast.wire.absence_sources import parse_source
 
 #: Number of absence records kept for operators and the estimator. An absence writes one at its start and one at its
 #: end.
@@ -57,6 +57,6 @@ def past_absence_of(fields: Mapping[str, Any]) -> PastAbsence:
     # A record may lack these flags, which then follow from its other fields. A manual update looks like an extension.
     is_told, was_updated = fields.get("basis") == "told", fields.get("announced_s") != fields.get("expected_s")
     is_stall = is_told and (fields.get("kind"), fields.get("source")) == ("storage", "disk")
-    is_adopted = is_told and absence_sources.names_proxy(str(fields.get("source")))
+    is_adopted = is_told and parse_source(str(fields.get("source"))).has_proxy
     flags = {"stalled_disk": is_stall, "adopted": is_adopted, "extendable": is_stall or (is_told and was_updated)}
     return msgspec.convert({**flags, **fields}, PastAbsence)

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 from txvbcast.config.units import format_duration
 from txvbcast.core.base.membership_table import Member, is_quorum
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.view import ReplicaView
-from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.wire.messages import Standing
 
 

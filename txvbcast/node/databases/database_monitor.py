@@ -10,10 +10,11 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from txvbcast.core.base.apply_progress import BEHIND_S
+from txvbcast.core.base.notice import Notice
 from txvbcast.core.view import ReplicaView
 from txvbcast.events import CATCH_UP, DATABASE_FAULT, Event
 from txvbcast.node.absence.absences import Absences
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.extension import Extension
 from txvbcast.node.absence.policy import STALL
 from txvbcast.node.databases.hosts import NodeManagers, WaitingEntries
